@@ -77,25 +77,25 @@ class LogFiles:
 class RateLimit(logging.Filter):
     """A rate limit of one line in `QUIET_S` for each event that any client can cause.
 
-    The next line that passes reports in `untold` how many were dropped.
+    The next line that passes reports in `suppressed` how many were dropped.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._told: dict[str, tuple[float, int]] = {}
+        self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last line and count of lines dropped since, by event."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         event = record.name if record.name.startswith("aiohttp.") else record.msg
         if event is record.msg and event not in _RATE_LIMITED:
             return True
-        told_at, untold = self._told.get(event, (-QUIET_S, 0))
-        if told_at <= record.created < told_at + QUIET_S:
-            self._told[event] = (told_at, untold + 1)
+        logged_at, suppressed = self._logged.get(event, (-QUIET_S, 0))
+        if logged_at <= record.created < logged_at + QUIET_S:
+            self._logged[event] = (logged_at, suppressed + 1)
             return False
-        self._told[event] = (record.created, 0)
-        if untold:
-            record.untold = untold
+        self._logged[event] = (record.created, 0)
+        if suppressed:
+            record.untold = suppressed
         return True
 
 
@@ -107,7 +107,7 @@ class LoopErrors:
 
     def __init__(self) -> None:
         self._quiet_until = 0.0
-        self._untold = 0
+        self._suppressed = 0
         """Failed attempts since the last line."""
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -116,11 +116,11 @@ class LoopErrors:
         if not is_about_accepting or "socket" not in context:
             loop.default_exception_handler(context)
             return
-        self._untold += 1
+        self._suppressed += 1
         if loop.time() >= self._quiet_until:
-            extra = {"error": str(error), "attempts": self._untold}
+            extra = {"error": str(error), "attempts": self._suppressed}
             logger.error("cannot accept connections", extra=extra)
-            self._quiet_until, self._untold = loop.time() + QUIET_S, 0
+            self._quiet_until, self._suppressed = loop.time() + QUIET_S, 0
 
 
 def facts_of(record: logging.LogRecord) -> dict[str, Any]:

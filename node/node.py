@@ -85,9 +85,9 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     )
     returning = asyncio.ensure_future(give_back_after_rushes())
     reloading = asyncio.create_task(_reload_when(changed, log_files, context, read))
-    manager.tell("READY=1")
+    manager.notify("READY=1")
     await stop.wait()
-    manager.tell("STOPPING=1")
+    manager.notify("STOPPING=1")
     returning.cancel()
     reloading.cancel()
     await _stop(context.config, context.replica, server)
@@ -104,18 +104,18 @@ async def _prepared(
     before waits: the file may be in the middle of a replacement, with nobody there to restart the
     node.
     """
-    told = ""
+    reported = ""
     while not stop.is_set():
         try:
             return Context(config)
         except ConfigError as error:
             if not _ran_before(config):
                 raise
-            if str(error) != told:
-                told = str(error)
-                logger.error("waiting for valid configuration files", extra={"reason": told})
-        manager.tell(
-            "READY=1", "WATCHDOG=1", f"STATUS=waiting for valid configuration files: {told}"
+            if str(error) != reported:
+                reported = str(error)
+                logger.error("waiting for valid configuration files", extra={"reason": reported})
+        manager.notify(
+            "READY=1", "WATCHDOG=1", f"STATUS=waiting for valid configuration files: {reported}"
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOOK_S):

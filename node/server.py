@@ -13,13 +13,13 @@ from aiohttp import web
 from ..common.tls.certificates import Certificates
 from ..common.tls.handshakes import Handshakes, Knocking, listen, stop_listening
 from ..common.units import KiB
-from .frames.answers import problem_frame
 from .frames.codec import PREAMBLE, PREAMBLE_BEGIN
 from .frames.connection import FramedConnection
 from .frames.feeds import Feeds
-from .http.answers import problem_response, stamp
+from .frames.responses import problem_frame
 from .http.app import App
 from .http.connection import HttpConnection
+from .http.responses import problem_response, stamp
 from .kafka.broker import Broker
 from .kafka.connection import KafkaConnection
 from .kafka.long_produce import REQUEST_BYTES_MAX

@@ -20,7 +20,7 @@ class ServiceManager:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "")
 
-    def tell(self, *lines: str) -> None:
+    def notify(self, *lines: str) -> None:
         """Send `lines`, each a NAME=value. Errors are ignored."""
         if not self._address:
             return
@@ -36,5 +36,5 @@ class ServiceManager:
         Returns at once without NOTIFY_SOCKET.
         """
         while self._address:
-            self.tell("WATCHDOG=1", f"STATUS={condition()}")
+            self.notify("WATCHDOG=1", f"STATUS={condition()}")
             await asyncio.sleep(REPORT_S)

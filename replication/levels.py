@@ -83,7 +83,7 @@ def build_version() -> str:
         return "unknown"
 
 
-def version_told(version: str | None, level: int) -> str:
+def actual_version(version: str | None, level: int) -> str:
     """Return a peer's actual version: 0.1.0 reports none, and 0.2.0 reports itself as 0.1.0."""
     if version not in (None, "0.1.0"):
         return version

@@ -28,14 +28,14 @@ from ..storage.folder.ballast import BallastFiles
 from .api.alarms import LOOK_S, Alarms
 from .api.backups import Backups
 from .api.batch_reads import resolve
+from .api.group_metadata import GroupMetadataStore
 from .api.groups import Groups
-from .api.held import HeldTransactions
 from .api.indexes import Indexes
 from .api.jobs import Jobs
-from .api.members import HAND_OVER_TIMEOUT_S, Members
+from .api.members import TRANSFER_TIMEOUT_S, Members
+from .api.open_transactions import OpenTransactions
 from .api.producers import Producers
 from .api.reads import Reads
-from .api.rosters import Rosters
 from .api.status import Status
 from .api.tokens import Tokens
 from .api.writes import Writes
@@ -79,8 +79,8 @@ class Replica:
         self.writes = Writes(config.limits, self.reads)
         self.producers = Producers(self.writes)
         self.groups = Groups(self.writes, self.reads)
-        self.held = HeldTransactions(self.writes, self.groups)
-        self.rosters = Rosters(self.writes)
+        self.open_transactions = OpenTransactions(self.writes, self.groups)
+        self.group_metadata = GroupMetadataStore(self.writes)
         self.jobs = Jobs(self.writes, self.reads, self.groups)
         self.indexes = Indexes(self.writes, self.reads)
         self.tokens = Tokens(self.writes, self.reads)
@@ -139,8 +139,8 @@ class Replica:
             self.writes,
             self.producers,
             self.groups,
-            self.held,
-            self.rosters,
+            self.open_transactions,
+            self.group_metadata,
             self.jobs,
             self.indexes,
             self.tokens,
@@ -185,7 +185,7 @@ class Replica:
         async with self._opening:
             if not self._engine.stopped:
                 with contextlib.suppress(ReplicationError):
-                    await self.members.hand_over(None, timeout_s=HAND_OVER_TIMEOUT_S)
+                    await self.members.hand_off_leadership(None, timeout_s=TRANSFER_TIMEOUT_S)
                 await self._checkpoint()
             self._engine.stop()
             await self._peers.close()

@@ -1,6 +1,6 @@
 """Accepted connections, until their TLS handshake is complete.
 
-Unauthenticated peers get bounded resources: at most `under_way_max` handshakes are in progress on a
+Unauthenticated peers get bounded resources: at most `in_flight_max` handshakes are in progress on a
 port, and the oldest one makes room for the next; none takes longer than `HANDSHAKE_S`. A connection
 without TLS is recognised by the first byte. A handshake costs as much as many messages, so only one
 starts per event loop iteration: a burst of a hundred must not delay the leader's heartbeats.
@@ -66,46 +66,46 @@ class Handshakes:
     """The handshakes in progress on one port."""
 
     def __init__(
-        self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear, under_way_max: int
+        self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear, in_flight_max: int
     ) -> None:
-        self._under_way_max = under_way_max
+        self._in_flight_max = in_flight_max
         self.context = context
         self.speaks_clear = speaks_clear
         self.buffer = bytearray(_SOCKET_BYTES)
-        self._under_way: dict[asyncio.Transport, asyncio.TimerHandle] = {}
-        self._answers: dict[asyncio.Transport, Callable[[], None]] = {}
+        self._in_flight: dict[asyncio.Transport, asyncio.TimerHandle] = {}
+        self._responses: dict[asyncio.Transport, Callable[[], None]] = {}
         """The first step of each handshake that waits for its turn."""
-        self._is_answering = False
+        self._is_responding = False
 
     def begin(self, transport: asyncio.Transport) -> None:
-        if len(self._under_way) >= self._under_way_max:
-            oldest = next(iter(self._under_way))
+        if len(self._in_flight) >= self._in_flight_max:
+            oldest = next(iter(self._in_flight))
             self.end(oldest)
             oldest.abort()
         timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, transport.abort)
-        self._under_way[transport] = timer
+        self._in_flight[transport] = timer
 
     def end(self, transport: asyncio.Transport) -> None:
-        self._answers.pop(transport, None)
-        timer = self._under_way.pop(transport, None)
+        self._responses.pop(transport, None)
+        timer = self._in_flight.pop(transport, None)
         if timer is not None:
             timer.cancel()
 
-    def answer_in_turn(self, transport: asyncio.Transport, answer: Callable[[], None]) -> None:
-        self._answers[transport] = answer
-        if not self._is_answering:
-            self._is_answering = True
-            asyncio.get_running_loop().call_soon(self._answer)
+    def queue_response(self, transport: asyncio.Transport, respond: Callable[[], None]) -> None:
+        self._responses[transport] = respond
+        if not self._is_responding:
+            self._is_responding = True
+            asyncio.get_running_loop().call_soon(self._respond)
 
-    def _answer(self) -> None:
-        if not self._answers:
-            self._is_answering = False
+    def _respond(self) -> None:
+        if not self._responses:
+            self._is_responding = False
             return
-        asyncio.get_running_loop().call_soon(self._answer)
-        self._answers.pop(next(iter(self._answers)))()
+        asyncio.get_running_loop().call_soon(self._respond)
+        self._responses.pop(next(iter(self._responses)))()
 
     def close(self) -> None:
-        for transport in self._under_way:
+        for transport in self._in_flight:
             transport.abort()
 
 
@@ -130,9 +130,9 @@ class Knocking(asyncio.Protocol):
             self._handshakes.speaks_clear(self._transport, data)
             return
         self._transport.pause_reading()
-        self._handshakes.answer_in_turn(self._transport, partial(self._answer, data))
+        self._handshakes.queue_response(self._transport, partial(self._respond, data))
 
-    def _answer(self, data: bytes) -> None:
+    def _respond(self, data: bytes) -> None:
         """Answer the first message of a handshake."""
         if self._transport.is_closing():
             return

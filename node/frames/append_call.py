@@ -26,8 +26,8 @@ from ..requests.problems import Problem, invalid, problem_of
 from ..requests.writes.appends import Sent, append_of, small_append_of
 from ..requests.writes.conditions import conditions_of
 from . import codec as frames
-from .answers import problem_frame, receipt_frame
 from .codec import AppendHead, Frame, MalformedFrame
+from .responses import problem_frame, receipt_frame
 
 logger = logging.getLogger(__name__)
 
@@ -39,23 +39,23 @@ _head_decoder: Final = msgspec.msgpack.Decoder(AppendHead)
 class AppendCall:
     """One framed append, which holds its share of the body budget until it ends.
 
-    `answer` is called exactly once, with the frame to send, possibly before `begin` returns. The
+    `response` is called exactly once, with the frame to send, possibly before `begin` returns. The
     budget is released and the request is counted in the metrics just before that.
     """
 
-    __slots__ = ("_answer", "_began", "_caller", "_context", "_frame", "_taken", "_task")
+    __slots__ = ("_began", "_caller", "_context", "_frame", "_respond", "_taken", "_task")
 
     def __init__(
         self,
         context: Context,
         frame: Frame,
-        answer: Callable[[bytes], None],
+        respond: Callable[[bytes], None],
         caller: Caller = ANYBODY,
     ) -> None:
         self._context = context
         self._caller = caller
         self._frame = frame
-        self._answer = answer
+        self._respond = respond
         self._began = perf_counter()
         self._taken = 0
         self._task: asyncio.Task[None] | None = None
@@ -93,14 +93,14 @@ class AppendCall:
             caller.check("write", stream=sent.stream)
         append = small_append_of(context, sent)
         if sent.conditions:
-            settle = partial(self._judged, append or sent, timeout_s)
+            on_outcome = partial(self._on_checked, append or sent, timeout_s)
             if append is None:
-                settle(None)
+                on_outcome(None)
             else:
-                replica.writes.submit_append(append, settle, timeout_s=timeout_s)
+                replica.writes.submit_append(append, on_outcome, timeout_s=timeout_s)
             return None
         if append is not None and after is None:
-            replica.writes.submit_append(append, self._settled, timeout_s=timeout_s)
+            replica.writes.submit_append(append, self._on_outcome, timeout_s=timeout_s)
             return None
         self._task = asyncio.create_task(self._queue(append or sent, timeout_s, after))
         return self._task
@@ -115,16 +115,16 @@ class AppendCall:
             if after is not None:
                 await after
             replica = self._context.live_replica()
-            replica.writes.submit_append(append, self._settled, timeout_s=timeout_s)
+            replica.writes.submit_append(append, self._on_outcome, timeout_s=timeout_s)
         except Exception as error:
             self._failed(error)
 
-    def _judged(
+    def _on_checked(
         self, append: Append | Sent, timeout_s: float, outcome: Receipt | ReplicationError | None
     ) -> None:
         """Respond to a conditional append; if there is no outcome yet, continue in a task."""
         if outcome is not None:
-            self._settled(outcome)
+            self._on_outcome(outcome)
             return
         left_s = timeout_s - (perf_counter() - self._began)
         self._task = asyncio.create_task(self._on_conditions(append, left_s))
@@ -137,9 +137,9 @@ class AppendCall:
         except Exception as error:
             self._failed(error)
         else:
-            self._settled(receipt)
+            self._on_outcome(receipt)
 
-    def _settled(self, outcome: Receipt | ReplicationError) -> None:
+    def _on_outcome(self, outcome: Receipt | ReplicationError) -> None:
         if isinstance(outcome, ReplicationError):
             self._failed(outcome)
         else:
@@ -152,16 +152,16 @@ class AppendCall:
             logger.error("request failed", exc_info=error, extra={"request_id": token})
         if problem.code == "no_leader" and self._context.replica is not None:
             problem = _no_leader(self._context.replica)
-        answer = problem_frame(self._context, self._frame.request_id, problem, token)
-        self._end(problem.status, answer)
+        response = problem_frame(self._context, self._frame.request_id, problem, token)
+        self._end(problem.status, response)
 
-    def _end(self, status: int, answer: bytes) -> None:
+    def _end(self, status: int, response: bytes) -> None:
         context = self._context
         context.bodies.give_back(self._taken)
-        context.traffic.count_answer(ROUTE, status)
+        context.traffic.count_response(ROUTE, status)
         context.traffic.time(ROUTE, perf_counter() - self._began)
         context.end()
-        self._answer(answer)
+        self._respond(response)
 
 
 def _sent(payload: bytes) -> tuple[Sent, float]:

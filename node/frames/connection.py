@@ -26,18 +26,18 @@ from ..requests.names import checked_name
 from ..requests.problems import Problem, invalid, problem_of
 from ..requests.reads.freshness import caller_of
 from . import codec as frames
-from .answers import hello, problem_frame
 from .append_call import ROUTE, AppendCall
 from .codec import FollowHead, Frame, FrameReader, MalformedFrame
 from .feeds import ROUTE as FOLLOW_ROUTE
 from .feeds import Feeds, Subscriber
+from .responses import hello, problem_frame
 
 REQUESTS_MAX: Final = 1024
 """Limit on requests in flight on one connection."""
-FRAMES_PER_TURN: Final = 100
+FRAMES_PER_SLICE: Final = 100
 FRAME_US: Final = 25
 _FRAME_BYTES: Final = 128
-"""Size of a small append, to estimate the count of waiting frames for `Turns`."""
+"""Size of a small append, to estimate the count of waiting frames for `TimeSlices`."""
 _follow_decoder: Final = msgspec.msgpack.Decoder(FollowHead)
 
 
@@ -58,13 +58,13 @@ class FramedConnection(BinaryConnection):
         self._preamble = b""
         self._partial_taken = 0
         """Bytes of the body budget that an incomplete frame holds."""
-        self._under_way = 0
+        self._in_flight = 0
         self._not_queued: asyncio.Task[None] | None = None
         """The task of the newest append that is still being checked on another thread."""
         self._subscribers: dict[int, Subscriber] = {}
-        self._answers: list[bytes] = []
+        self._responses: list[bytes] = []
         self._pushed_bytes = 0
-        self._turn_wait: asyncio.Task[None] | None = None
+        self._slice_wait: asyncio.Task[None] | None = None
         """The task that waits for this client's turn."""
         self._is_flush_due = False
         self._fenced_by = context.fenced_by
@@ -74,7 +74,7 @@ class FramedConnection(BinaryConnection):
         super().connection_lost(exc)
         self._context.bodies.give_back(self._partial_taken)
         self._partial_taken = 0
-        self._answers.clear()
+        self._responses.clear()
         for subscriber in self._subscribers.values():
             subscriber.end()
         self._subscribers.clear()
@@ -134,23 +134,23 @@ class FramedConnection(BinaryConnection):
             if not self._is_closing:
                 self._greet()
 
-    def _work(self, *, has_turn: bool = False) -> None:
+    def _work(self, *, has_slice: bool = False) -> None:
         """Start handling the frames that have arrived, within the limits."""
         self._context.bodies.give_back(self._partial_taken)
         self._partial_taken = 0
         try:
-            self._begin_frames(has_turn)
+            self._begin_frames(has_slice)
         except MalformedFrame as error:
             self._end(invalid("frame", str(error)))
         self._regulate()
 
-    def _begin_frames(self, has_turn: bool) -> None:
-        turns, count = self._context.turns, 0
-        if turns.is_over and not has_turn:
-            self._await_turn()
+    def _begin_frames(self, has_slice: bool) -> None:
+        time_slices, count = self._context.time_slices, 0
+        if time_slices.is_over and not has_slice:
+            self._await_slice()
         while not self._is_full and not self._is_closing:
-            if count == FRAMES_PER_TURN or (count and turns.is_overdrawn):
-                self._await_turn()
+            if count == FRAMES_PER_SLICE or (count and time_slices.is_overdrawn):
+                self._await_slice()
                 break
             frame = self._reader.next()
             if frame is None:
@@ -164,28 +164,28 @@ class FramedConnection(BinaryConnection):
             elif frame.kind in (frames.FOLLOW, frames.CREDIT, frames.UNFOLLOW):
                 self._on_follow(frame)
             else:
-                self._under_way += 1
+                self._in_flight += 1
                 self._begin_append(frame)
-        if not has_turn:
-            turns.spend(FRAME_US * count)
+        if not has_slice:
+            time_slices.spend(FRAME_US * count)
 
-    def _await_turn(self) -> None:
+    def _await_slice(self) -> None:
         """Stop reading until it is this client's turn, then continue with the buffered frames."""
-        if self._turn_wait is None:
-            self._turn_wait = asyncio.get_running_loop().create_task(self._go_on())
+        if self._slice_wait is None:
+            self._slice_wait = asyncio.get_running_loop().create_task(self._go_on())
 
     async def _go_on(self) -> None:
-        count = min(FRAMES_PER_TURN, 1 + self._reader.held_bytes // _FRAME_BYTES)
-        await self._context.turns.take(self._slot.share, FRAME_US * count)
-        self._turn_wait = None
+        count = min(FRAMES_PER_SLICE, 1 + self._reader.held_bytes // _FRAME_BYTES)
+        await self._context.time_slices.take(self._slot.share, FRAME_US * count)
+        self._slice_wait = None
         if not self._is_closing:
-            self._work(has_turn=True)
+            self._work(has_slice=True)
 
     def _begin_append(self, frame: Frame) -> None:
         before = self._not_queued
         if before is not None and before.done():
             before = None
-        call = AppendCall(self._context, frame, self._answer, self._caller)
+        call = AppendCall(self._context, frame, self._respond, self._caller)
         self._not_queued = call.begin(before) or before
 
     def _on_follow(self, frame: Frame) -> None:
@@ -214,7 +214,7 @@ class FramedConnection(BinaryConnection):
             subscriber = self._feeds.follow(self, frame.request_id, head, self._caller)
         except (Problem, ReplicationError) as error:
             problem = problem_of(error, writes=False)
-            context.traffic.count_answer(FOLLOW_ROUTE, problem.status)
+            context.traffic.count_response(FOLLOW_ROUTE, problem.status)
             self.push(problem_frame(context, frame.request_id, problem))
         else:
             self._subscribers[frame.request_id] = subscriber
@@ -228,13 +228,13 @@ class FramedConnection(BinaryConnection):
         except Problem as problem:
             request_id = self._reader.skip()
             if request_id is not None:
-                self._context.traffic.count_answer(ROUTE, problem.status)
+                self._context.traffic.count_response(ROUTE, problem.status)
                 self._transport.write(problem_frame(self._context, request_id, problem))
 
     @property
     def _is_full(self) -> bool:
         return (
-            self._under_way >= REQUESTS_MAX or self._is_write_paused or self._turn_wait is not None
+            self._in_flight >= REQUESTS_MAX or self._is_write_paused or self._slice_wait is not None
         )
 
     def resume_writing(self) -> None:
@@ -246,13 +246,13 @@ class FramedConnection(BinaryConnection):
 
     # ---- sending
 
-    def _answer(self, answer: bytes) -> None:
+    def _respond(self, response: bytes) -> None:
         """Send the response of an `AppendCall`."""
-        self._under_way -= 1
+        self._in_flight -= 1
         if self._is_closing:
             return
-        self._answers.append(answer)
-        if self._under_way or self._is_read_paused:
+        self._responses.append(response)
+        if self._in_flight or self._is_read_paused:
             self._flush_soon()
         else:
             self._flush()
@@ -263,7 +263,7 @@ class FramedConnection(BinaryConnection):
         """Send a subscriber's frame, in one write with others that are ready soon."""
         if self._is_closing:
             return
-        self._answers.append(frame)
+        self._responses.append(frame)
         self._pushed_bytes += len(frame)
         if self._pushed_bytes >= WRITE_BUFFER_BYTES:
             self._flush()
@@ -294,10 +294,10 @@ class FramedConnection(BinaryConnection):
             self._work()
 
     def _flush(self) -> None:
-        answers, self._answers, self._pushed_bytes = self._answers, [], 0
-        if answers:
-            self._transport.write(answers[0] if len(answers) == 1 else b"".join(answers))
-        if self._context.fenced_by != self._fenced_by and not self._under_way:
+        responses, self._responses, self._pushed_bytes = self._responses, [], 0
+        if responses:
+            self._transport.write(responses[0] if len(responses) == 1 else b"".join(responses))
+        if self._context.fenced_by != self._fenced_by and not self._in_flight:
             # Responses imply the cluster in the HELLO, and would keep the client attached to it.
             self._is_closing = True
             self._transport.close()
@@ -313,7 +313,7 @@ class FramedConnection(BinaryConnection):
         self._end(invalid("frame", detail))
 
     def _is_in_use(self) -> bool:
-        return self._under_way > 0 or bool(self._subscribers)
+        return self._in_flight > 0 or bool(self._subscribers)
 
     def _partial_progress(self) -> int:
         # More bytes of the same frame are not progress: it must arrive within one interval.

@@ -29,8 +29,8 @@ from ..requests.queries import INTEGER_MAX, ReadQuery
 from ..requests.reads.freshness import reach_index, started, with_stream
 from ..requests.reads.pages import Page, first_offset, read_page
 from . import codec as frames
-from .answers import page_payload, problem_frame
 from .codec import FollowHead
+from .responses import page_payload, problem_frame
 
 logger = logging.getLogger(__name__)
 
@@ -177,7 +177,7 @@ class Subscriber:
         if not isinstance(error, Problem | ReplicationError):
             logger.error("read for a FOLLOW request failed", exc_info=error)
         context = self._feeds.context
-        context.traffic.count_answer(ROUTE, problem.status)
+        context.traffic.count_response(ROUTE, problem.status)
         self._outlet.push(problem_frame(context, self._request_id, problem))
         self._outlet.forget(self._request_id)
         self.end()
@@ -213,7 +213,7 @@ class Subscriber:
     async def _greet(self) -> None:
         """Send the first page, which may be empty: it reports where the read starts."""
         page = await self._read()
-        self._feeds.context.traffic.count_answer(ROUTE, 200)
+        self._feeds.context.traffic.count_response(ROUTE, 200)
         await self._send_page(page)
 
     async def _catch_up(self) -> None:
@@ -228,7 +228,7 @@ class Subscriber:
             if page.batches:
                 await self._send_page(page)
             else:
-                self._feeds.context.answers.give_back(page.held_bytes)
+                self._feeds.context.responses.give_back(page.held_bytes)
                 if page.next_offset >= page.result.high_watermark and self._feeds.join(self):
                     return
             del page  # do not hold it while waiting for room
@@ -262,7 +262,7 @@ class Subscriber:
                 self._drained.clear()
                 await self._drained.wait()
         finally:
-            context.answers.give_back(page.held_bytes)
+            context.responses.give_back(page.held_bytes)
 
 
 class _Feed:
@@ -312,7 +312,7 @@ class _Feed:
             wait_ms=int(frames.BEAT_S * 1000),
             as_batches=True,
         )
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
         self._offset = page.next_offset  # first, so that no one joins without this page
         await self._send(page)
         # Many subscribers get several records a page, so work is not subscribers times records.

@@ -19,7 +19,6 @@ from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX
 from ..requests.reads.freshness import caller_of
-from .answers import add_headers, problem_response
 from .bodies import forget_body
 from .browsers import Browsers, is_preflight
 from .connection import HEAD_BYTES_MAX
@@ -27,6 +26,7 @@ from .feeds import Feeds
 from .forward import Forwarder
 from .history import History
 from .request import Request
+from .responses import add_headers, problem_response
 from .routes import PAGES, ROUTES, Route
 
 logger = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class App:
         self._history = History(context)
         self._feeds = Feeds(context)
         self._keeping = asyncio.create_task(self._history.run())
-        self.server = web.Server(self._answer, request_factory=self._request)  # type: ignore[arg-type]  # it takes our Request
+        self.server = web.Server(self._handle, request_factory=self._request)  # type: ignore[arg-type]  # it takes our Request
 
     async def close(self) -> None:
         self.server.pre_shutdown()
@@ -67,7 +67,7 @@ class App:
         request.feeds = self._feeds
         return request
 
-    async def _answer(self, request: Request) -> web.StreamResponse:
+    async def _handle(self, request: Request) -> web.StreamResponse:
         """Respond to a request, even if it fails; record metrics and release its budget."""
         context, slot = self._context, request.slot
         began = time.perf_counter()
@@ -91,7 +91,7 @@ class App:
             slot.rest()
             context.end()
             route = (request.address or "unmatched", request.method if request.address else "any")
-            context.traffic.count_answer(route, status)
+            context.traffic.count_response(route, status)
             if not request.has_waited:
                 context.traffic.time(route, time.perf_counter() - began)
 
@@ -101,7 +101,7 @@ class App:
         routes, request.names = _at(request.rel_url.path_safe)
         route = routes.get("GET" if request.method == "QUERY" else request.method)
         request.address = None if route is None else route.path
-        await context.turns.take(request.slot.share)
+        await context.time_slices.take(request.slot.share)
         if request.slot.is_surplus:
             raise Problem("throttled", f"too many connections: {context.connections} open")
         self._browsers.check(request)

@@ -10,10 +10,10 @@ from typing import Final
 from aiohttp import web
 
 from ...replication.errors import NoLeader, NotLeader
-from ..requests.admission.audit import BEGUN, DONE, Act, bounded, log
+from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded, log
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import WriteQuery
-from .forward import FORWARDED, AnswerLost, NotConnected, on_leader
+from .forward import FORWARDED, NotConnected, ResponseLost, on_leader
 from .origin import origin_of
 from .request import Request
 
@@ -27,13 +27,13 @@ async def audited(
     request: Request,
     body: object,
     handle: Callable[[], Awaitable[web.StreamResponse]],
-    acts: Container[int],
+    audit_on: Container[int],
     *,
     noted_first: bool,
 ) -> web.StreamResponse:
     """Respond with `handle`, and record the outcome in `_audit`.
 
-    A response whose status is not in `acts` changed nothing, and is not recorded.
+    A response whose status is not in `audit_on` changed nothing, and is not recorded.
     """
     if request.context.access.is_open:
         return await handle()
@@ -46,7 +46,7 @@ async def audited(
     except Exception as error:
         await _note(request, body, problem_of(error, writes=True).code, has_begun=noted_first)
         raise
-    if response.status in acts:
+    if response.status in audit_on:
         await _note(request, body, DONE, has_begun=noted_first)
     return response
 
@@ -97,7 +97,7 @@ async def refused(request: Request, problem: Problem) -> web.StreamResponse:
         and FORWARDED not in request.headers
         and context.audit.is_news(request.caller.name, _kind(request, problem.code))
     ):
-        with contextlib.suppress(NotConnected, AnswerLost):
+        with contextlib.suppress(NotConnected, ResponseLost):
             return await request.forwarder.send(
                 request, status.leader_http, status.term, _REFUSAL_S
             )
@@ -109,7 +109,7 @@ async def _note(request: Request, body: object, outcome: str, *, has_begun: bool
     is_refusal = outcome not in (BEGUN, DONE, "outcome_unknown")
     if is_refusal and not context.audit.is_news(who, _kind(request, outcome)):
         return
-    act = Act(
+    event = AuditEvent(
         time.time_ns() // 1_000_000,
         who,
         origin_of(request),
@@ -119,10 +119,10 @@ async def _note(request: Request, body: object, outcome: str, *, has_begun: bool
         request.id,
         context.config.id,
     )
-    log(act)
+    log(event)
     replica = context.live_replica()
     if replica.status.is_leader or not has_begun:
-        await context.audit.note(replica, act)
+        await context.audit.note(replica, event)
 
 
 def _kind(request: Request, code: str) -> str:

@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import HttpVersion11, web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from ..requests.admission.turns import bytes_us
+from ..requests.admission.time_slices import bytes_us
 from ..requests.problems import Problem, invalid
 from ..requests.reads.freshness import before_refusing
 from .outlines import check_outline
@@ -74,7 +74,7 @@ async def read_body(request: Request) -> bytes:
             request.body = await (_read(request) if is_here else _wait_for_rest(request))
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "invalid transfer encoding") from error
-        await context.turns.take(request.slot.share, bytes_us(len(request.body)))
+        await context.time_slices.take(request.slot.share, bytes_us(len(request.body)))
     return request.body
 
 

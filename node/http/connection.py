@@ -16,7 +16,7 @@ from ...common.units import KiB
 from ..requests.admission.context import Context
 from ..requests.admission.slot import ConnectionSlot
 from ..requests.problems import Problem
-from .answers import problem_response, stamp
+from .responses import problem_response, stamp
 
 KEEPALIVE_TIMEOUT_S: Final = 75.0
 HEAD_BYTES_MAX: Final = 64 * KiB

@@ -21,7 +21,7 @@ from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
-from ..requests.admission.turns import PAGE_US, Share, bytes_us
+from ..requests.admission.time_slices import PAGE_US, Share, bytes_us
 from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 
@@ -117,14 +117,14 @@ class _Feed:
             with contextlib.suppress(Problem, ReplicationError):
                 while True:
                     await self._source.wait(self.position, max(0, beat_at - loop.time()))
-                    await self._context.turns.take(self._share, PAGE_US)
+                    await self._context.time_slices.take(self._share, PAGE_US)
                     events = await self._next()
                     if events is None:
                         return
                     if not events and loop.time() >= beat_at:
                         events = self._source.heartbeat(self.position)
                     if events:
-                        self._context.turns.spend(bytes_us(len(events)))
+                        self._context.time_slices.spend(bytes_us(len(events)))
                         await self._send(events)
                         beat_at = loop.time() + self._heartbeat_s
                     await asyncio.sleep(0)
@@ -157,17 +157,17 @@ class _Feed:
             if not seat.left.done():
                 await self._write(seat, events, position)
             if not at % _AT_A_TIME:
-                await self._context.turns.take(self._share, _AT_A_TIME * _WRITE_US)
+                await self._context.time_slices.take(self._share, _AT_A_TIME * _WRITE_US)
 
     async def _write(self, seat: Seat, events: bytes, position: int) -> None:
         """Write without waiting for the client; a seat whose client is slow leaves."""
-        transport, size, answers = seat.request.transport, len(events), self._context.answers
+        transport, size, responses = seat.request.transport, len(events), self._context.responses
         if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():
             seat.leave()
             return
         try:
             if size > _UNCOUNTED_BYTES:
-                answers.take(size, size)
+                responses.take(size, size)
                 seat.held_bytes = size
             await seat.request.writer.write(events, drain=False)  # type: ignore[call-arg]  # aiohttp's own writer takes it
         except (Problem, ConnectionError):
@@ -178,5 +178,5 @@ class _Feed:
         if transport.get_write_buffer_size() > _UNCOUNTED_BYTES:
             seat.leave()
         elif seat.held_bytes:
-            answers.give_back(size)
+            responses.give_back(size)
             seat.held_bytes = 0

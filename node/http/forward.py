@@ -76,7 +76,7 @@ class NotTaken(Exception):
         self.asked = asked
 
 
-class AnswerLost(Exception):
+class ResponseLost(Exception):
     """The request was sent, at least in part, and no complete response arrived."""
 
 
@@ -89,7 +89,7 @@ async def _one_attempt(
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
         raise NotConnected(str(error)) from error
     except (aiohttp.ClientError, OSError) as error:
-        raise AnswerLost(str(error)) from error
+        raise ResponseLost(str(error)) from error
 
 
 class Forwarder:
@@ -121,7 +121,7 @@ class Forwarder:
             async with self._leader_watch.until_deposed(replica, term):
                 return await self._send(request, body, base_url, timeout_s)
         except TimeoutError as error:
-            raise AnswerLost("the leader changed") from error
+            raise ResponseLost("the leader changed") from error
 
     async def _send(
         self, request: Request, body: bytes, base_url: str, timeout_s: float
@@ -145,7 +145,7 @@ class Forwarder:
             ) as reply:
                 content = await reply.read()
         except (aiohttp.ClientError, OSError) as error:
-            raise AnswerLost(str(error)) from error
+            raise ResponseLost(str(error)) from error
         back = {name: reply.headers[name] for name in _PASSED_BACK if name in reply.headers}
         return web.Response(status=reply.status, body=content or None, headers=back)
 
@@ -243,26 +243,26 @@ class _Attempt:
         asked = replica.status.leader_id
         try:
             with waiting(request) if isinstance(self._query, WorkQuery) else nullcontext():
-                answer = await request.forwarder.send(
+                response = await request.forwarder.send(
                     request,
                     replica.status.leader_http,
                     replica.status.term,
                     self._query.timeout_ms / 1000,
                 )
-        except AnswerLost as error:
+        except ResponseLost as error:
             raise Problem(
                 "outcome_unknown", "no response from the leader to the forwarded request"
             ) from error
-        if _is_not_taken(answer):
+        if _is_not_taken(response):
             raise NotTaken(asked)
-        await self._wait_applied(answer)
-        return answer
+        await self._wait_applied(response)
+        return response
 
-    async def _wait_applied(self, answer: web.Response) -> None:
+    async def _wait_applied(self, response: web.Response) -> None:
         """Wait briefly until this node has applied the write, so its client can read it here."""
-        if answer.status < 300 and "Cute-Index" in answer.headers:
+        if response.status < 300 and "Cute-Index" in response.headers:
             with contextlib.suppress(NotCaughtUp):
-                index = int(answer.headers["Cute-Index"])
+                index = int(response.headers["Cute-Index"])
                 await self._replica.reads.wait_applied(index, timeout_s=_APPLIED_S)
 
     async def _find_leader(self, failed: str | None) -> None:
@@ -289,12 +289,12 @@ class _Attempt:
         return Problem("no_leader", f"the leader, {leader}, cannot be reached", leader=leader)
 
 
-def _is_not_taken(answer: web.Response) -> bool:
+def _is_not_taken(response: web.Response) -> bool:
     """Return whether the node refused the request because it has lost leadership."""
-    if answer.status != 503 or not isinstance(answer.body, bytes):
+    if response.status != 503 or not isinstance(response.body, bytes):
         return False
     try:
-        problem = msgspec.json.decode(answer.body)
+        problem = msgspec.json.decode(response.body)
     except msgspec.DecodeError:
         return False
     return isinstance(problem, dict) and problem.get("code") == "no_leader"

@@ -81,7 +81,7 @@ class Route:
     method: str
     path: str
     handler: Callable[..., Awaitable[web.StreamResponse]]
-    answer: type | Form[Any] | None
+    returns: type | Form[Any] | None
     """Type of a successful response; None if it has no body."""
     query: type[Query] | None = Query
     """Type of the query parameters; None if they are ignored."""
@@ -95,7 +95,7 @@ class Route:
     """The role needed (`requests/admission/access.py`); None if no token is needed. The token's
     patterns must match the stream and group in the path; the handler checks names from elsewhere.
     """
-    acts: tuple[int, ...] = ()
+    audit_on: tuple[int, ...] = ()
     """Statuses that mean that an administrative action succeeded, which `_audit` then records."""
     noted_first: bool = False
     """Whether `_audit` also records the start: the action is slow, or may cost the node its
@@ -110,7 +110,7 @@ class Route:
                 named = {kind: request.names.get(kind) for kind in ("stream", "group")}
                 request.caller.check(self.needs, **named)
         except Problem as problem:
-            if not (self.acts or self.copies) or problem.code != "forbidden":
+            if not (self.audit_on or self.copies) or problem.code != "forbidden":
                 raise
             return await refused(request, problem)
         if self.query is None:
@@ -119,52 +119,52 @@ class Route:
             await read_body(request)
         query = await read_query(request, self.query)
         if not self.on_leader:
-            return await self._answer(request, query)
+            return await self._respond(request, query)
         assert isinstance(query, WriteQuery)
-        return await on_leader(request, query, self._answer)
+        return await on_leader(request, query, self._respond)
 
-    async def _answer(self, request: Request, query: Query) -> web.StreamResponse:
+    async def _respond(self, request: Request, query: Query) -> web.StreamResponse:
         body = None if self.body is None else await read_form(request, self.body)
         handle = partial(self.handler, request, query, *(() if self.body is None else (body,)))
         if self.copies:
             return await copied(request, handle)
-        if not self.acts:
+        if not self.audit_on:
             return await handle()
-        return await audited(request, body, handle, self.acts, noted_first=self.noted_first)
+        return await audited(request, body, handle, self.audit_on, noted_first=self.noted_first)
 
 
 def _read(
     path: str,
     handler: Callable[..., Awaitable[web.StreamResponse]],
-    answer: type | Form[Any],
+    returns: type | Form[Any],
     query: type[Query] = LevelQuery,
 ) -> Route:
     """Return a route that every node serves locally."""
-    return Route("GET", path, handler, answer, query, needs="read")
+    return Route("GET", path, handler, returns, query, needs="read")
 
 
 def _write(
     method: str,
     path: str,
     handler: Callable[..., Awaitable[web.StreamResponse]],
-    answer: type | Form[Any] | None = None,
+    returns: type | Form[Any] | None = None,
     body: Form[Any] | None = None,
     *,
     query: type[WriteQuery] = WriteQuery,
     creates: bool = False,
     needs: Role = "admin",
-    acts: tuple[int, ...] | None = None,
+    audit_on: tuple[int, ...] | None = None,
     noted_first: bool = False,
 ) -> Route:
     """Return a route that the leader serves, whichever node receives the request.
 
-    A route for admins is audited, unless `acts` says otherwise.
+    A route for admins is audited, unless `audit_on` says otherwise.
     """
-    statuses = (200, 201) if creates else (200,) if answer else (204,)
-    if acts is None:
-        acts = statuses if needs == "admin" else ()
+    statuses = (200, 201) if creates else (200,) if returns else (204,)
+    if audit_on is None:
+        audit_on = statuses if needs == "admin" else ()
     return Route(
-        method, path, handler, answer, query, body, statuses, True, needs, acts, noted_first
+        method, path, handler, returns, query, body, statuses, True, needs, audit_on, noted_first
     )
 
 
@@ -197,7 +197,7 @@ ROUTES: Final = (
         Form(streams.StreamBody),
         creates=True,
         needs="write",
-        acts=(201,),
+        audit_on=(201,),
     ),
     _write("PATCH", _STREAM, streams.patch_stream, StreamInfo, Form(streams.AlterBody)),
     _write("DELETE", _STREAM, streams.delete_stream),
@@ -279,7 +279,7 @@ ROUTES: Final = (
         cluster.Leader,
         WriteQuery,
         Form(cluster.FoundBody),
-        acts=(200,),
+        audit_on=(200,),
     ),
     _write(
         "POST",
@@ -316,7 +316,9 @@ ROUTES: Final = (
     Route(
         "GET", "/v1/backup/segment", backups.get_segment, bytes, backups.SegmentQuery, copies=True
     ),
-    _write("POST", "/v1/backup", backups.note_backup, Receipt, Form(backups.BackupBody), acts=()),
+    _write(
+        "POST", "/v1/backup", backups.note_backup, Receipt, Form(backups.BackupBody), audit_on=()
+    ),
     Route("GET", "/livez", health.livez, health.Alive, None, needs=None),
     Route("HEAD", "/livez", health.livez, health.Alive, None, needs=None),
     Route("GET", "/readyz", health.readyz, health.Ready, None, needs=None),

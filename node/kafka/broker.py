@@ -27,8 +27,8 @@ logger = logging.getLogger(__name__)
 
 GONE_MS: Final = 10_000
 _LEADER_S: Final = 0.5
-_TAKE_OVER_S: Final = 5.0
-_TOLD_MAX: Final = 1000
+_CATCH_UP_S: Final = 5.0
+_WARNED_MAX: Final = 1000
 _PORTS: Final = {"http": 80, "https": 443}
 
 
@@ -63,14 +63,14 @@ class Broker:
         self.wake_ups = WakeUps()
         self._replicated = ReplicatedTransactions(context, self.start)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
     def close(self) -> None:
         self.coordinator.close()
 
     def transactions_of(self, holder: Holder) -> Transactions | ReplicatedTransactions:
         """Return the manager of a producer's transaction. One begun in memory stays there."""
-        is_kept = self.context.live_replica().held.are_kept
+        is_kept = self.context.live_replica().open_transactions.are_kept
         in_memory = not is_kept or self.transactions.is_open(holder)
         return self.transactions if in_memory else self._replicated
 
@@ -80,10 +80,10 @@ class Broker:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def tell_once(self, text: str) -> None:
+    def warn_once(self, text: str) -> None:
         """Log a warning about an unsupported request once, however often clients send it."""
-        if text not in self._told and len(self._told) < _TOLD_MAX:
-            self._told.add(text)
+        if text not in self._warned and len(self._warned) < _WARNED_MAX:
+            self._warned.add(text)
             logger.warning(text)
 
     @property
@@ -114,7 +114,7 @@ class Broker:
         await before_refusing(self.context)
         await self.context.live_replica().status.wait_leader(_LEADER_S)
 
-    async def take_over(self) -> None:
+    async def wait_caught_up(self) -> None:
         """Wait briefly if this node is a new leader that has yet to apply earlier commits.
 
         Kafka's error for that, COORDINATOR_LOAD_IN_PROGRESS, is fatal in some clients' heartbeats.
@@ -122,7 +122,7 @@ class Broker:
         replica = self.context.replica
         if replica is not None and replica.status.is_leader and not replica.writes.knows_all():
             with contextlib.suppress(ReplicationError):
-                await replica.reads.barrier(timeout_s=_TAKE_OVER_S)
+                await replica.reads.barrier(timeout_s=_CATCH_UP_S)
 
     @property
     def is_leading(self) -> bool:

@@ -31,7 +31,14 @@ from .broker import Broker
 from .calls import Call, Outcome, address_of
 from .handlers.table import handle
 from .long_produce import REQUEST_BYTES_MAX, LongProduce
-from .protocol.envelope import KIND, SIZE, Request, UnsupportedRequest, answer_to, parse_request
+from .protocol.envelope import (
+    KIND,
+    SIZE,
+    Request,
+    UnsupportedRequest,
+    encode_response,
+    parse_request,
+)
 from .protocol.errors import Refusal
 from .protocol.fields import MalformedRequest, Values
 from .protocol.messages import FETCH, MESSAGES, METADATA, SASL_AUTHENTICATE, SASL_HANDSHAKE
@@ -47,7 +54,7 @@ _WAITING_BYTES: Final = 64 * KiB
 """Bytes that may be buffered after the request being handled."""
 
 
-class _Answer:
+class _PendingResponse:
     """A slot in the queue of responses; `parts` is None until the response is ready."""
 
     __slots__ = ("began", "held_bytes", "parts", "request", "size", "values", "whole")
@@ -90,7 +97,7 @@ class KafkaConnection(BinaryConnection):
         """Bytes of the body budget reserved for the request that is arriving."""
         self._held_bytes = 0
         """Bytes of the response budget that were sent, but not yet read by the client."""
-        self._answers: deque[_Answer] = deque()
+        self._responses: deque[_PendingResponse] = deque()
         self._task: asyncio.Task[None] | None = None
         """The task that handles the current request, which all others wait for."""
         self._call: Call | None = None
@@ -109,8 +116,8 @@ class KafkaConnection(BinaryConnection):
             self._room_wait.cancel()
         if self._task is not None:
             self._task.cancel()
-        self._held_bytes += sum(answer.held_bytes for answer in self._answers)
-        self._answers.clear()
+        self._held_bytes += sum(response.held_bytes for response in self._responses)
+        self._responses.clear()
         self._context.bodies.give_back(self._reserved)
         self._reserved = 0
         self._give_back()
@@ -134,7 +141,7 @@ class KafkaConnection(BinaryConnection):
                 self._slot.heard()
                 self._begin(data)
         except UnsupportedRequest as error:
-            self._broker.tell_once(f"unsupported Kafka request: {error}")
+            self._broker.warn_once(f"unsupported Kafka request: {error}")
             self._end(None)
         except MalformedRequest as error:
             self._end(str(error))
@@ -189,35 +196,35 @@ class KafkaConnection(BinaryConnection):
             request = Request(MESSAGES[SASL_AUTHENTICATE], 0, 0, "", {"data": data})
         else:
             request = parse_request(data)
-        answer = _Answer(request, self._reserved, whole)
+        response = _PendingResponse(request, self._reserved, whole)
         self._reserved = 0
-        self._answers.append(answer)
+        self._responses.append(response)
         self._context.begin()
-        self._task = asyncio.get_running_loop().create_task(self._handle(answer))
+        self._task = asyncio.get_running_loop().create_task(self._handle(response))
 
-    async def _handle(self, answer: _Answer) -> None:
+    async def _handle(self, response: _PendingResponse) -> None:
         """Answer a request, now or later; then continue with the next one."""
         is_later = False
         try:
-            outcome = await self._outcome(answer)
+            outcome = await self._outcome(response)
             is_later = isinstance(outcome, asyncio.Future)
         except Exception as error:
-            self._fail(answer.request, error)
+            self._fail(response.request, error)
             return
         finally:
             if not is_later:
-                self._release(answer)
+                self._release(response)
         self._task = None
         if isinstance(outcome, asyncio.Future):
-            outcome.add_done_callback(lambda later: self._settle_late(answer, later))
+            outcome.add_done_callback(lambda later: self._complete_late(response, later))
         else:
-            self._settle(answer, outcome)
+            self._complete(response, outcome)
         self._work()
 
-    async def _outcome(self, answer: _Answer) -> Outcome:
-        request = answer.request
-        await self._context.turns.take(self._slot.share)
-        await self._admit(answer)
+    async def _outcome(self, response: _PendingResponse) -> Outcome:
+        request = response.request
+        await self._context.time_slices.take(self._slot.share)
+        await self._admit(response)
         call = self._call = Call(
             self._broker,
             self._transport,
@@ -237,9 +244,9 @@ class KafkaConnection(BinaryConnection):
             self._call = None
             self._caller, self._secret, self._software = call.caller, call.secret, call.software
             if self._is_closing:
-                self._context.answers.give_back(call.held_bytes)
+                self._context.responses.give_back(call.held_bytes)
             else:
-                answer.held_bytes = call.held_bytes
+                response.held_bytes = call.held_bytes
 
     def _press(self) -> None:
         """Make the current request stop waiting for records if another one is queued after it.
@@ -252,7 +259,7 @@ class KafkaConnection(BinaryConnection):
         if head is not None and KIND.unpack(head)[1] not in (FETCH, METADATA):
             self._call.press()
 
-    async def _admit(self, answer: _Answer) -> None:
+    async def _admit(self, response: _PendingResponse) -> None:
         """Delay the request until the client is within its quota. Raises Problem."""
         caller = self._caller
         if caller is ANYBODY or caller is STRANGER:
@@ -261,7 +268,7 @@ class KafkaConnection(BinaryConnection):
             await asyncio.sleep(pause_s)
         self._context.access.check_good(caller)
         caller.admit()
-        caller.charge(answer.size)
+        caller.charge(response.size)
 
     def _fail(self, request: Request, error: Exception) -> None:
         """Close the connection without a response, which makes the client ask another node."""
@@ -279,7 +286,7 @@ class KafkaConnection(BinaryConnection):
             self._task is not None
             or self._is_write_paused
             or self._room_wait is not None
-            or len(self._answers) >= REQUESTS_MAX
+            or len(self._responses) >= REQUESTS_MAX
         )
 
     @property
@@ -289,42 +296,44 @@ class KafkaConnection(BinaryConnection):
 
     # ---- sending
 
-    def _settle_late(self, answer: _Answer, later: asyncio.Future[Values | None]) -> None:
-        self._release(answer)
+    def _complete_late(
+        self, response: _PendingResponse, later: asyncio.Future[Values | None]
+    ) -> None:
+        self._release(response)
         error = later.exception()
         if isinstance(error, Exception):
-            self._fail(answer.request, error)
+            self._fail(response.request, error)
         else:
-            self._settle(answer, later.result())
+            self._complete(response, later.result())
 
-    def _release(self, answer: _Answer) -> None:
+    def _release(self, response: _PendingResponse) -> None:
         """Release a finished request's share of the body budget."""
-        self._context.bodies.give_back(answer.size)
+        self._context.bodies.give_back(response.size)
         self._context.end()
 
-    def _settle(self, answer: _Answer, values: Values | None) -> None:
+    def _complete(self, response: _PendingResponse, values: Values | None) -> None:
         """Encode a response and schedule a flush; `values` is None if no response is expected."""
-        request = answer.request
-        if answer.whole is not None or values is None:
-            answer.parts, answer.values = [], values
+        request = response.request
+        if response.whole is not None or values is None:
+            response.parts, response.values = [], values
         elif request.message.key in (SASL_HANDSHAKE, SASL_AUTHENTICATE):
-            answer.parts = self._sasl_answer(request, values)
+            response.parts = self._sasl_response(request, values)
         else:
-            answer.parts = answer_to(request, values)
+            response.parts = encode_response(request, values)
         route = ("kafka", request.message.name)
-        self._context.traffic.count_answer(route, 200)
-        self._context.traffic.time(route, perf_counter() - answer.began)
+        self._context.traffic.count_response(route, 200)
+        self._context.traffic.time(route, perf_counter() - response.began)
         if not self._is_flush_due:
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _sasl_answer(self, request: Request, values: Values) -> list[Buffer]:
+    def _sasl_response(self, request: Request, values: Values) -> list[Buffer]:
         """Encode a SASL response. A bare token gets an empty one, or the connection is closed."""
         was_bare, error = self._is_token_next, values.get("error")
         is_handshake = request.message.key == SASL_HANDSHAKE
         self._is_token_next = is_handshake and request.version == 0 and not error
         if not was_bare:
-            return answer_to(request, values)
+            return encode_response(request, values)
         if error:
             self._end(values["message"])
         return [SIZE.pack(0)]
@@ -333,15 +342,17 @@ class KafkaConnection(BinaryConnection):
         """Send the ready responses at the head of the queue in one write."""
         self._is_flush_due = False
         parts: list[Buffer] = []
-        while self._answers and self._answers[0].parts is not None:
-            answer = self._answers.popleft()
-            parts += answer.whole.answer(answer.values) if answer.whole else answer.parts or ()
-            self._held_bytes += answer.held_bytes
+        while self._responses and self._responses[0].parts is not None:
+            response = self._responses.popleft()
+            parts += (
+                response.whole.respond(response.values) if response.whole else response.parts or ()
+            )
+            self._held_bytes += response.held_bytes
         if parts and not self._is_closing:
             self._transport.writelines(parts)
         if not self._is_write_paused:
             self._give_back()
-        if not self._answers:
+        if not self._responses:
             self._slot.rest()
             if self._origin.is_refused:
                 self._end("the connection may carry delayed requests of an earlier transaction")
@@ -349,7 +360,7 @@ class KafkaConnection(BinaryConnection):
 
     def _give_back(self) -> None:
         """Release the response budget for what the client has read."""
-        self._context.answers.give_back(self._held_bytes)
+        self._context.responses.give_back(self._held_bytes)
         self._held_bytes = 0
 
     def resume_writing(self) -> None:
@@ -371,7 +382,7 @@ class KafkaConnection(BinaryConnection):
         self._end(f"a request {detail}")
 
     def _is_in_use(self) -> bool:
-        return bool(self._answers)
+        return bool(self._responses)
 
     def _partial_progress(self) -> int:
         if self._long is not None:

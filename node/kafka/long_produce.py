@@ -15,7 +15,7 @@ from typing import Final
 from ...common.units import KiB, MiB
 from ...storage.batches.kafka import KAFKA_HEADER_SIZE
 from ...storage.filesystem import Buffer
-from .protocol.envelope import OTHERS_BYTES_MAX, SIZE, Request, answer_to, parse_produce_head
+from .protocol.envelope import OTHERS_BYTES_MAX, SIZE, Request, encode_response, parse_produce_head
 from .protocol.fields import KINDS, MEMBERS_MAX, MalformedRequest, Reader, Values
 from .received import Received
 
@@ -30,7 +30,7 @@ _WINDOW_BYTES: Final = 64 * KiB
 class LongProduce:
     """The parser of one large Produce request, and the collector of its responses.
 
-    `next_size` and `request_of` must be called alternately, and `answer` once for each small
+    `next_size` and `request_of` must be called alternately, and `respond` once for each small
     request, in order. The limits on array elements and on field bytes apply to the whole request.
     """
 
@@ -48,8 +48,8 @@ class LongProduce:
         """The fields of the batch that is arriving; None after the last one."""
         self._skipped = 0
         """Bytes to discard before the next fields."""
-        self._unanswered = 0
-        self._answers: list[Values] = []
+        self._pending = 0
+        self._responses: list[Values] = []
         self._names_left = NAMED_MAX
 
     def next_size(self, received: Received) -> int | None:
@@ -116,17 +116,17 @@ class LongProduce:
         """Return the small request for the bytes that `next_size` asked for."""
         assert self._head is not None
         self.left -= len(records)
-        self._unanswered += 1
+        self._pending += 1
         self.is_read = self._partition is None
         topics = []
         if self._partition is not None:
             topics = [{"name": self._topic, "partitions": [self._partition | {"records": records}]}]
         return self._head._replace(fields=self._head.fields | {"topics": topics})
 
-    def answer(self, values: Values | None) -> list[Buffer]:
+    def respond(self, values: Values | None) -> list[Buffer]:
         """Collect the small requests' responses in order; after the last, return them as one."""
         assert self._head is not None
-        self._unanswered -= 1
+        self._pending -= 1
         if values is None:
             return []
         for topic in values["topics"]:
@@ -134,10 +134,10 @@ class LongProduce:
                 wrong = partition.get("wrong_records", [])
                 del wrong[self._names_left :]
                 self._names_left -= len(wrong)
-            if self._answers and self._answers[-1]["name"] == topic["name"]:
-                self._answers[-1]["partitions"] += topic["partitions"]
+            if self._responses and self._responses[-1]["name"] == topic["name"]:
+                self._responses[-1]["partitions"] += topic["partitions"]
             else:
-                self._answers.append(topic)
-        if self._unanswered or not self.is_read:
+                self._responses.append(topic)
+        if self._pending or not self.is_read:
             return []
-        return answer_to(self._head, {"topics": self._answers})
+        return encode_response(self._head, {"topics": self._responses})

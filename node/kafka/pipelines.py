@@ -54,7 +54,7 @@ class Pipelines:
         follows = before is not None and before.next_stamp == (epoch, batch.base_sequence)
         return sent, before if follows else None
 
-    def settle(self, sent: Sent, *, is_taken: bool) -> None:
+    def resolve(self, sent: Sent, *, is_taken: bool) -> None:
         sent.is_taken.set_result(is_taken)
         if is_taken and self._newest.get(sent.pipeline) is sent:
             del self._newest[sent.pipeline]

@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, cast
 
-from ...replication.api.held import HeldTransactions
+from ...replication.api.open_transactions import OpenTransactions
 from ...replication.errors import (
     OutOfOrderSequence,
     ProducerExpired,
@@ -28,11 +28,11 @@ from ...replication.errors import (
     ReplicationError,
     TransactionEnded,
 )
-from ...replication.model.rosters import Committer
+from ...replication.model.group_metadata import Committer
 from ...replication.model.types import Append, OffsetCommit
-from ...replication.state.commands import Part
-from ...replication.state.kafka.held import REFUSED_MAX
-from ...replication.state.kafka.parts import overtakes
+from ...replication.state.commands import WriteId
+from ...replication.state.kafka.open_transactions import REFUSED_MAX
+from ...replication.state.kafka.transaction import overtakes
 from ...replication.state.producers import TransactionState
 from ..requests.admission.context import Context
 from ..requests.problems import Problem
@@ -66,13 +66,13 @@ class ReplicatedTransactions:
         """
         self._begins: dict[Holder, asyncio.TimerHandle] = {}
         """The timers of the begins that are not in the log."""
-        self._unlogged: dict[Holder, set[Part]] = {}
+        self._unlogged: dict[Holder, set[WriteId]] = {}
         """Refused writes that may be missing from the log, and that were not retried."""
         self._term = 0
 
     @property
-    def _held(self) -> HeldTransactions:
-        return self._context.live_replica().held
+    def _replicated(self) -> OpenTransactions:
+        return self._context.live_replica().open_transactions
 
     def _last_step(self, holder: Holder) -> object | None:
         term = self._context.live_replica().status.term
@@ -102,15 +102,15 @@ class ReplicatedTransactions:
             self._begins[holder] = later(
                 BEGIN_S, lambda: self._start(self._begin(holder, timeout_s))
             )
-        if self._held.is_lost(holder):
+        if self._replicated.is_lost(holder):
             # A client whose first AddPartitions is refused sends no abort, and just adds again; so
             # its next one on this connection counts as the abort. That is safe only if it had sent
             # no writes, or the remaining ones would be committed alone. After a restore that is
             # unknown: accept the request and refuse its writes, because then it does send the
             # abort.
-            had_parts = connection is None or self._held.had_parts(holder)
-            if had_parts is not None:
-                self._note(holder, _ENDED if had_parts else connection)
+            had_writes = connection is None or self._replicated.had_writes(holder)
+            if had_writes is not None:
+                self._note(holder, _ENDED if had_writes else connection)
                 raise TransactionEnded("the transaction was lost: begin it again")
         self._note(holder, _BEGUN)
 
@@ -120,13 +120,13 @@ class ReplicatedTransactions:
         with suppress(Problem, ReplicationError):
             state = self._context.live_replica().producers.state(holder)
             if state is TransactionState.COMMITTED and self._last_step(holder) is _BEGUN:
-                await self._held.begin(holder, timeout_s=timeout_s)
+                await self._replicated.begin(holder, timeout_s=timeout_s)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
-        with self._parts_of(holder, [(append.stream, sequence)]):
+        with self._writes_of(holder, [(append.stream, sequence)]):
             if overtakes(self._unlogged.get(holder, ()), append.stream, sequence):
                 raise OutOfOrderSequence("an earlier batch must be retried first")
-            await self._held.hold(holder, sequence, append, timeout_s=timeout_s)
+            await self._replicated.hold(holder, sequence, append, timeout_s=timeout_s)
 
     async def hold_offsets(
         self,
@@ -135,11 +135,11 @@ class ReplicatedTransactions:
         committer: Committer | None,
         timeout_s: float,
     ) -> None:
-        with self._parts_of(holder, [(each.group, each.stream) for each in commits]):
-            await self._held.hold_offsets(holder, commits, committer, timeout_s=timeout_s)
+        with self._writes_of(holder, [(each.group, each.stream) for each in commits]):
+            await self._replicated.hold_offsets(holder, commits, committer, timeout_s=timeout_s)
 
     @contextmanager
-    def _parts_of(self, holder: Holder, parts: list[Part]) -> Iterator[None]:
+    def _writes_of(self, holder: Holder, parts: list[WriteId]) -> Iterator[None]:
         """Refuse a late write; in a failed transaction, use the error that failed it."""
         if self._is_over(holder):
             self._context.live_replica().producers.state(holder)
@@ -150,16 +150,16 @@ class ReplicatedTransactions:
             raise Refusal(cast("int", failed.facts["error"]), failed.detail) from None
         self._forget_unlogged(holder, parts)
 
-    def _keep_unlogged(self, holder: Holder, parts: list[Part]) -> None:
+    def _keep_unlogged(self, holder: Holder, parts: list[WriteId]) -> None:
         if holder not in self._unlogged and len(self._unlogged) >= PRODUCERS_MAX:
-            knows = self._held.knows
+            knows = self._replicated.knows
             self._unlogged = {each: kept for each, kept in self._unlogged.items() if knows(each)}
         unlogged = self._unlogged.setdefault(holder, set())
         for part in parts:
             if len(unlogged) <= REFUSED_MAX:
                 unlogged.add(part)
 
-    def _forget_unlogged(self, holder: Holder, parts: list[Part]) -> None:
+    def _forget_unlogged(self, holder: Holder, parts: list[WriteId]) -> None:
         unlogged = self._unlogged.get(holder)
         # Beyond the limit some were not kept, so the transaction has to fail.
         if unlogged is not None and len(unlogged) <= REFUSED_MAX:
@@ -170,7 +170,7 @@ class ReplicatedTransactions:
     async def refuse(
         self,
         holder: Holder,
-        parts: list[Part],
+        parts: list[WriteId],
         refusal: Refusal,
         timeout_s: float,
         *,
@@ -181,11 +181,13 @@ class ReplicatedTransactions:
         if self._context.live_replica().status.is_leader:  # a follower never sees the retry
             self._keep_unlogged(holder, parts)
         error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
-        await self._held.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
+        await self._replicated.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
         self._forget_unlogged(holder, parts)
         # This batch was in flight after one that was permanently refused. librdkafka would keep it
         # for a retry, and block in the commit until its timeout, a minute by default.
-        if refusal.number == OUT_OF_ORDER_SEQUENCE and (failure := self._held.failure(holder)):
+        if refusal.number == OUT_OF_ORDER_SEQUENCE and (
+            failure := self._replicated.failure(holder)
+        ):
             raise Refusal(*failure)
 
     def give_up(self, holder: Holder, connection: object) -> None:
@@ -196,12 +198,12 @@ class ReplicatedTransactions:
         if holder in self._unlogged:
             error = REQUEST_TIMED_OUT, "a write in the transaction was refused and not retried"
             parts = list(self._unlogged[holder])
-            await self._held.refuse(holder, parts, error, is_final=True, timeout_s=timeout_s)
+            await self._replicated.refuse(holder, parts, error, is_final=True, timeout_s=timeout_s)
         # Record this before awaiting: if the commit's response is lost, a later abort must not look
         # like that of an empty transaction.
         self._note(holder, _ENDED)
         try:
-            await self._held.end(holder, commits=True, is_begun=is_begun, timeout_s=timeout_s)
+            await self._replicated.end(holder, commits=True, is_begun=is_begun, timeout_s=timeout_s)
         except Refused as error:
             if error.retriable or isinstance(error, ProducerFenced):
                 raise
@@ -213,6 +215,6 @@ class ReplicatedTransactions:
         # Record this before awaiting: a write logged after the abort would begin the next
         # transaction.
         self._note(holder, _ABORTING if is_begun else _ENDED)
-        await self._held.end(holder, commits=False, is_begun=is_begun, timeout_s=timeout_s)
+        await self._replicated.end(holder, commits=False, is_begun=is_begun, timeout_s=timeout_s)
         self._note(holder, _ENDED)
         self._unlogged.pop(holder, None)

@@ -21,13 +21,13 @@ from ...replication.errors import (
     Refused,
     TransactionEnded,
 )
+from ...replication.model.group_metadata import Committer
 from ...replication.model.kafka_ids import KAFKA_SEQUENCES
 from ...replication.model.limits import LIMITS
-from ...replication.model.rosters import Committer
 from ...replication.model.types import Append, OffsetCommit, Transaction
-from ...replication.state.commands import Part
-from ...replication.state.kafka.held import REFUSED_MAX, TIMEOUT_MS
-from ...replication.state.kafka.parts import PART_BYTES
+from ...replication.state.commands import WriteId
+from ...replication.state.kafka.open_transactions import REFUSED_MAX, TIMEOUT_MS
+from ...replication.state.kafka.transaction import WRITE_BYTES
 from ...replication.state.producers import TransactionState
 from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
@@ -55,7 +55,7 @@ class _Producer:
         self.appends: list[Append] = []
         self.commits: dict[tuple[str, str], OffsetCommit] = {}
         """The newest offset commit by group and stream."""
-        self.refused = set[Part]()
+        self.refused = set[WriteId]()
         """Refused writes that have not been retried yet."""
         self.refusal: Refusal | None = None
         """The refusal of a write that will not be retried; all later writes get it too."""
@@ -156,7 +156,7 @@ class Transactions:
     async def refuse(
         self,
         holder: Holder,
-        parts: list[Part],
+        parts: list[WriteId],
         refusal: Refusal,
         timeout_s: float,
         *,
@@ -185,14 +185,14 @@ class Transactions:
             self._drop(holder[0])
             producer.told = connection
 
-    def held_offsets(self) -> set[tuple[str, str]]:
+    def pending_offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""
         self._check_term()
         return {key for producer in self._producers.values() for key in producer.commits}
 
     def _take(self, producer: _Producer, size: int) -> None:
         """Reserve memory for a transaction's write. Raises Refusal, Problem `throttled`."""
-        size += PART_BYTES
+        size += WRITE_BYTES
         if producer.size + size > (limit := self._context.append_bytes_max):
             # Not MESSAGE_TOO_LARGE: some clients would split the batch and retry.
             raise Refusal(

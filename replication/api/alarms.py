@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from ..model.cluster_status import ClusterStatus, NodeStatus
 from ..runtime import clock
-from ..streams.compaction.settling import NoRoom
+from ..streams.compaction.materialization import NoRoom
 
 logger = logging.getLogger("cute_logger.replication.calls.alarms")  # the released name
 
@@ -23,7 +23,7 @@ CLOCK_OFF_MS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class Alert:
     event: str
     runbook: str
     facts: dict[str, object]
@@ -32,48 +32,48 @@ class Trouble:
 
 
 @dataclass(slots=True)
-class Lasting:
-    trouble: Trouble
+class ActiveAlert:
+    alert: Alert
     since: float
-    tell_at: float
-    is_told: bool = False
+    log_at: float
+    is_logged: bool = False
 
 
 class Alarms:
     def __init__(self) -> None:
-        self._lasting: dict[tuple[str, str | None], Lasting] = {}
+        self._active: dict[tuple[str, str | None], ActiveAlert] = {}
 
     def look(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
         """Log the alarms that are due and those that have ended; called every `LOOK_S`."""
         now = clock.now()
-        present = [*troubles(status), *_room_troubles(status.node, no_room)]
-        found = {(trouble.event, trouble.node): trouble for trouble in present}
-        for key in self._lasting.keys() - found.keys():
-            lasting = self._lasting.pop(key)
-            if lasting.is_told:
-                self._tell(logging.INFO, f"over: {lasting.trouble.event}", lasting, now)
-        for key, trouble in found.items():
-            lasting = self._lasting.setdefault(key, Lasting(trouble, now, now + PATIENCE_S))
-            lasting.trouble = trouble
-            if now >= lasting.tell_at:
-                lasting.tell_at, lasting.is_told = now + REMIND_S, True
-                self._tell(logging.WARNING, trouble.event, lasting, now)
+        present = [*alerts(status), *_disk_alerts(status.node, no_room)]
+        found = {(alert.event, alert.node): alert for alert in present}
+        for key in self._active.keys() - found.keys():
+            active = self._active.pop(key)
+            if active.is_logged:
+                self._log(logging.INFO, f"over: {active.alert.event}", active, now)
+        for key, alert in found.items():
+            active = self._active.setdefault(key, ActiveAlert(alert, now, now + PATIENCE_S))
+            active.alert = alert
+            if now >= active.log_at:
+                active.log_at, active.is_logged = now + REMIND_S, True
+                self._log(logging.WARNING, alert.event, active, now)
 
-    def _tell(self, level: int, event: str, lasting: Lasting, now: float) -> None:
-        trouble = lasting.trouble
-        node = {} if trouble.node is None else {"node": trouble.node}
-        runbook = f"docs/runbooks/{trouble.runbook}.md"
-        extra = {**node, **trouble.facts, "for_s": int(now - lasting.since), "runbook": runbook}
+    def _log(self, level: int, event: str, active: ActiveAlert, now: float) -> None:
+        alert = active.alert
+        node = {} if alert.node is None else {"node": alert.node}
+        runbook = f"docs/runbooks/{alert.runbook}.md"
+        extra = {**node, **alert.facts, "for_s": int(now - active.since), "runbook": runbook}
         logger.log(level, event, extra=extra)
 
 
-def troubles(status: ClusterStatus) -> Iterator[Trouble]:
+def alerts(status: ClusterStatus) -> Iterator[Alert]:
     """Yield all current problems."""
     if status.fenced_by is not None:
-        yield Trouble("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
+        yield Alert("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
         return
     for name, cluster_id in status.other_clusters.items():
-        yield Trouble(
+        yield Alert(
             "a node belongs to another cluster", "two-clusters", {"cluster": cluster_id}, name
         )
     nodes = {node.id: node for node in status.nodes}
@@ -82,20 +82,20 @@ def troubles(status: ClusterStatus) -> Iterator[Trouble]:
         heard = [node.id for node in status.nodes if node.connected]
         facts: dict[str, object] = {"heard": heard, "waits_for": status.waits_for}
         if status.cluster_id is None:
-            yield Trouble("the cluster is waiting to bootstrap", "first-start", facts)
+            yield Alert("the cluster is waiting to bootstrap", "first-start", facts)
             return
-        yield Trouble("no leader", "no-leader", facts)
+        yield Alert("no leader", "no-leader", facts)
     for node in status.nodes:
         if not node.connected:
-            yield Trouble("a node is unreachable", "peer-down", {"address": node.raft}, node.id)
+            yield Alert("a node is unreachable", "peer-down", {"address": node.raft}, node.id)
     if me is not None:
-        yield from _own_troubles(status, me, leader)
+        yield from _node_alerts(status, me, leader)
     for limit in status.limits if status.leader == status.node else ():
         facts = {"limit": limit.name, "used": limit.used, "reason": limit.detail}
-        yield Trouble(f"approaching a limit: {limit.name}", "limits", facts)
+        yield Alert(f"approaching a limit: {limit.name}", "limits", facts)
 
 
-def _room_troubles(node: str, no_room: NoRoom | None) -> Iterator[Trouble]:
+def _disk_alerts(node: str, no_room: NoRoom | None) -> Iterator[Alert]:
     if no_room is None:
         return
     facts: dict[str, object] = {
@@ -103,28 +103,28 @@ def _room_troubles(node: str, no_room: NoRoom | None) -> Iterator[Trouble]:
         "needed_bytes": no_room.needed_bytes,
         "free_bytes": no_room.free_bytes,
     }
-    yield Trouble("a large transaction is waiting for disk space", "disk-short", facts, node)
+    yield Alert("a large transaction is waiting for disk space", "disk-short", facts, node)
     if no_room.holds_up_apply:
-        yield Trouble(
+        yield Alert(
             "applying entries is paused until disk space is freed", "disk-short", facts, node
         )
 
 
-def _own_troubles(
+def _node_alerts(
     status: ClusterStatus, me: NodeStatus, leader: NodeStatus | None
-) -> Iterator[Trouble]:
+) -> Iterator[Alert]:
     short = {node.id: node.disk_free_bytes for node in status.nodes if node.disk_is_short}
     voters = [node for node in status.nodes if node.role == "voter"]
     roomy = sum(node.connected and node.id not in short for node in voters)
     if me == leader and short and (2 * roomy <= len(voters) or me.id in short):
-        yield Trouble("appends are refused: low disk space", "disk-short", {"free_bytes": short})
+        yield Alert("appends are refused: low disk space", "disk-short", {"free_bytes": short})
     elif me.id in short:
-        yield Trouble("low disk space", "disk-short", {"free_bytes": me.disk_free_bytes}, me.id)
+        yield Alert("low disk space", "disk-short", {"free_bytes": me.disk_free_bytes}, me.id)
     if abs(me.clock_offset_ms or 0) > CLOCK_OFF_MS:
         facts: dict[str, object] = {"ahead_ms": me.clock_offset_ms}
-        yield Trouble("the clock differs from the majority's", "clock-off", facts, me.id)
+        yield Alert("the clock differs from the majority's", "clock-off", facts, me.id)
     theirs, ours = leader.settings if leader is not None else None, me.settings or {}
     differ = {name: [ours.get(name), value] for name, value in (theirs or {}).items()}
     differ = {name: values for name, values in differ.items() if values[0] != values[1]}
     if differ:
-        yield Trouble("settings differ from the leader's", "settings", {"settings": differ}, me.id)
+        yield Alert("settings differ from the leader's", "settings", {"settings": differ}, me.id)

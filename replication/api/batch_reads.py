@@ -51,7 +51,7 @@ class BatchReads:
         Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """
         found = await self._some(stream, offset, bytes_max)
-        while found and stream.has_link_edge(found[-1].next_offset):
+        while found and stream.has_reference_edge(found[-1].next_offset):
             room = bytes_max - sum(batch.size for batch in found)
             more = await self._some(stream, found[-1].next_offset, room) if room > 0 else []
             if not more or more[0].size > room:
@@ -63,24 +63,24 @@ class BatchReads:
         """Like `batches`, but stop where a reference to a staged segment begins or ends."""
         if offset >= stream.next_offset:
             return []
-        recent = self._machine.recent.read(stream.id, offset, bytes_max)
+        recent = self._machine.cache.read(stream.id, offset, bytes_max)
         if recent is not None:
             return recent
-        swaps = self._machine.recent.swaps
+        swaps = self._machine.cache.swaps
         found = await self.from_files(
             stream, offset, lambda: self._files.read(stream.id, offset, bytes_max)
         )
         self._keep(stream, found, swaps)
-        return self._machine.recent.filled(stream.id, found, bytes_max) if found else found
+        return self._machine.cache.filled(stream.id, found, bytes_max) if found else found
 
     def _keep(self, stream: Stream, found: list[Batch], swaps: int) -> None:
         if self._machine.streams.get(stream.name) is stream:
-            self._machine.recent.keep(stream.id, found, swaps)
+            self._machine.cache.keep(stream.id, found, swaps)
 
     async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         """Run the read `job`, retrying after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
-        if self._machine.backlog.has_unwritten_link:
+        if self._machine.backlog.has_unwritten_reference:
             self._engine.background.persistence.write_now()  # ahead of the read, on its thread
         while True:
             try:
@@ -107,11 +107,11 @@ class BatchReads:
 
     async def _repaired(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
         """Report the damage, and return whether it was repaired by `deadline`."""
-        answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._engine.background.repairs.report(stream_id, damage, partial(resolve, answer))
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._engine.background.repairs.report(stream_id, damage, partial(resolve, future))
         try:
             async with asyncio.timeout_at(deadline):
-                return await answer
+                return await future
         except TimeoutError:
             return False
 
@@ -138,11 +138,11 @@ class BatchReads:
     @property
     def swaps(self) -> int:
         """Number of times that compaction has replaced a file."""
-        return self._machine.recent.swaps
+        return self._machine.cache.swaps
 
     def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like `batches`, but from memory only; empty on a cache miss."""
-        return self._machine.recent.read(stream.id, offset, bytes_max) or []
+        return self._machine.cache.read(stream.id, offset, bytes_max) or []
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         """Return the batch that holds `offset`, if a file has it; on the streams' worker thread.

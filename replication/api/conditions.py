@@ -110,7 +110,7 @@ def _is_shared(machine: StateMachine, stream: Stream, start: int) -> bool:
     During a bulk load the indexes lag, and each command's own search would decode the same batches.
     """
     size, is_compressed = 0, False
-    for batch in islice(reversed(machine.recent.of(stream.id)), _SHARED_BATCHES_MAX):
+    for batch in islice(reversed(machine.cache.of(stream.id)), _SHARED_BATCHES_MAX):
         size, is_compressed = size + batch.size, is_compressed or batch.codec != 0
         if not batch.count or size >= _SHARED_BYTES.stop:  # a link has no records in memory
             return False
@@ -232,14 +232,14 @@ class Confirmed:
         self._otherwise = otherwise
         self._is_confirmed: bool | None = None
         self._index = 0
-        engine.read_barrier(self._answered)
+        engine.read_barrier(self._on_read_index)
 
-    def _answered(self, index: int | None) -> None:
+    def _on_read_index(self, index: int | None) -> None:
         self._is_confirmed = index is not None
         self._index = index or 0
         self._engine.pump()
 
-    def judge(self) -> Refused | Verdict:
+    def check(self) -> Refused | Verdict:
         """Return the verdict on a command that is not a duplicate."""
         if self._is_confirmed is None or self._engine.machine.applied_index < self._index:
             return Verdict.WAIT
@@ -259,7 +259,7 @@ def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
         at = refusal.facts.get("part_index") if refusal is not None else None
         if not isinstance(at, int) or not _is_passed(machine, command.appends[at]):
             return None
-    is_ruled_out = isinstance(refusal, ConditionFailed) and machine.repeat_of(command) is None
+    is_ruled_out = isinstance(refusal, ConditionFailed) and machine.duplicate_of(command) is None
     return refusal if is_ruled_out else None
 
 

@@ -18,8 +18,8 @@ from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
 from ..errors import BatchTooLarge, InvalidRequest, NotReady
+from ..model.group_metadata import Committer
 from ..model.patterns import is_order
-from ..model.rosters import Committer
 from ..model.types import (
     CommitReceipt,
     DoneJobs,

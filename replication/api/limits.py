@@ -46,8 +46,8 @@ def _positions(machine: StateMachine) -> Use | None:
 
 
 def _kafka_transaction(machine: StateMachine) -> Use:
-    opened = machine.held.by_producer.values()
-    sizes = ((each.size + each.aside_bytes, each.producer_id) for each in opened)
+    opened = machine.open_transactions.by_producer.values()
+    sizes = ((each.size + each.staged_bytes, each.producer_id) for each in opened)
     size, producer_id = max(sizes, default=(0, 0))
     return Use(size, {"producer": str(producer_id)})
 
@@ -104,11 +104,11 @@ def _transactions(machine: StateMachine) -> Use:
 _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "positions": _positions,
     "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
-    "kafka_groups": lambda machine: Use(machine.rosters.living_count),
-    "kafka_members": lambda machine: Use(machine.rosters.size),
+    "kafka_groups": lambda machine: Use(machine.group_metadata.living_count),
+    "kafka_members": lambda machine: Use(machine.group_metadata.size),
     "kafka_transaction": _kafka_transaction,
-    "kafka_transactions": lambda machine: Use(machine.held.size),
-    "kafka_sides": lambda machine: Use(len(machine.sides)),
+    "kafka_transactions": lambda machine: Use(machine.open_transactions.size),
+    "kafka_sides": lambda machine: Use(len(machine.staging_streams)),
     "open_jobs": _open_jobs,
     "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
     "tokens": lambda machine: Use(len(machine.tokens)),

@@ -24,7 +24,7 @@ from .writes import Writes
 POLL_S = 0.01
 PATIENCE_S = 1.0
 """Time that a new leader gets to hear from a majority before a change is refused."""
-HAND_OVER_TIMEOUT_S = 2.0
+TRANSFER_TIMEOUT_S = 2.0
 LEVEL_S = 5.0
 """Time to wait for a feature level; a new cluster reaches its own long before."""
 ALIVE_S = 1.0
@@ -93,7 +93,7 @@ class Members:
             raise OutcomeUnknown(f"{late}, and {how_to_cancel(node, address)}") from None
         return next(each for each in self._status.cluster().nodes if each.id == node)
 
-    async def found(self, lost: Sequence[str], *, timeout_s: float) -> str:
+    async def bootstrap(self, lost: Sequence[str], *, timeout_s: float) -> str:
         """Bootstrap the cluster without the nodes in `lost`, and return its first leader.
 
         Called on any node that waits for them. Raises UnknownMember, MembershipConflict if one of
@@ -171,7 +171,9 @@ class Members:
 
     async def _give_way(self, timeout_s: float) -> None:
         """Transfer leadership and raise NotLeader: a leader never changes its own membership."""
-        raise NotLeader(await self.hand_over(None, timeout_s=min(timeout_s, HAND_OVER_TIMEOUT_S)))
+        raise NotLeader(
+            await self.hand_off_leadership(None, timeout_s=min(timeout_s, TRANSFER_TIMEOUT_S))
+        )
 
     async def transfer_leadership(self, node: str | None, *, timeout_s: float) -> str:
         """Transfer leadership to `node`, or to the most advanced follower; returns the new leader
@@ -183,12 +185,12 @@ class Members:
             raise MembershipConflict(f"{node} is drained: undrain it first", node=node)
         if node == self._core.node_id:
             return node
-        return await self.hand_over(node, timeout_s=timeout_s)
+        return await self.hand_off_leadership(node, timeout_s=timeout_s)
 
-    async def hand_over(self, node: str | None, *, timeout_s: float) -> str:
+    async def hand_off_leadership(self, node: str | None, *, timeout_s: float) -> str:
         """Like `transfer_leadership`, but also works while this node is stopping."""
         core = self._core
-        if not self._engine.hand_over(node):
+        if not self._engine.hand_off_leadership(node):
             raise NotCaughtUp("no connected node can take over leadership")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):

@@ -1,7 +1,7 @@
 """Idempotent producers and their transactions.
 
-From feature level 6 on the replicated state holds a transaction's writes (`held.py`). Below it a
-front end on the leader holds them, and then has them written in one entry:
+From feature level 6 on the replicated state holds a transaction's writes (`open_transactions.py`).
+Below it a front end on the leader holds them, and then has them written in one entry:
 
     begin     before the first of them is held
     commit    `replica.groups.transact`, with `Transaction.producer`

@@ -28,7 +28,7 @@ from ..model.partitions import partition_name, partitions_of
 from ..model.types import ReadResult, Receipt, StreamConfig, StreamInfo
 from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
-from ..state.repeats import receipt
+from ..state.duplicates import receipt
 from ..state.stream import Stream, describe
 from ..streams.global_order.order import Order
 from ..streams.search.searches import Searches
@@ -303,7 +303,7 @@ class Reads(BatchReads):
         """Return an offset below which all records are older than `timestamp_ms`, and the batches
         there if a file has them. Raises OffsetTrimmed.
         """
-        start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.recent.swaps
+        start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.cache.swaps
         offset, found = await self.from_files(
             stream, start, lambda: self._files.read_at_time(stream_id, timestamp_ms, start)
         )
@@ -326,9 +326,9 @@ class Reads(BatchReads):
         return index
 
     async def _ask_read_index(self) -> int | None:
-        answer: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self._engine.read_barrier(partial(resolve, answer))
-        return await answer
+        future: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        self._engine.read_barrier(partial(resolve, future))
+        return await future
 
     def applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""

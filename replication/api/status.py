@@ -9,7 +9,7 @@ from itertools import islice
 
 from ..config import ReplicaConfig
 from ..engine.engine import Engine
-from ..levels import build_version, version_told
+from ..levels import actual_version, build_version
 from ..model.cluster_status import ClusterStatus, NodeStatus
 from ..model.limits import LimitUse
 from ..model.measures import DamagedPlace, Vitals
@@ -128,7 +128,7 @@ class Status:
         if node == self._config.id:
             return build_version()
         hello = self._peers.hellos.get(node)
-        return version_told(hello.version, hello.level) if hello is not None else None
+        return actual_version(hello.version, hello.level) if hello is not None else None
 
     @property
     def is_member(self) -> bool:
@@ -225,12 +225,12 @@ class Status:
             capacity.full_in_ms(),
             len(streams),
             sum(stream.next_offset for stream in streams),
-            sum(stream.segments.size_bytes for stream in machine.with_sides()),
+            sum(stream.segments.size_bytes for stream in machine.with_staging_streams()),
             background.repairs.count,
             background.repairs.unrepaired_count,
-            machine.recent.size_bytes,
-            machine.recent.hits,
-            machine.recent.misses,
+            machine.cache.size_bytes,
+            machine.cache.hits,
+            machine.cache.misses,
             background.compactor.is_passing,
             len(machine.backlog.compactions),
             len(machine.groups),

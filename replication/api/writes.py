@@ -11,9 +11,9 @@ from ...storage.batches.codec import CODEC_KAFKA
 from ...storage.batches.record import Record, encode_records
 from .. import levels
 from ..config import Limits
-from ..engine.batcher import Pending, Settle
+from ..engine.batcher import OnOutcome, Pending
 from ..engine.engine import Engine
-from ..engine.guards import AppendCondition, Guard, UnlessRepeat, Verdict
+from ..engine.guards import AppendCondition, Guard, UnlessDuplicate, Verdict
 from ..errors import (
     BatchTooLarge,
     DiskFull,
@@ -46,8 +46,8 @@ from ..state.commands import (
     check_readable,
 )
 from ..state.dedupe import body_digest
+from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.machine import StateMachine
-from ..state.repeats import FirstReceipt, may_be_repeat
 from .batch_reads import resolve
 from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
 from .reads import Reads
@@ -104,10 +104,10 @@ class Writes:
         receipt = await self.call_if(command, len(append.body), _conditions_of(append), timeout_s)
         return cast("Receipt", receipt)
 
-    def submit_append(self, append: Append, settle: Settle, *, timeout_s: float) -> None:
+    def submit_append(self, append: Append, on_outcome: OnOutcome, *, timeout_s: float) -> None:
         """Append a batch, for a caller that has no task to wait in.
 
-        An immediate refusal is raised. Else `settle` is called once, with the receipt or the
+        An immediate refusal is raised. Else `on_outcome` is called once, with the receipt or the
         ReplicationError; at most `LATE_S` after the timeout. It gets None if conditions cannot be
         checked without waiting: nothing was written, and the caller must use `append`.
         """
@@ -117,14 +117,14 @@ class Writes:
             conditions = _conditions_of(append)
             guard = guard_at_once(machine, searches, command, conditions, knows_all=self.knows_all)
             if guard is None:
-                settle(None)
+                on_outcome(None)
                 return
 
-        def settled(outcome: Any) -> None:
+        def resolved(outcome: Any) -> None:
             del self._deadlines[pending]
-            settle(None if outcome is Verdict.LOOK_AGAIN else outcome)
+            on_outcome(None if outcome is Verdict.LOOK_AGAIN else outcome)
 
-        pending = self.submit(command, len(append.body), settled, guard)
+        pending = self.submit(command, len(append.body), resolved, guard)
         self._end_after(timeout_s, pending)
 
     def check_append(self, append: Append) -> None:
@@ -144,7 +144,7 @@ class Writes:
         """Time out late commands. One timer serves all: a timer each costs as much as queueing."""
         now = clock.now()
         for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
-            pending.settle(_late(pending))
+            pending.resolve(_late(pending))
         self._is_watching = bool(self._deadlines)
         if self._is_watching:
             asyncio.get_running_loop().call_later(LATE_S, self._watch)
@@ -214,16 +214,16 @@ class Writes:
         timeout_s: float,
         *,
         body_bytes: int = 0,
-        guard: Guard | UnlessRepeat | None = None,
+        guard: Guard | UnlessDuplicate | None = None,
     ) -> Any:
         """Propose the command and return its result, or raise its refusal. With a guard the result
         may be `Verdict.LOOK_AGAIN`: check the conditions again.
         """
-        settled = asyncio.get_running_loop().create_future()
-        pending = self.submit(command, body_bytes, partial(resolve, settled), guard)
+        future = asyncio.get_running_loop().create_future()
+        pending = self.submit(command, body_bytes, partial(resolve, future), guard)
         self._end_after(timeout_s, pending)
         try:
-            outcome = await settled
+            outcome = await future
         finally:
             del self._deadlines[pending]
             pending.abandon()
@@ -245,18 +245,18 @@ class Writes:
         deadline = loop.time() + timeout_s
         outcome: Any = Verdict.LOOK_AGAIN
         while outcome is Verdict.LOOK_AGAIN:
-            guard = await self._judged(command, conditions, deadline)
+            guard = await self._check_conditions(command, conditions, deadline)
             outcome = await self.call(
                 command, deadline - loop.time(), body_bytes=body_bytes, guard=guard
             )
         return outcome
 
-    async def _judged(
+    async def _check_conditions(
         self,
         command: AppendBatch | Transact,
         conditions: Sequence[AppendCondition],
         deadline: float,
-    ) -> Guard | UnlessRepeat:
+    ) -> Guard | UnlessDuplicate:
         """Check the conditions now; return the guard that rechecks them when proposing."""
         machine, knew_all = self._engine.machine, self.knows_all()
         try:
@@ -276,15 +276,15 @@ class Writes:
                 recheck = partial(unreached, machine, conditions)
                 final = recheck if recheck() is not None else partial(_same, refusal)
                 confirmed = Confirmed(self._engine, final, Verdict.LOOK_AGAIN)
-                return self._unless_repeat(command, confirmed.judge)
+                return self._unless_duplicate(command, confirmed.check)
             # A new leader checked against a state that may lack entries: the refusal is not final.
             verdict = refusal if knew_all else Verdict.LOOK_AGAIN
-            return self._unless_repeat(command, lambda: verdict)
+            return self._unless_duplicate(command, lambda: verdict)
 
-    def _unless_repeat(
-        self, command: Command, judge_new: Callable[[], Refused | Verdict]
-    ) -> UnlessRepeat:
-        return UnlessRepeat(command, judge_new, self._engine.machine, knows_all=self.knows_all)
+    def _unless_duplicate(
+        self, command: Command, check_new: Callable[[], Refused | Verdict]
+    ) -> UnlessDuplicate:
+        return UnlessDuplicate(command, check_new, self._engine.machine, knows_all=self.knows_all)
 
     def knows_all(self) -> bool:
         """Return whether every entry that is not applied yet was proposed here, in this term."""
@@ -295,13 +295,13 @@ class Writes:
         self,
         command: Command,
         body_bytes: int,
-        settle: Settle,
-        guard: Guard | UnlessRepeat | None = None,
+        on_outcome: OnOutcome,
+        guard: Guard | UnlessDuplicate | None = None,
     ) -> Pending:
-        """Admit a command or raise its refusal; `settle` gets the outcome later, once.
+        """Admit a command or raise its refusal; `on_outcome` gets the outcome later, once.
 
-        A refusal for disk space, record size or a stale `if_offset` may reach `settle` too: only
-        later is it certain that the command is not a duplicate.
+        A refusal for disk space, record size or a stale `if_offset` may reach `on_outcome` too:
+        only later is it certain that the command is not a duplicate.
         """
         engine = self._engine
         if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
@@ -311,23 +311,25 @@ class Writes:
             self.check_intake()
         except Throttled as refusal:
             # A duplicate is served from the state and adds no load: do not throttle it.
-            if isinstance(engine.machine.repeat_of(command), FirstReceipt):
-                guard = self._unless_repeat(command, partial(_same, refusal))
+            if isinstance(engine.machine.duplicate_of(command), FirstReceipt):
+                guard = self._unless_duplicate(command, partial(_same, refusal))
             elif not isinstance(command, RefuseParts):  # the next leader must know of throttling
                 raise
         else:
             adds_records = body_bytes > 0 and isinstance(command, AppendBatch | Transact)
             excess = self._excess_of(command) if adds_records else None
-            if isinstance(excess, DiskFull) and not may_be_repeat(command):
+            if isinstance(excess, DiskFull) and not may_be_duplicate(command):
                 raise excess
             otherwise = Verdict.HOLDS if guard is None else Verdict.LOOK_AGAIN
             is_plain = isinstance(command, AppendBatch) and command.if_offset is None
             if excess is not None:
-                guard = self._unless_repeat(command, lambda: self._excess_of(command) or otherwise)
+                guard = self._unless_duplicate(
+                    command, lambda: self._excess_of(command) or otherwise
+                )
             elif not is_plain and passed_offset(engine.machine, command) is not None:
                 passed = partial(passed_offset, engine.machine, command)
-                guard = self._unless_repeat(command, Confirmed(engine, passed, otherwise).judge)
-        pending = Pending(command, body_bytes, settle, guard)
+                guard = self._unless_duplicate(command, Confirmed(engine, passed, otherwise).check)
+        pending = Pending(command, body_bytes, on_outcome, guard)
         engine.submit(pending)
         return pending
 

@@ -211,8 +211,8 @@ class Background:
 
         A transaction times out by a `Tick`, too.
         """
-        held = self._machine.held
-        if held.by_producer and held.due_at <= self._clocks.log_ms():
+        table = self._machine.open_transactions
+        if table.by_producer and table.due_at <= self._clocks.log_ms():
             self._tick_at = min(self._tick_at, now + _TICK_SOON_S)
         if now >= self._tick_at and self._machine.feature_level >= levels.LOG_TIME:
             self._tick_at = now + KEEP_TIME_S
@@ -228,7 +228,7 @@ class Background:
                 logger.info(
                     "transferring leadership: this node is drained", extra={"to": successor}
                 )
-                core.hand_over(successor)
+                core.hand_off_leadership(successor)
 
     def _watch_disk(self, now: float, *, log_hangs: bool) -> None:
         """Update the core's disk state; transfer leadership if only this disk is low or hangs."""
@@ -255,7 +255,7 @@ class Background:
         successor = self._core.successor()
         if successor is not None:
             logger.warning(why, extra={"to": successor})
-            self._core.hand_over(successor)
+            self._core.hand_off_leadership(successor)
 
 
 def _trimmed(stream: str, start: int, outcome: object) -> None:

@@ -12,27 +12,27 @@ from typing import Any
 
 from ..errors import NoLeader, OutcomeUnknown, Refused
 from ..state.commands import AppendBatch, Command, encode_commands
-from .guards import Guard, UnlessRepeat, Verdict, appends_of
+from .guards import Guard, UnlessDuplicate, Verdict, appends_of
 from .matching import Matcher
 
 COMMAND_OVERHEAD_BYTES = 128
 """Bytes counted per command beside its body, so that many small ones are bounded too."""
 COMMANDS_PER_ENTRY_MAX = 10_000
 
-Settle = Callable[[Any], None]
+OnOutcome = Callable[[Any], None]
 
 
 class Pending:
     """One command, and the callback that gets its result or a ReplicationError, once."""
 
-    __slots__ = ("_settle", "command", "guard", "proposed", "size")
+    __slots__ = ("_on_outcome", "command", "guard", "proposed", "size")
 
     def __init__(
         self,
         command: Command,
         body_bytes: int,
-        settle: Settle,
-        guard: Guard | UnlessRepeat | None = None,
+        on_outcome: OnOutcome,
+        guard: Guard | UnlessDuplicate | None = None,
     ) -> None:
         self.command = command
         self.guard = guard
@@ -40,20 +40,20 @@ class Pending:
         self.size = body_bytes + COMMAND_OVERHEAD_BYTES
         self.proposed = False
         """True once the command is in an entry: from then on the log decides its outcome."""
-        self._settle: Settle | None = settle
+        self._on_outcome: OnOutcome | None = on_outcome
 
-    def settle(self, outcome: Any) -> None:
-        settle, self._settle = self._settle, None
-        if settle is not None:
-            settle(outcome)
+    def resolve(self, outcome: Any) -> None:
+        on_outcome, self._on_outcome = self._on_outcome, None
+        if on_outcome is not None:
+            on_outcome(outcome)
 
     def abandon(self) -> None:
         """Drop the callback: the caller has stopped waiting."""
-        self._settle = None
+        self._on_outcome = None
 
     @property
     def abandoned(self) -> bool:
-        return self._settle is None
+        return self._on_outcome is None
 
 
 class Entry:
@@ -75,13 +75,13 @@ class Entry:
     def applied(self, result: list[Any]) -> None:
         self._on_end(self)
         for part, outcome in zip(self._parts, result, strict=True):
-            part.settle(outcome)
+            part.resolve(outcome)
 
     def unknown(self) -> None:
         self._on_end(self)
         error = OutcomeUnknown("leadership was lost while the append was in flight")
         for part in self._parts:
-            part.settle(error)
+            part.resolve(error)
 
 
 class Batcher:
@@ -101,7 +101,7 @@ class Batcher:
         self._waiting: deque[Pending] = deque()
         self._count = 0
         """Number of commands proposed so far."""
-        self._under_way: dict[Entry, None] = {}
+        self._in_flight: dict[Entry, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -147,7 +147,7 @@ class Batcher:
             return None
         entry = Entry(parts, size, self._count + 1, self._ended)
         self._count += len(parts)
-        self._under_way[entry] = None
+        self._in_flight[entry] = None
         return encode_commands([part.command for part in parts]), entry
 
     def _may_go(self, pending: Pending, parts: list[Pending], closed: set[str]) -> bool:
@@ -162,24 +162,24 @@ class Batcher:
             return False
         if guard is None or pending.abandoned:
             return True
-        verdict = guard.judge(self._ahead(guard.cleared, parts))
+        verdict = guard.check(self._ahead(guard.cleared, parts))
         if verdict is Verdict.HOLDS:
             return True
         if verdict is Verdict.BEHIND:
             assert isinstance(guard, Guard)
             closed.update(guard.watches, (append.stream for append in appends_of(command)))
         elif verdict is not Verdict.WAIT:
-            pending.settle(verdict)
+            pending.resolve(verdict)
         return False
 
     def _ahead(self, cleared: int, parts: list[Pending]) -> Iterator[tuple[int, Command]]:
         """Yield the commands in flight and in `parts` whose numbers are above `cleared`."""
-        for entry in self._under_way:
+        for entry in self._in_flight:
             yield from entry.commands(cleared)
         yield from _numbered(parts, self._count + 1, cleared)
 
     def _ended(self, entry: Entry) -> None:
-        del self._under_way[entry]
+        del self._in_flight[entry]
         self.held_bytes -= entry.size
 
     def refuse_all(self, error: Refused | None = None) -> None:
@@ -188,7 +188,7 @@ class Batcher:
         self.held_bytes -= self.bytes
         self.bytes = 0
         for pending in waiting:
-            pending.settle(error or NoLeader("this node is not the leader"))
+            pending.resolve(error or NoLeader("this node is not the leader"))
 
 
 def _numbered(parts: list[Pending], first: int, after: int) -> Iterator[tuple[int, Command]]:

@@ -19,7 +19,7 @@ from ..raft.core import RaftCore
 from ..runtime import clock
 from ..state.machine import StateMachine
 
-JUDGE_S = 1.0
+CHECK_S = 1.0
 FORGET_S = 5.0
 """Age at which a reading of another node's clock stops counting."""
 
@@ -58,8 +58,8 @@ class Clocks:
         self._low_ms = -math.inf
         self._high_ms = math.inf
         """Bounds that clamp the own clock to the median, in ms ahead of the monotonic clock."""
-        self._judge_at = float("-inf")
-        self._told_ms: int | None = None
+        self._check_at = float("-inf")
+        self._reported_ms: int | None = None
         """The log time that was applied last."""
         self._log_ahead_ms = 0
         """Log time, as ms ahead of the monotonic clock."""
@@ -80,13 +80,13 @@ class Clocks:
         """Return the current log time; at feature level 1, wall time."""
         if self._machine.feature_level < levels.LOG_TIME:
             return self.wall_ms()
-        now_ms, told_ms = int(clock.now() * 1000), self._machine.log_time
-        if told_ms != self._told_ms:
-            is_ahead = told_ms > now_ms + self._log_ahead_ms
+        now_ms, reported_ms = int(clock.now() * 1000), self._machine.log_time
+        if reported_ms != self._reported_ms:
+            is_ahead = reported_ms > now_ms + self._log_ahead_ms
             # A leader's own ticks are applied late: following them would lose that time.
-            if self._told_ms is None or is_ahead or not self._core.is_leader:
-                self._log_ahead_ms = told_ms - now_ms
-            self._told_ms = told_ms
+            if self._reported_ms is None or is_ahead or not self._core.is_leader:
+                self._log_ahead_ms = reported_ms - now_ms
+            self._reported_ms = reported_ms
         return now_ms + self._log_ahead_ms
 
     def offsets_ms(self) -> dict[str, int]:
@@ -116,17 +116,17 @@ class Clocks:
             self._readings[peer].hear(ahead_ms, now)
         else:
             self._readings[peer] = Reading(ahead_ms, now)
-        self._judge(now)
+        self._check(now)
 
     def poll(self, now: float) -> None:
-        """Track log time, and recompute the median every `JUDGE_S`."""
+        """Track log time, and recompute the median every `CHECK_S`."""
         self.log_ms()
-        if now < self._judge_at:
+        if now < self._check_at:
             return
-        self._judge_at = now + JUDGE_S
-        self._judge(now)
+        self._check_at = now + CHECK_S
+        self._check(now)
 
-    def _judge(self, now: float) -> None:
+    def _check(self, now: float) -> None:
         """Drop stale readings, and recompute the bounds of the median."""
         members = {member.id for member in self._core.members.newest.members}
         for peer, reading in list(self._readings.items()):

@@ -72,7 +72,7 @@ class FollowerLag:
         size = in_log if is_in_log else max(in_log, self._bytes - mark.bytes_before)
         return Behind(has, int((clock.now() - mark.at) * 1000), size)
 
-    def told(self) -> Reach:
+    def own_reach(self) -> Reach:
         """Return this node's part of a report."""
         core = self._core
         found = {member.id: self.behind(member.id) for member in core.members.newest.members}
@@ -99,12 +99,12 @@ class FollowerLag:
         """Return the number of marks that begin at or before a Raft index."""
         return bisect_right(self._marks, index, key=attrgetter("first_index"))
 
-    def _date_back(self, told: Mark) -> None:
+    def _date_back(self, reported: Mark) -> None:
         """Adopt a leader's mark, if this node has none for that entry or saw the entry late."""
-        count = self._marks_until(told.first_index)
-        if not count or self._marks[count - 1].at > told.at + LATE_S:
-            earlier = (mark._replace(at=min(mark.at, told.at)) for mark in self._marks[:count])
-            self._marks[:count] = [*earlier, told]
+        count = self._marks_until(reported.first_index)
+        if not count or self._marks[count - 1].at > reported.at + LATE_S:
+            earlier = (mark._replace(at=min(mark.at, reported.at)) for mark in self._marks[:count])
+            self._marks[:count] = [*earlier, reported]
 
 
 def _thinned(marks: list[Mark], now: float) -> list[Mark]:

@@ -163,7 +163,7 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     members = bootstrapped_anew(before, cluster, folder.node_id, folder.disk_id)
     origin = folder.node_id, folder.disk_id, done.last_index, done.last_term
     succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
-    machine.settle(index, succeeding(members, succession if done.fences else None))
+    machine.apply_membership(index, succeeding(members, succession if done.fences else None))
     machine.cluster_id = done.new_cluster_id
     # Clients keep using ids that the old cluster issued: these must not be issued again.
     machine.producers.next_id += GIVEN_SINCE

@@ -8,7 +8,7 @@ so far (`Watch.checked_to`). Then, in the turn that proposes it, against the rec
 and the entries in flight. Apply may still accept or refuse those entries, so if one has a matching
 record the command waits until it is applied. `matching.py` bounds and shares that work.
 
-Other refusals before proposal take the same path (`UnlessRepeat`), because the command may be a
+Other refusals before proposal take the same path (`UnlessDuplicate`), because the command may be a
 duplicate of one in flight.
 """
 
@@ -31,8 +31,8 @@ from ..state.commands import (
     HoldBatch,
     Transact,
 )
+from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.machine import StateMachine
-from ..state.repeats import FirstReceipt, may_be_repeat
 from ..state.stream import Stream
 from ..state.transactions import blame
 from .matching import Excluded, Group, Matcher
@@ -84,7 +84,7 @@ class Watch:
 class Guard:
     """All conditions of one command, and how far they have been checked.
 
-    `judge` returns HOLDS only if no applied record and no command ahead of it violates a condition.
+    `check` returns HOLDS only if no applied record and no command ahead of it violates a condition.
     """
 
     def __init__(
@@ -106,19 +106,19 @@ class Guard:
         self._group: Group
 
     def join(self, matcher: Matcher) -> None:
-        """Share the matching with the other waiting commands; call it before `judge`."""
+        """Share the matching with the other waiting commands; call it before `check`."""
         self._matcher = matcher
         watches = self.watches.values()
         self._group = matcher.join({watch.stream.id: [*watch.conditions] for watch in watches})
 
-    def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
+    def check(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
         """Check the command against the state and `ahead`, the commands after `cleared`."""
         if not self._knows_all():
             return Verdict.WAIT  # the entries of an earlier leader are not in `ahead`
         # Duplicates are not left to apply, nor is a refused key or sequence: the commands ahead may
         # change how apply treats them, and it would write the records with no condition checked.
-        if isinstance(repeat := self._machine.repeat_of(self._command), FirstReceipt):
-            return repeat
+        if isinstance(duplicate := self._machine.duplicate_of(self._command), FirstReceipt):
+            return duplicate
         try:
             for watch in self.watches.values():
                 if (verdict := self._follow(watch)) is not Verdict.HOLDS:
@@ -141,7 +141,7 @@ class Guard:
         while watch.conditions and watch.checked_to < stream.next_offset:
             if not self._matcher.spend(1):
                 return Verdict.BEHIND
-            batches = self._machine.recent.newest(stream.id, watch.checked_to, _LOOK_BYTES)
+            batches = self._machine.cache.newest(stream.id, watch.checked_to, _LOOK_BYTES)
             if not batches:
                 return Verdict.LOOK_AGAIN
             for batch in batches:
@@ -166,11 +166,11 @@ class Guard:
             is_watched = any(whole_of(name) == command.name for name in self.watches)
             return Verdict.WAIT if is_watched else Verdict.HOLDS
         if isinstance(command, EndTransaction):
-            linked = self._machine.held.asides_of(command.producer[0])
-            if any(name in self.watches for name in linked):
+            staged = self._machine.open_transactions.staged_of(command.producer[0])
+            if any(name in self.watches for name in staged):
                 return Verdict.WAIT  # its staged records are only in files
             # Its held batches can still change, so they are matched once it is applied.
-            appends = self._machine.held.appends_of(command.producer[0])
+            appends = self._machine.open_transactions.appends_of(command.producer[0])
             is_watched = any(append.stream in self.watches for append in appends)
             return Verdict.BEHIND if is_watched else Verdict.HOLDS
         for at, append in enumerate(appends_of(command)):
@@ -188,7 +188,7 @@ class Guard:
         return Verdict.HOLDS if matches.keys().isdisjoint(watch.conditions.keys()) else Verdict.WAIT
 
 
-class UnlessRepeat:
+class UnlessDuplicate:
     """A guard that refuses a command only once it is certain not to be a duplicate.
 
     A duplicate is served from the state and writes nothing to the log, so it succeeds even when
@@ -200,14 +200,14 @@ class UnlessRepeat:
     def __init__(
         self,
         command: Command,
-        judge_new: Callable[[], Refused | Verdict],
+        check_new: Callable[[], Refused | Verdict],
         machine: StateMachine,
         *,
         knows_all: Callable[[], bool],
     ) -> None:
-        """`judge_new` returns the current verdict on the command, if it is not a duplicate."""
+        """`check_new` returns the current verdict on the command, if it is not a duplicate."""
         self._command = command
-        self._judge_new = judge_new
+        self._check_new = check_new
         self._machine = machine
         self._knows_all = knows_all
         self._newest: int | None = None
@@ -216,22 +216,22 @@ class UnlessRepeat:
     def join(self, matcher: Matcher) -> None:
         """Do nothing: this guard matches no records."""
 
-    def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
+    def check(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
         """Check the command against the state and `ahead`, the numbered commands in flight."""
         if not self._knows_all():
             return Verdict.WAIT  # the stream may have been deleted and recreated since
-        repeat = self._machine.repeat_of(self._command)
-        if isinstance(repeat, FirstReceipt):
-            return repeat
+        duplicate = self._machine.duplicate_of(self._command)
+        if isinstance(duplicate, FirstReceipt):
+            return duplicate
         # The original may be in flight. Wait only for the commands that were ahead at first, or a
         # busy leader would never decide.
-        if may_be_repeat(self._command):
+        if may_be_duplicate(self._command):
             numbers = [number for number, _ in ahead]
             if self._newest is None:
                 self._newest = max(numbers, default=0)
             if numbers and numbers[0] <= self._newest:
                 return Verdict.WAIT
-        return self._judge_new()
+        return self._check_new()
 
 
 def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:

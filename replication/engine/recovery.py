@@ -16,9 +16,9 @@ from ..config import ReplicaConfig
 from ..raft.members import Config, Member, Members, decode_config
 from ..raft.upstream import COMMAND, MEMBERS
 from ..state import sections as snapshot
+from ..state.batch_cache import BatchCache
 from ..state.commands import InitCluster, decode_commands
 from ..state.machine import StateMachine
-from ..state.recent import Recent
 from ..streams.disk.stream_files import StreamFiles
 from ..streams.indexes.files import IndexFiles
 from ..streams.snapshots.staging import finish_install, is_fetching
@@ -85,7 +85,7 @@ def _recover(
     config: ReplicaConfig, folder: DataFolder, streams: StreamFiles, files: FileSystem
 ) -> Recovered:
     limits = config.limits
-    machine = StateMachine(Recent(limits.cache_bytes), limits.unwritten_bytes)
+    machine = StateMachine(BatchCache(limits.cache_bytes), limits.unwritten_bytes)
     finish_install(files, folder)
     sections = checkpoint.load(files, folder.path)
     states = snapshot.restore(sections, machine) if sections is not None else {}

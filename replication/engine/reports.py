@@ -21,7 +21,7 @@ from ..streams.snapshots.neighbours import Distant
 from .clocks import Clocks
 from .follower_lag import FollowerLag
 
-TELL_S = 1.0
+REPORT_S = 1.0
 SILENT_S = 3.0
 """Time without a report after which a node is silent."""
 LEADERLESS_S = 5.0
@@ -67,7 +67,7 @@ class Reports:
         self._repairs = repairs
         self._lag = lag
         self._heard: dict[str, Heard] = {}
-        self._tell_at = float("-inf")
+        self._report_at = float("-inf")
         self._led_at = clock.now()
         """Time at which this node last heard a leader, or started."""
 
@@ -126,9 +126,9 @@ class Reports:
         """Record a peer's hello, and send it a first report."""
         # Builds below feature level 2 send no reports, so they never count as silent.
         self._heard[peer] = Heard(clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf)
-        self.tell(peer)
+        self.send_report(peer)
 
-    def tell(self, peer: str) -> None:
+    def send_report(self, peer: str) -> None:
         """Send a report to `peer`, if it is connected and its build understands reports."""
         heard = self._heard.get(peer)
         if heard is None or heard.at == math.inf or not self._core.is_connected(peer):
@@ -138,7 +138,7 @@ class Reports:
             echo = heard.report.sent_us, max(0, now_us - _us(heard.at))
         members = self._core.members
         ids = tuple(member.id for member in members.newest.members)
-        listed, reach = (members.index, ids), self._lag.told()
+        listed, reach = (members.index, ids), self._lag.own_reach()
         report = Report(self._clocks.own_ms(), self._health(), now_us, echo, listed, reach)
         self._core.gate.post(peer, report)
 
@@ -159,20 +159,20 @@ class Reports:
         if report.reach is not None:
             self._lag.heard(peer, report.reach)
             if is_first or report.echo is None:
-                self.tell(peer)  # both know the round trip before either fetches a snapshot
+                self.send_report(peer)  # both know the round trip before either fetches a snapshot
 
     def hurry(self) -> None:
         """Make the next poll send the reports."""
-        self._tell_at = float("-inf")
+        self._report_at = float("-inf")
 
     def poll(self, now: float) -> None:
         """Send the reports if they are due; called periodically."""
-        if now >= self._tell_at:
-            self._tell_at = now + TELL_S
+        if now >= self._report_at:
+            self._report_at = now + REPORT_S
             self._led_at = max(self._led_at, now - self._core.silence_s())
             self._core.members.is_leaderless = self._led_at < now - LEADERLESS_S
             for peer in sorted(self._heard):
-                self.tell(peer)
+                self.send_report(peer)
 
 
 def _us(seconds: float) -> int:

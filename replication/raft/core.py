@@ -38,7 +38,7 @@ from .journal import RaftJournal
 from .leading import Leading
 from .members import Config, Members, encode_config, is_one_step, next_step
 from .messages import Message, TimeoutNow
-from .progress import HandOver, Progress
+from .progress import LeadershipTransfer, Progress
 from .upstream import CANDIDATE, COMMAND, FOLLOWER, MEMBERS
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class RaftCore(Leading):
         self._waiting: dict[int, Proposal] = {}
         """Proposals that are not applied yet, by Raft index."""
         self._notice_at: float | None = None
-        self._handing_over: HandOver | None = None
+        self._transfer: LeadershipTransfer | None = None
         self._has_next_step = False
         """True if a learner is to be promoted, or a member has another disk than the log names."""
         super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
@@ -94,14 +94,14 @@ class RaftCore(Leading):
     # ---- proposals
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """True during a leadership transfer: proposals stop so that the successor can catch up."""
-        return self._handing_over is not None
+        return self._transfer is not None
 
     def propose(self, command: bytes, proposal: Proposal) -> int:
         """Append `command` as the next entry and return its Raft index. On the leader only."""
         assert self.is_leader
-        assert not self.is_handing_over
+        assert not self.is_transferring
         index = self._wal.last_index + 1
         self.journal.add(COMMAND + command, index, self._term)
         self._waiting[index] = proposal
@@ -113,17 +113,17 @@ class RaftCore(Leading):
         """True if more than one entry proposed here is in flight."""
         return len(self._waiting) > 1
 
-    def read_index(self, answer: Callable[[int | None], None]) -> None:
-        """Call `answer` with a Raft index covering all acknowledged writes; None if not leader."""
+    def read_index(self, callback: Callable[[int | None], None]) -> None:
+        """Pass `callback` a Raft index covering all acknowledged writes; None if not leader."""
         if not self.is_leader or self._noop_index is None:
-            answer(None)
+            callback(None)
             return
         # Until this term's no-op is committed, the commit index may lag behind the previous
         # leader's (Raft, section 8).
-        self._reads.add(max(self._commit, self._noop_index), self._sequence, answer)
+        self._reads.add(max(self._commit, self._noop_index), self._sequence, callback)
         self._kick = True
 
-    def hand_over(self, peer: str | None = None) -> bool:
+    def hand_off_leadership(self, peer: str | None = None) -> bool:
         """Stop accepting proposals, and transfer leadership once the target has the whole log.
 
         The target is `peer`, else the most advanced follower, preferring one that is not drained.
@@ -136,7 +136,9 @@ class RaftCore(Leading):
             candidates,
             key=lambda node: (not self._is_drained(node), self._progress[node].acked, node.id),
         )
-        self._handing_over = HandOver(target, clock.now() + self.timing.election_timeout_s_max)
+        self._transfer = LeadershipTransfer(
+            target, clock.now() + self.timing.election_timeout_s_max
+        )
         return True
 
     def successor(self) -> str | None:
@@ -195,15 +197,17 @@ class RaftCore(Leading):
             proposal.applied(result)
 
     def _leadership_lost(self) -> None:
-        is_planned = self._handing_over is not None and self._handing_over.sent
+        is_planned = self._transfer is not None and self._transfer.sent
         event = "transferred leadership" if is_planned else "lost leadership"
         logger.log(
             logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._term}
         )
         # Not the current time: a frozen leader finds out long after another has taken over.
-        answers = sorted([clock.now(), *(self._responded.get(node, 0.0) for node in self._others)])
-        self._led_at = max(self._led_at, answers[(len(answers) - 1) // 2])
-        self._handing_over = self._notice_at = None
+        reply_times = sorted(
+            [clock.now(), *(self._responded.get(node, 0.0) for node in self._others)]
+        )
+        self._led_at = max(self._led_at, reply_times[(len(reply_times) - 1) // 2])
+        self._transfer = self._notice_at = None
         self._progress = {}
         self._reads.fail()
         waiting, self._waiting = self._waiting, {}
@@ -217,7 +221,7 @@ class RaftCore(Leading):
 
         Without the no-op, an uncommitted change of an earlier leader could still win against ours.
         """
-        if not self.is_leader or self._noop_index is None or self._handing_over is not None:
+        if not self.is_leader or self._noop_index is None or self._transfer is not None:
             return False
         return bool(self._applied >= max(self.members.index, self._noop_index))
 
@@ -269,8 +273,8 @@ class RaftCore(Leading):
         step = next_step(self.members.newest, self._disk_ids, lambda _: True)
         self._has_next_step = step is not None
         self.on_durable()
-        if self._handing_over is not None and self._handing_over.target not in self._others:
-            self._handing_over = None
+        if self._transfer is not None and self._transfer.target not in self._others:
+            self._transfer = None
 
     def _is_caught_up(self, peer: str) -> bool:
         progress = self._progress.get(self._node(peer))
@@ -281,7 +285,7 @@ class RaftCore(Leading):
 
     def _is_needed(self, node: Node) -> bool:
         """Return whether appends wait for `node`, as they also do for a transfer's target."""
-        is_target = self._handing_over is not None and self._handing_over.target == node
+        is_target = self._transfer is not None and self._transfer.target == node
         return is_target or super()._is_needed(node)
 
     def _may_be_promoted(self, peer: str) -> bool:
@@ -305,7 +309,7 @@ class RaftCore(Leading):
 
     def has_work(self) -> bool:
         """Return whether a tick would do something now, timers aside."""
-        if super().has_work() or self._kick or self._handing_over is not None:
+        if super().has_work() or self._kick or self._transfer is not None:
             return True
         if not self.is_leader:
             return False
@@ -317,7 +321,7 @@ class RaftCore(Leading):
         if self.members.fenced_by is not None:
             self._retire()
         committed = self._commit
-        if self._is_stock_tick_due():
+        if self._is_upstream_tick_due():
             super()._onTick(0.0)
         if not self.is_leader:
             return
@@ -330,8 +334,8 @@ class RaftCore(Leading):
             self._reads.check(self._echoed, self._quorum)
         if self._has_next_step:
             self._change_by_itself()
-        if self._handing_over is not None:
-            self._hand_over_when_ready(self._handing_over)
+        if self._transfer is not None:
+            self._transfer_when_ready(self._transfer)
 
     tick = _onTick
     """Run the timers that are due, and act on the messages since the last tick."""
@@ -341,7 +345,7 @@ class RaftCore(Leading):
         self._SyncObj__setState(FOLLOWER)
         self._leader, self.synced = None, False
 
-    def _is_stock_tick_due(self) -> bool:
+    def _is_upstream_tick_due(self) -> bool:
         """Return whether pysyncobj has timers, votes, commits or apply to do; usually not."""
         if super().has_work():
             return True
@@ -355,15 +359,20 @@ class RaftCore(Leading):
             self._kick, self._resume_at = False, float("inf")
             for node in self._progress:
                 self._replicate(node, heartbeat=round_needed)
-            if all(progress.told_commit >= self._commit for progress in self._progress.values()):
+            if all(
+                progress.notified_commit >= self._commit for progress in self._progress.values()
+            ):
                 self._notice_at = None
         if self._notice_at is not None and clock.now() >= self._notice_at:
             self._notice_at = None
-            self._tell_commit()
+            self._notify_commit()
 
-    def _hand_over_when_ready(self, hand_over: HandOver) -> None:
-        if clock.now() > hand_over.until:
-            self._handing_over = None
-        elif not hand_over.sent and self._progress[hand_over.target].acked == self._wal.last_index:
-            hand_over.sent = True
-            self.gate.post(hand_over.target.id, TimeoutNow(self._term))
+    def _transfer_when_ready(self, hand_off_leadership: LeadershipTransfer) -> None:
+        if clock.now() > hand_off_leadership.until:
+            self._transfer = None
+        elif (
+            not hand_off_leadership.sent
+            and self._progress[hand_off_leadership.target].acked == self._wal.last_index
+        ):
+            hand_off_leadership.sent = True
+            self.gate.post(hand_off_leadership.target.id, TimeoutNow(self._term))

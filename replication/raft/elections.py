@@ -31,7 +31,7 @@ from .gate import Gate
 from .journal import RaftJournal
 from .members import Members
 from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteRequest
-from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, Stock
+from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, UpstreamField
 
 RANKS = 4
 """Slots between the shortest and the longest election timeout, one for each rank."""
@@ -67,24 +67,24 @@ class Elections(SyncObj):  # type: ignore[misc]
     once, and term and vote are durable before any peer sees them.
     """
 
-    _term = Stock[int]("raftCurrentTerm")
-    _voted_for = Stock["str | None"]("votedForNodeId")
-    _state = Stock[int]("raftState")
-    _leader = Stock["Node | None"]("raftLeader")
-    _deadline = Stock[float]("raftElectionDeadline")
-    _commit = Stock[int]("raftCommitIndex")
-    _leader_commit = Stock[int]("leaderCommitIndex")
-    _applied = Stock[int]("raftLastApplied")
-    _next = Stock["dict[Node, int]"]("raftNextIndex")
-    _match = Stock["dict[Node, int]"]("raftMatchIndex")
-    _responded = Stock["dict[Node, float]"]("lastResponseTime")
-    _others = Stock["set[Node]"]("otherNodes")
-    _connected = Stock["set[Node]"]("connectedNodes")
-    _transfer_pending = Stock[bool]("transferInProgress")
-    _noop_index = Stock["int | None"]("noopIDx")
-    _stock_log = Stock[RaftJournal]("raftLog")
-    _next_heartbeat = Stock[float]("newAppendEntriesTime")
-    _need_dump = Stock[bool]("needLoadDumpFile")
+    _term = UpstreamField[int]("raftCurrentTerm")
+    _voted_for = UpstreamField["str | None"]("votedForNodeId")
+    _state = UpstreamField[int]("raftState")
+    _leader = UpstreamField["Node | None"]("raftLeader")
+    _deadline = UpstreamField[float]("raftElectionDeadline")
+    _commit = UpstreamField[int]("raftCommitIndex")
+    _leader_commit = UpstreamField[int]("leaderCommitIndex")
+    _applied = UpstreamField[int]("raftLastApplied")
+    _next = UpstreamField["dict[Node, int]"]("raftNextIndex")
+    _match = UpstreamField["dict[Node, int]"]("raftMatchIndex")
+    _responded = UpstreamField["dict[Node, float]"]("lastResponseTime")
+    _others = UpstreamField["set[Node]"]("otherNodes")
+    _connected = UpstreamField["set[Node]"]("connectedNodes")
+    _transfer_pending = UpstreamField[bool]("transferInProgress")
+    _noop_index = UpstreamField["int | None"]("noopIDx")
+    _upstream_log = UpstreamField[RaftJournal]("raftLog")
+    _next_heartbeat = UpstreamField[float]("newAppendEntriesTime")
+    _need_dump = UpstreamField[bool]("needLoadDumpFile")
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         super().__init__(self._node(self.node_id), [], conf, transport=gate)
         self._poller = _NoSockets()
         self._need_dump = False
-        self._stock_log = journal
+        self._upstream_log = journal
         self._term, self._voted_for = journal.getCurrentTerm(), journal.getVotedForNodeId()
         self._applied = self._commit = applied_index
         gate.voter_of = self._voter_asked

@@ -34,7 +34,7 @@ class Machine(Protocol):
     def apply(self, index: int, term: int, command: memoryview | None) -> Any:
         """Apply one committed entry and return its result; `command` is None for Raft's own."""
 
-    def settle(self, index: int, config: Config) -> None:
+    def apply_membership(self, index: int, config: Config) -> None:
         """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
 
 
@@ -258,8 +258,8 @@ class Following(Elections):
         payload = entry.payload
         command = memoryview(payload)[1:] if payload[:1] == COMMAND else None
         if payload[:1] == MEMBERS:
-            self.machine.settle(entry.index, decode_config(payload[1:]))
-            self.members.settle(entry.index)
+            self.machine.apply_membership(entry.index, decode_config(payload[1:]))
+            self.members.mark_applied(entry.index)
         result = self.machine.apply(entry.index, entry.term, command)
         self._applied = entry.index
         self.applied_bytes += len(payload)

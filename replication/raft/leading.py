@@ -74,7 +74,7 @@ class Leading(Following):
         """Sequence number of the newest message that expects a reply."""
         return self._sequence
 
-    def all_answered(self, sequence: int) -> bool:
+    def all_replied(self, sequence: int) -> bool:
         """Return whether every other member has replied to a message newer than `sequence`."""
         return all(progress.sequence > sequence for progress in self._progress.values())
 
@@ -191,7 +191,7 @@ class Leading(Following):
                 self._term, self._sequence, commit, start - 1, prev_term, packed
             )
             self._next[node] = start + len(entries)
-            progress.told_commit = commit
+            progress.notified_commit = commit
             self.gate.post(node.id, message)
             heartbeat = False
 
@@ -208,12 +208,12 @@ class Leading(Following):
         journal = self.journal
         if start > self._wal.last_index or (progress.is_full and not self._feeds_full(progress)):
             return []
-        is_under_way = start > progress.acked + 1
-        if is_under_way and journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
+        is_in_flight = start > progress.acked + 1
+        if is_in_flight and journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
             return []
         now, is_paced = clock.now(), start <= self._commit and not self._is_needed(node)
         due = self._paced_at(progress.pace, now) if is_paced else now
-        if is_under_way and node in self._learners:
+        if is_in_flight and node in self._learners:
             # A nearby learner replies at once. A remote one gets fewer, larger messages: cheaper.
             is_small = journal.bytes_between(start - 1, journal.last_index) < BATCH_BYTES
             due = max(due, progress.sent_at + GATHER_S) if is_small else due
@@ -272,13 +272,13 @@ class Leading(Following):
             self._packed = (*key, packed)
         return packed
 
-    def _tell_commit(self) -> None:
+    def _notify_commit(self) -> None:
         commit = min(self._commit, self._wal.durable_index)
         notice = CommitNotice(self._term, commit, self.journal.term_at(commit))
         for node, progress in self._progress.items():
             # A follower that was not sent that entry yet would only drop the notice.
-            if progress.told_commit < commit < self._next[node] and node in self._connected:
-                progress.told_commit = commit
+            if progress.notified_commit < commit < self._next[node] and node in self._connected:
+                progress.notified_commit = commit
                 self.gate.post(node.id, notice)
 
     def _echoed(self, sequence: int) -> int:

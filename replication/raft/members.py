@@ -218,7 +218,7 @@ class Members:
         """The cluster's level as of the applied index; a build without it cannot take part."""
         self.changes = 0
         """Counter that rises with every change of the actual or possible members."""
-        self._told: dict[str, tuple[int, tuple[str, ...]]] = {}
+        self._reported: dict[str, tuple[int, tuple[str, ...]]] = {}
         """Raft index and member ids of each peer's newest config, by peer."""
         self.is_leaderless = False
         """True if this node has not heard from a leader for a long time."""
@@ -305,12 +305,12 @@ class Members:
             return True
         applied = self._history[0][0] if self._history else 1
         return self.newest.get(node) is not None or any(
-            index >= applied and node in ids for index, ids in self._told.values()
+            index >= applied and node in ids for index, ids in self._reported.values()
         )
 
     def hear(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
         """Record the member `ids` in an admitted `peer`'s config at Raft index `index`."""
-        self._told[peer] = index, ids
+        self._reported[peer] = index, ids
 
     def add(self, index: int, config: Config) -> None:
         self.bootstrap_index = self.bootstrap_index or index
@@ -325,12 +325,12 @@ class Members:
         self.changes += 1
         return True
 
-    def settle(self, index: int) -> None:
+    def mark_applied(self, index: int) -> None:
         """Drop the configs before the applied one at `index`: no truncation can bring them back."""
         before = len(self._history)
         self._history = [each for each in self._history if each[0] >= index]
         self.changes += len(self._history) < before
-        self._told.clear()  # a reporter may have been removed; the others report again
+        self._reported.clear()  # a reporter may have been removed; the others report again
 
 
 def next_step(

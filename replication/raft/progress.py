@@ -40,7 +40,7 @@ class Progress:
     """Number of the newest message that the follower has replied to."""
     rewound_at: int = -1
     """Newest message number at the last rewind; rejections up to it are already handled."""
-    told_commit: int = 0
+    notified_commit: int = 0
     """Newest commit index sent to the follower."""
     is_short: bool = False
     """True if the follower's disk is below its reserve."""
@@ -64,7 +64,7 @@ class SnapshotMark:
 
 
 @dataclass(slots=True)
-class HandOver:
+class LeadershipTransfer:
     """A leadership transfer in progress; no proposals are accepted meanwhile."""
 
     target: Node

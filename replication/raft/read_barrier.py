@@ -13,7 +13,7 @@ from .core import RaftCore
 from .gate import Gate
 from .messages import ReadIndexReply, ReadIndexRequest
 
-Answer = Callable[["int | None"], None]
+OnReadIndex = Callable[["int | None"], None]
 
 ASK_AGAIN_S = 0.25
 """Time after which a request is repeated: it may be lost with a connection or a leader."""
@@ -31,17 +31,17 @@ class ReadBarrier:
         self._asked_at = 0.0
         self._asked: str | None = None
         """The leader at the time of the last request."""
-        self._asking: list[Answer] = []
-        self._next: list[Answer] = []
+        self._asking: list[OnReadIndex] = []
+        self._next: list[OnReadIndex] = []
 
     @property
     def is_asked(self) -> bool:
         """True if a read waits."""
         return bool(self._asking or self._next)
 
-    def ask(self, answer: Answer) -> None:
-        """Call `answer` with a Raft index covering all acknowledged writes; None if no leader."""
-        self._next.append(answer)
+    def ask(self, callback: OnReadIndex) -> None:
+        """Call `callback` with a Raft index covering all acknowledged writes; None if no leader."""
+        self._next.append(callback)
         self.poll()
 
     def poll(self) -> None:
@@ -70,16 +70,16 @@ class ReadBarrier:
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
         """Respond to a follower's request."""
 
-        def answer(index: int | None) -> None:
+        def callback(index: int | None) -> None:
             self._gate.post(peer, ReadIndexReply(message.request, index))
 
-        self._core.read_index(answer)
+        self._core.read_index(callback)
 
     def on_reply(self, reply: ReadIndexReply) -> None:
         if not self._first_request <= reply.request <= self._request:
             return
         if reply.index is None and reply.request != self._request:
             return  # a newer request is in flight, maybe to another leader
-        answered, self._asking = self._asking, []
-        for answer in answered:
-            answer(reply.index)
+        completed, self._asking = self._asking, []
+        for callback in completed:
+            callback(reply.index)

@@ -10,20 +10,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-Answer = Callable[["int | None"], None]
+OnReadIndex = Callable[["int | None"], None]
 
 
 class ReadGate:
     """The pending reads of one term as leader. Their callbacks must not raise."""
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[int, int, Answer]] = []
+        self.waiting: list[tuple[int, int, OnReadIndex]] = []
         self._round: int | None = None
         """Number of the newest round's first message; reads added since need another round."""
 
-    def add(self, index: int, sequence: int, answer: Answer) -> None:
-        """Wait for replies to messages newer than `sequence`, then call `answer` with `index`."""
-        self.waiting.append((index, sequence, answer))
+    def add(self, index: int, sequence: int, callback: OnReadIndex) -> None:
+        """Wait for replies to messages newer than `sequence`, then call `callback` with `index`."""
+        self.waiting.append((index, sequence, callback))
 
     def start_round(self, sequence: int) -> bool:
         """Return True if no round in flight covers all waiting reads; the caller then sends one."""
@@ -40,12 +40,12 @@ class ReadGate:
             if not quorum(echoed(sequence)):
                 break
             done += 1
-        answered, self.waiting = self.waiting[:done], self.waiting[done:]
-        for index, _, answer in answered:
-            answer(index)
+        completed, self.waiting = self.waiting[:done], self.waiting[done:]
+        for index, _, callback in completed:
+            callback(index)
 
     def fail(self) -> None:
         """Complete all reads with None: a round is valid only for one term as leader."""
         waiting, self.waiting, self._round = self.waiting, [], None
-        for _, _, answer in waiting:
-            answer(None)
+        for _, _, callback in waiting:
+            callback(None)

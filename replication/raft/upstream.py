@@ -69,7 +69,7 @@ class Peer(Node):  # type: ignore[misc]
     id = property(attrgetter("_id"))
 
 
-class Stock(property, Generic[T]):
+class UpstreamField(property, Generic[T]):
     """A private field of SyncObj under a name of ours.
 
     A property over `attrgetter` runs no Python code when it is read, a hundred times a tick.
@@ -86,7 +86,7 @@ class Stock(property, Generic[T]):
     if TYPE_CHECKING:
 
         @overload
-        def __get__(self, instance: None, owner: type) -> Stock[T]: ...
+        def __get__(self, instance: None, owner: type) -> UpstreamField[T]: ...
         @overload
         def __get__(self, instance: Any, owner: type | None = None) -> T: ...
         def __get__(self, instance: Any, owner: type | None = None) -> Any: ...

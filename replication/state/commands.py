@@ -20,8 +20,8 @@ from ...storage.batches.codec import CODEC_NONE
 from ...storage.numbers import NUMBER_MAX, Number
 from ..errors import BadEntry, InvalidRequest
 from ..levels import Level
+from ..model.group_metadata import Committer, GroupMetadata
 from ..model.partitions import PARTITIONS_MAX
-from ..model.rosters import Committer, Roster
 from ..model.types import DoneJobs, LeasedJobs, ReturnedJobs
 from .compacted_run import CompactedRun
 from .tokens import Token
@@ -37,7 +37,7 @@ _Codec: TypeAlias = Annotated[int, Meta(ge=0, le=2**8 - 1)]
 _Partitions: TypeAlias = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
 _Holder: TypeAlias = tuple[Number, _Epoch]
 """A producer's id and epoch."""
-Part: TypeAlias = tuple[str, int | str]
+WriteId: TypeAlias = tuple[str, int | str]
 """A batch's stream and sequence, or a group and the stream in which it commits an offset."""
 
 
@@ -303,9 +303,9 @@ class PutGroup(msgspec.Struct, frozen=True, array_like=True, tag=30):
     """Replace a Kafka group's metadata. This and the next four commands need feature level 6."""
 
     name: str
-    roster: Roster
+    metadata: GroupMetadata = msgspec.field(name="roster")
     removed: list[str] | None
-    """Ids of the members to remove, if `roster` lists only new and changed ones; else None."""
+    """Ids of the members to remove, if `metadata` lists only new and changed ones; else None."""
     timestamp: Timestamp
 
 
@@ -324,14 +324,14 @@ class HoldOffsets(msgspec.Struct, frozen=True, array_like=True, tag=32):
 
 class RefuseParts(msgspec.Struct, frozen=True, array_like=True, tag=33):
     producer: _Holder
-    parts: list[Part]
+    parts: list[WriteId]
     error: tuple[int, str]
     is_final: bool
     timestamp: Timestamp
 
 
 class EndTransaction(msgspec.Struct, frozen=True, array_like=True, tag=34):
-    """Commit or abort an open Kafka transaction (`kafka/held.py`)."""
+    """Commit or abort an open Kafka transaction (`kafka/open_transactions.py`)."""
 
     producer: _Holder
     commits: bool

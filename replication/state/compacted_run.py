@@ -34,9 +34,9 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     """Chain digest that the batch after the run carries."""
     first_offset: Number = 0
     """Offset of the first kept record; 0 if there is none, or an older build omitted it."""
-    keeps_places: bool = False
+    keeps_positions: bool = msgspec.field(default=False, name="keeps_places")
     """True if merged records keep their global order positions. From feature level 6 on."""
-    side: Number = 0
+    staging_id: Number = msgspec.field(default=0, name="side")
     """Id of the staging stream if the run materializes a link (no bitmap). From level 6 on."""
 
     @property

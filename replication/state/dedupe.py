@@ -75,7 +75,7 @@ class KeyTable:
             return None
         return known
 
-    def repeat(self, key: str, digest: bytes, log_time: int) -> Appended | Refused | None:
+    def find_duplicate(self, key: str, digest: bytes, log_time: int) -> Appended | Refused | None:
         """Return the first use of `key`, a refusal if that was another batch, or None if new."""
         known = self.find(key, log_time)
         if known is not None and known.digest != digest:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from ...storage.batches.batch import Batch
+from .batch_cache import BatchCache
 from .compacted_run import CompactedRun
-from .recent import Recent
 from .stream import Stream
 
 PendingRun: TypeAlias = tuple[int, CompactedRun]
@@ -45,12 +45,12 @@ class DiskBacklog:
     between nodes, so no command's result may depend on it. While it is full, apply pauses.
     """
 
-    def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
-        self._recent = recent
+    def __init__(self, cache: BatchCache, unwritten_bytes_max: int) -> None:
+        self._cache = cache
         self.unwritten: defaultdict[int, Unwritten] = defaultdict(Unwritten)
         """Applied batches and trims that are not yet written, by stream id."""
         self.unwritten_bytes = 0
-        self.has_unwritten_link = False
+        self.has_unwritten_reference = False
         """True if an unwritten batch is a link, which can only be resolved from the files."""
         self.created: list[Stream] = []
         self.deleted: list[int] = []
@@ -74,14 +74,14 @@ class DiskBacklog:
         # frees.
         runs = self.compactions
         return len(runs) >= COMPACTIONS_MAX and (
-            sum(not run.side for _, run in runs) >= COMPACTIONS_MAX
+            sum(not run.staging_id for _, run in runs) >= COMPACTIONS_MAX
         )
 
     # ---- changes from apply
 
     def add(self, stream: Stream, batch: Batch, *, begins_segment: bool) -> None:
         """Queue a batch; until it is written, readers get it from the cache."""
-        self._recent.add(stream.id, batch)
+        self._cache.add(stream.id, batch)
         unwritten = self.unwritten[stream.id]
         if begins_segment:
             unwritten.runs.append([])
@@ -102,7 +102,7 @@ class DiskBacklog:
     def delete(self, stream: Stream) -> None:
         """Drop a deleted stream's pending work, and queue its files for removal."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
-        self._recent.forget_stream(stream.id)
+        self._cache.forget_stream(stream.id)
         self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes
         self.deleted.append(stream.id)
         self.dropped = True
@@ -112,7 +112,7 @@ class DiskBacklog:
     def take_unwritten(self) -> dict[int, Unwritten]:
         """Return and clear the unwritten work; call `written` once it is in the files."""
         taken, self.unwritten = dict(self.unwritten), defaultdict(Unwritten)
-        self.has_unwritten_link = False
+        self.has_unwritten_reference = False
         return taken
 
     def written(self, taken: dict[int, Unwritten]) -> None:
@@ -120,7 +120,7 @@ class DiskBacklog:
         for stream_id, written in taken.items():
             self.unwritten_bytes -= written.size_bytes
             if written.end_offset is not None:
-                self._recent.written(stream_id, written.end_offset)
+                self._cache.written(stream_id, written.end_offset)
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
         """Drop a stream's runs that are `done`; the next checkpoint deletes the old files."""
@@ -132,5 +132,5 @@ class DiskBacklog:
             else:
                 left.append((of, run))
         self.compactions = left
-        self._recent.swapped(stream_id, end_offset)
+        self._cache.swapped(stream_id, end_offset)
         self.dropped = True

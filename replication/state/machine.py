@@ -3,22 +3,23 @@
 `apply` is the only function that changes them. It runs on the event loop and only in memory: it
 checks a command (duplicates, then limits, then conditions), assigns offsets, builds the batch and
 decides whether it starts a segment. `StreamFiles` writes the batch to the stream's file later;
-until then it is served from `Recent`, and after a crash it is recovered from the write-ahead log.
+until then it is served from `BatchCache`, and after a crash it is recovered from the write-ahead
+log.
 
 Apply is deterministic: no decision depends on a clock, randomness, set order or a local setting. It
 is also total: any committed entry yields a result or a refusal, never an exception.
 
 Large Kafka transactions go through three stages:
 
-- Hold: batches go to a hidden *staging stream* (`side` in the code), one per transaction and
+- Hold: batches go to a hidden *staging stream*, one per transaction and
   partition.
-- Commit: the partition gets a *link* (`storage/batches/link.py`), a reference to a staged segment,
+- Commit: the partition gets a *segment reference* (`storage/batches/segment_reference.py`)
   for each segment of the staging stream.
-- Materialize (`settle`): a segment with the staged batches replaces the link, as in a compaction.
+- Materialize: a segment with the staged batches replaces the reference, as in a compaction.
 
 The disk, checkpoints, snapshots and repair treat a staging stream like any other. It is deleted
-once no open transaction, link or pending run needs it. Pending runs differ between nodes, so no
-decision of apply depends on which staging streams exist.
+once no open transaction, reference or pending run needs it. Pending runs differ between nodes, so
+no decision of apply depends on which staging streams exist.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...storage.batches.batch import build_batch
-from ...storage.batches.codec import CODEC_LINK
-from ...storage.batches.link import link_body
+from ...storage.batches.codec import CODEC_REFERENCE
+from ...storage.batches.segment_reference import reference_body
 from .. import levels
 from ..errors import (
     BeyondHighWatermark,
@@ -63,6 +64,7 @@ from ..model.types import (
 )
 from ..raft.members import Config
 from . import settings as policy
+from .batch_cache import BatchCache
 from .commands import (
     AcquireLease,
     AddPartitions,
@@ -100,54 +102,53 @@ from .commands import (
 from .compacted_run import CompactedRun
 from .dedupe import Appended
 from .disk_backlog import DiskBacklog
+from .duplicates import FirstReceipt, duplicate_of, receipt, transaction_receipt
 from .global_order.positions import order_as_stream
 from .global_order.removals import Removals
 from .groups import GroupTable
 from .index_definitions import INDEXES_MAX, IndexDefinition, refusal_to_replace
 from .jobs.queue import JobQueue, later
-from .kafka.held import HeldTable
-from .kafka.parts import Commit
-from .kafka.rosters import RosterTable
+from .kafka.group_metadata import GroupMetadataTable
+from .kafka.open_transactions import OpenTransactionTable
+from .kafka.transaction import Commit
 from .producers import KAFKA_EPOCH_MAX, ProducerTable, TransactionState
-from .recent import Recent
-from .repeats import FirstReceipt, receipt, repeat_of, transaction_receipt
-from .stream import SEGMENT_BYTES_MAX, Link, Stream, describe
+from .stream import SEGMENT_BYTES_MAX, SegmentReference, Stream, describe
 from .tokens import TokenTable
-from .transactions import Transacted, TransactionTable, Trial
+from .transactions import DryRun, Transacted, TransactionTable
 
 STEP_BACK_MS_MAX = 10_000
 """Largest lag of a new leader's clock for which a stream's timestamps are held constant.
 
 With a larger lag a clock was wrong, and the timestamps do go back.
 """
-LINK_BYTES_MIN = 4 << 20
+REFERENCE_BYTES_MIN = 4 << 20
 """Lower bound on a staging stream's segment size: commit time grows with the segment count."""
-_NO_SIDES: Mapping[str, int] = MappingProxyType({})
+_NO_STAGING: Mapping[str, int] = MappingProxyType({})
 
 
 class StateMachine:
     """All of the replicated state, and a handler for each command that changes it.
 
-    Nodes that have applied the same entries have the same state. Only `backlog`, `recent` and
+    Nodes that have applied the same entries have the same state. Only `backlog`, `cache` and
     `changed` are local to a node, and no handler's result depends on them. The tables (groups,
     producers, open transactions, tokens) enforce their own rules; a handler looks up what a command
     refers to, and updates the tables that it affects.
     """
 
-    def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
-        self.recent = recent
-        self.backlog = DiskBacklog(recent, unwritten_bytes_max)
+    def __init__(self, cache: BatchCache, unwritten_bytes_max: int) -> None:
+        self.cache = cache
+        self.backlog = DiskBacklog(cache, unwritten_bytes_max)
         self.ready = self.backlog.has_room
         """Raft calls this before each entry, and applies none while it returns False."""
         self.streams: dict[str, Stream] = {}
-        self.sides: dict[int, Stream] = {}
+        self.staging_streams: dict[int, Stream] = {}
         """The staging streams of large transactions, by id."""
         self.feature_level = levels.FIRST_LEVEL
         """The level that bounds what apply does and the leader proposes (`levels.py`)."""
         self.log_time = 0
         """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
         self.groups = GroupTable()
-        self.rosters = RosterTable()
+        self.group_metadata = GroupMetadataTable()
         self.producers = ProducerTable()
         self.changed: set[str] = set()
         """Names of streams, and `jobs_name`s, that changed since the engine last woke readers."""
@@ -160,10 +161,14 @@ class StateMachine:
         self.index_changes = 0
         """Counter that increases whenever a secondary index or a stream is created or removed."""
         self.removals = Removals()
-        self.held = HeldTable(
-            self.streams, self.producers, self.rosters, self._write_aside, self._note_unused_sides
+        self.open_transactions = OpenTransactionTable(
+            self.streams,
+            self.producers,
+            self.group_metadata,
+            self._write_staged,
+            self._note_unused_staging,
         )
-        self._has_unused_sides = False
+        self._has_unused_staging = False
         self.applied_index = 0
         self.applied_term = 0
         self.members: Config | None = None
@@ -183,15 +188,15 @@ class StateMachine:
                 self.log_time = max(self.log_time, item.timestamp)
             # Check for duplicates first: a successful append stays a success, whatever changed
             # since.
-            repeat = self.repeat_of(item)
-            done = repeat or self._HANDLERS[type(item)](self, item, index, term)
+            duplicate = self.duplicate_of(item)
+            done = duplicate or self._HANDLERS[type(item)](self, item, index, term)
             results.append(done)
         self.applied_index, self.applied_term = index, term
-        if self._has_unused_sides:
-            self.forget_unused_sides()
+        if self._has_unused_staging:
+            self.drop_unused_staging()
         return results
 
-    def settle(self, index: int, config: Config) -> None:
+    def apply_membership(self, index: int, config: Config) -> None:
         """Apply the membership `config`; its entry, at Raft index `index`, is applied next."""
         self.members, self.members_index = config, index
 
@@ -200,10 +205,10 @@ class StateMachine:
         if self.feature_level < levels.STREAM_EPOCHS:
             return
         self.producers.fork(index)
-        self.held.lose_all()
+        self.open_transactions.lose_all()
         # Kafka consumers then rejoin, and so return to the offsets committed in this data.
-        for group in list(self.rosters.by_group):
-            self.rosters.forget(group)
+        for group in list(self.group_metadata.by_group):
+            self.group_metadata.forget(group)
         for name, stream in self.streams.items():
             epoch = self.first_epochs.of(name, timestamp)
             stream.epochs = stream.epochs.forked(term, epoch, stream.next_offset)
@@ -211,21 +216,21 @@ class StateMachine:
     def set_feature_level(self, level: int) -> None:
         self.feature_level = self.groups.feature_level = self.producers.feature_level = level
 
-    def load_stream(self, stream: Stream, *, is_side: bool) -> None:
-        if is_side:
-            self.sides[stream.id] = stream
+    def load_stream(self, stream: Stream, *, is_staging: bool) -> None:
+        if is_staging:
+            self.staging_streams[stream.id] = stream
         else:
             self.streams[stream.name] = stream
 
-    def with_sides(self) -> list[Stream]:
+    def with_staging_streams(self) -> list[Stream]:
         """Return everything that has files: the streams, then the staging streams."""
-        return [*self.streams.values(), *self.sides.values()]
+        return [*self.streams.values(), *self.staging_streams.values()]
 
     # ---- appends and transactions
 
-    def repeat_of(self, command: Command) -> FirstReceipt | Refused | None:
+    def duplicate_of(self, command: Command) -> FirstReceipt | Refused | None:
         """Return the result of `command` if it duplicates or conflicts with an earlier one."""
-        return repeat_of(
+        return duplicate_of(
             command,
             self.streams,
             self.producers,
@@ -256,10 +261,10 @@ class StateMachine:
         newest = command.max_timestamp
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
         # A commit records a link just before its batch. Any command could claim the link codec.
-        is_link = stream.links and stream.links[-1].base_offset == stream.next_offset
+        is_reference = stream.references and stream.references[-1].base_offset == stream.next_offset
         batch = build_batch(
             command.body,
-            count=0 if is_link else command.count,
+            count=0 if is_reference else command.count,
             span=command.count,
             base_offset=stream.next_offset,
             timestamp=timestamp,
@@ -293,20 +298,20 @@ class StateMachine:
 
     def refusal_of_transaction(self, command: Transact, term: int) -> Refused | None:
         """Return the refusal that the transaction would get now; nothing is changed."""
-        trial = Trial(self.streams, self.producers, self.groups, self.positioned)
-        return trial.refusal_of(command, term)
+        dry_run = DryRun(self.streams, self.producers, self.groups, self.positioned)
+        return dry_run.refusal_of(command, term)
 
     def _transact(
-        self, command: Transact, index: int, term: int, sides: Mapping[str, int] = _NO_SIDES
+        self, command: Transact, index: int, term: int, staging_ids: Mapping[str, int] = _NO_STAGING
     ) -> TransactionReceipt | Refused:
-        """Write all or nothing. An append to a stream in `sides` represents its staged batches."""
+        """Write all or nothing. For a stream in `staging_ids`, an append is only a summary."""
         self.groups.tick(self._lease_time(command))
         refusal = self.refusal_of_transaction(command, term)
         if refusal is not None:
             return refusal
         appended = [
-            self._link(sides[part.stream], part, index, term)
-            if part.stream in sides
+            self._add_references(staging_ids[part.stream], part, index, term)
+            if part.stream in staging_ids
             else self.write(self.streams[part.stream], part, index, term)
             for part in command.appends
         ]
@@ -377,8 +382,8 @@ class StateMachine:
 
     def _delete(self, command: DeleteStream, index: int, term: int) -> Refused | None:
         refusal = self._delete_stream(command, index, term)
-        self.held.lose_without_stream()
-        self._note_unused_sides()
+        self.open_transactions.lose_without_stream()
+        self._note_unused_staging()
         return refusal
 
     def _delete_stream(self, command: DeleteStream, index: int, term: int) -> Refused | None:
@@ -488,9 +493,9 @@ class StateMachine:
         if stream.segments.drop_below(stream.log_start_offset, keeps_newest=keeps_newest):
             self.backlog.dropped = True
         # A link's segment is never the newest, so `keeps_newest` does not keep it.
-        while stream.links and stream.links[0].end_offset <= stream.log_start_offset:
-            del stream.links[0]
-            self._note_unused_sides()
+        while stream.references and stream.references[0].end_offset <= stream.log_start_offset:
+            del stream.references[0]
+            self._note_unused_staging()
 
     def _end_segment(self, command: EndSegment, index: int, term: int) -> bool:
         stream = self.streams.get(command.name)
@@ -508,12 +513,12 @@ class StateMachine:
         stream = self.streams.get(command.name)
         if stream is None or command.stream_id != stream.id:
             return unknown_stream(command.name)
-        if command.run is not None and command.run.side:
-            return self._settle_link(stream, command.run)
+        if command.run is not None and command.run.staging_id:
+            return self._materialize(stream, command.run)
         if not policy.compacts(stream.config) or policy.is_immutable(stream.config):
             return False
         if command.run is not None:
-            if command.run.end_offset > stream.settled_until:
+            if command.run.end_offset > stream.materialized_until:
                 return False
             if not stream.segments.replace(command.run):
                 return False
@@ -531,7 +536,7 @@ class StateMachine:
         for stream in self.streams.values():
             if stream.id == stream_id:
                 self.backlog.trim(stream)
-        self.forget_unused_sides()
+        self.drop_unused_staging()
 
     # ---- groups
 
@@ -552,7 +557,7 @@ class StateMachine:
         self.groups.tick(self._lease_time(command))
         refusal = stream.refusal_of_commit(command, term)
         refusal = refusal or self.groups.refusal_of(command, stream.next_offset)
-        refusal = self.rosters.refusal_of(command.group, command.committer) or refusal
+        refusal = self.group_metadata.refusal_of(command.group, command.committer) or refusal
         return refusal or self.groups.commit(command, stream, index, term)
 
     def _acquire(self, command: AcquireLease, index: int, term: int) -> LeaseGrant | Refused:
@@ -570,15 +575,15 @@ class StateMachine:
 
     def _delete_group(self, command: DeleteGroup, index: int, term: int) -> Refused | None:
         self.groups.tick(self._lease_time(command))
-        if self.rosters.has_members(command.name):
+        if self.group_metadata.has_members(command.name):
             return LeaseLost(f"the group {command.name} has consumers: stop them first")
         refusal = self.groups.delete(command.name)
-        if isinstance(refusal, UnknownGroup | None) and self.rosters.forget(command.name):
+        if isinstance(refusal, UnknownGroup | None) and self.group_metadata.forget(command.name):
             return None
         return refusal
 
     def _put_group(self, command: PutGroup, index: int, term: int) -> Refused | None:
-        return self.rosters.put(command)
+        return self.group_metadata.put(command)
 
     def _forget_offset(self, command: ForgetOffset, index: int, term: int) -> Refused | None:
         self.groups.tick(self._lease_time(command))
@@ -670,7 +675,7 @@ class StateMachine:
             producer = self.producers[holder[0]]
             producer.timeout_ms = command.transaction_ms
             if producer.transaction is TransactionState.NONE:  # otherwise this is a retry
-                self.held.drop(holder[0])
+                self.open_transactions.drop(holder[0])
         return holder
 
     def _mark_transaction(self, command: MarkTransaction, index: int, term: int) -> Refused | None:
@@ -678,81 +683,97 @@ class StateMachine:
         return self.producers.mark(command.producer, state, self.log_time)
 
     def _hold_batch(self, command: HoldBatch, index: int, term: int) -> Refused | None:
-        return self.held.hold_batch(command, index, term, self.log_time)
+        return self.open_transactions.hold_batch(command, index, term, self.log_time)
 
     def _hold_offsets(self, command: HoldOffsets, index: int, term: int) -> Refused | None:
-        return self.held.hold_offsets(command, self.log_time)
+        return self.open_transactions.hold_offsets(command, self.log_time)
 
     def _refuse_parts(self, command: RefuseParts, index: int, term: int) -> None:
-        self.held.refuse(command, self.log_time)
+        self.open_transactions.refuse(command, self.log_time)
 
     def _end_transaction(
         self, command: EndTransaction, index: int, term: int
     ) -> TransactionReceipt | Refused | None:
-        ended = self.held.end(command, index, self.log_time)
+        ended = self.open_transactions.end(command, index, self.log_time)
         if isinstance(ended, Commit):
-            return self._transact(ended.command, index, term, ended.sides)
+            return self._transact(ended.command, index, term, ended.staging_ids)
         return ended
 
     # ---- staging streams of large Kafka transactions
 
-    def _write_aside(self, side_id: int | None, append: AppendBatch, index: int, term: int) -> int:
+    def _write_staged(
+        self, staging_id: int | None, append: AppendBatch, index: int, term: int
+    ) -> int:
         """Append a batch to the given staging stream, or to a new one; return its id."""
-        if side_id is None:
-            side_id, self.next_stream_id = self.next_stream_id, self.next_stream_id + 1
+        if staging_id is None:
+            staging_id, self.next_stream_id = self.next_stream_id, self.next_stream_id + 1
             wanted = self.streams[append.stream].number("segment.bytes", SEGMENT_BYTES_MAX)
-            size = min(max(wanted, LINK_BYTES_MIN), SEGMENT_BYTES_MAX)
+            size = min(max(wanted, REFERENCE_BYTES_MIN), SEGMENT_BYTES_MAX)
             config: StreamConfig = {"segment.bytes": size}
-            self.sides[side_id] = Stream(side_id, f"{append.stream}#{side_id}", config)
-            self.backlog.created.append(self.sides[side_id])
-        self.write(self.sides[side_id], append, index, term)
-        self.changed.discard(self.sides[side_id].name)  # it may match a waiting reader's pattern
-        return side_id
+            self.staging_streams[staging_id] = Stream(
+                staging_id, f"{append.stream}#{staging_id}", config
+            )
+            self.backlog.created.append(self.staging_streams[staging_id])
+        self.write(self.staging_streams[staging_id], append, index, term)
+        self.changed.discard(
+            self.staging_streams[staging_id].name
+        )  # it may match a waiting reader's pattern
+        return staging_id
 
-    def _link(self, side_id: int, summary: AppendBatch, index: int, term: int) -> Appended:
+    def _add_references(
+        self, staging_id: int, summary: AppendBatch, index: int, term: int
+    ) -> Appended:
         """Append all records of a staging stream to their stream by reference, without copying."""
         stream, written = self.streams[summary.stream], []
-        for row in self.sides[side_id].segments:
-            body = link_body(side_id, row.base_offset)
+        for row in self.staging_streams[staging_id].segments:
+            body = reference_body(staging_id, row.base_offset)
             end_offset = stream.next_offset + row.count
-            stream.links.append(Link(stream.next_offset, end_offset, side_id, row.size_bytes))
-            link = replace(summary, body=body, count=row.count, codec=CODEC_LINK)
+            stream.references.append(
+                SegmentReference(stream.next_offset, end_offset, staging_id, row.size_bytes)
+            )
+            reference = replace(summary, body=body, count=row.count, codec=CODEC_REFERENCE)
             self._seal(stream)
-            written.append(self.write(stream, link, index, term))
+            written.append(self.write(stream, reference, index, term))
         self._seal(stream)  # only a sealed segment can be replaced
-        self.backlog.has_unwritten_link = True
+        self.backlog.has_unwritten_reference = True
         return replace(written[0], count=summary.count)
 
-    def _settle_link(self, stream: Stream, run: CompactedRun) -> bool:
+    def _materialize(self, stream: Stream, run: CompactedRun) -> bool:
         """Materialize the stream's oldest link; return False if the run does not match it."""
-        link = Link(run.base_offset, run.end_offset, run.side, run.size_bytes)
-        if stream.links[:1] != [link] or not stream.segments.replace(run):
+        reference = SegmentReference(
+            run.base_offset, run.end_offset, run.staging_id, run.size_bytes
+        )
+        if stream.references[:1] != [reference] or not stream.segments.replace(run):
             return False
-        del stream.links[0]
+        del stream.references[0]
         self.backlog.compactions.append((stream.id, run))
         return True
 
-    def _note_unused_sides(self) -> None:
-        self._has_unused_sides = True
+    def _note_unused_staging(self) -> None:
+        self._has_unused_staging = True
 
-    def needed_sides(self) -> set[int]:
+    def needed_staging_ids(self) -> set[int]:
         """Return the ids of the staging streams of open transactions, links and pending runs."""
-        linked = {link.side for stream in self.streams.values() for link in stream.links}
+        referenced = {
+            reference.staging_id
+            for stream in self.streams.values()
+            for reference in stream.references
+        }
         return (
-            self.held.side_ids()
-            | linked
-            | {run.side for _, run in self.backlog.compactions if run.side}
+            self.open_transactions.staging_ids()
+            | referenced
+            | {run.staging_id for _, run in self.backlog.compactions if run.staging_id}
         )
 
-    def forget_unused_sides(self) -> None:
+    def drop_unused_staging(self) -> None:
         """Queue unused staging streams for removal.
 
         Call it between commands only: a commit drops its transaction before it creates the links.
         """
-        self._has_unused_sides = False
-        needed = self.needed_sides() if self.sides else set()
-        for side_id in [each for each in self.sides if each not in needed]:
-            self.backlog.delete(self.sides.pop(side_id))
+        self._has_unused_staging = False
+        needed = self.needed_staging_ids() if self.staging_streams else set()
+        for staging_id in [each for each in self.staging_streams if each not in needed]:
+            self.backlog.delete(self.staging_streams.pop(staging_id))
             self.backlog.dropped = True
 
     # ---- tokens
@@ -774,8 +795,8 @@ class StateMachine:
 
     def _tick(self, command: Tick, index: int, term: int) -> None:
         self.log_time = max(self.log_time, command.timestamp)
-        if self.log_time >= self.held.due_at:
-            self.held.expire(self.log_time)
+        if self.log_time >= self.open_transactions.due_at:
+            self.open_transactions.expire(self.log_time)
 
     def _begin_log_time(self, now: int) -> None:
         """Start log time at `now`, and clamp later times from a fast clock so that they expire."""

@@ -10,8 +10,8 @@ expired, a stream was deleted, or the data was restored), it accepts the sequenc
 sends. Otherwise a gap means that a batch was refused, and no later batch may overtake it.
 
 A named producer may group its appends and commits into transactions. They are held until they are
-committed together (`kafka/held.py`); this table has the state of the newest transaction, which
-distinguishes a lost one from a finished one.
+committed together (`kafka/open_transactions.py`); this table has the state of the newest
+transaction, which distinguishes a lost one from a finished one.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Producer:
     __slots__ = (
         "epoch",
         "gaps_before",
-        "has_parts",
+        "has_writes",
         "is_renewed",
         "last_seen",
         "name",
@@ -90,7 +90,7 @@ class Producer:
         self.transaction = TransactionState.NONE
         self.timeout_ms = 0
         """Transaction timeout; 0 if not specified, or if it registered below feature level 6."""
-        self.has_parts: bool | None = False
+        self.has_writes: bool | None = False
         """True from a transaction's first part until the producer ends it; None if unknown."""
         self.is_renewed = False
         """True if the current epoch was requested by the holder of the previous one."""
@@ -174,7 +174,7 @@ class ProducerTable:
             if producer.epoch < epoch_max and not (is_foreign and held is None):
                 producer.epoch += 1
                 producer.is_renewed = held is not None
-                producer.transaction, producer.has_parts = TransactionState.NONE, False
+                producer.transaction, producer.has_writes = TransactionState.NONE, False
                 self.pair_count -= len(producer.streams)
                 producer.streams.clear()
                 self._touch(known, producer, log_time)
@@ -215,7 +215,7 @@ class ProducerTable:
         producer.last_seen = log_time
         self._producers.move_to_end(producer_id)
 
-    def repeat(
+    def find_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, digest: bytes
     ) -> Appended | Refused | None:
         """Return the earlier batch with this stamp, a refusal, or None if it is the next one."""
@@ -235,10 +235,10 @@ class ProducerTable:
                 return self._check_same(appended, digest, sequence)
         return out_of_order(producer_id, expected)
 
-    def kafka_repeat(
+    def kafka_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, count: int
     ) -> Appended | Refused | None:
-        """Like `repeat`, but by Kafka's rule: a batch with the same record count is a duplicate.
+        """Like `duplicate`, but by Kafka's rule: a batch with the same record count is a duplicate.
 
         Below feature level 6 a producer has a stream limit, and unknown sequences are not trusted.
         """
@@ -354,7 +354,7 @@ class ProducerTable:
         for producer in self._producers.values():
             producer.gaps_before = index
             if producer.name is not None:  # it may be in a later transaction, which must abort
-                producer.transaction, producer.has_parts = TransactionState.OPEN, None
+                producer.transaction, producer.has_writes = TransactionState.OPEN, None
 
     def dump(self) -> Copy:
         """Return a shallow copy of all producers, for `producer_rows`."""
@@ -370,7 +370,7 @@ class ProducerTable:
                     producer.is_renewed,
                     producer.gaps_before,
                     producer.timeout_ms,
-                    producer.has_parts,
+                    producer.has_writes,
                 ),
                 producer.streams.copy(),
             )
@@ -383,7 +383,7 @@ class ProducerTable:
             producer = Producer(row.epoch, row.name, row.last_seen)
             producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
             producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
-            producer.has_parts, producer.streams = row.has_parts, dict(row.streams)
+            producer.has_writes, producer.streams = row.has_writes, dict(row.streams)
             self.pair_count += len(producer.streams)
             self._producers[row.id] = producer
             if row.name is not None:
@@ -402,7 +402,7 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
     is_renewed: bool = False
     gaps_before: int = 0
     timeout_ms: int = 0
-    has_parts: bool | None = False
+    has_writes: bool | None = msgspec.field(default=False, name="has_parts")
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]

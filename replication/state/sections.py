@@ -29,15 +29,15 @@ from .global_order.removals import RemovalRows
 from .groups import GroupMeta
 from .index_definitions import IndexDefinition
 from .jobs import JobRows, sections_of
-from .kafka.parts import Held
-from .kafka.rosters import RosterRows, roster_sections
+from .kafka.group_metadata import GroupMetadataRows, group_metadata_sections
+from .kafka.transaction import OpenTransaction
 from .machine import StateMachine
 from .positions import Row as GroupRow
 from .positions import rows_of
 from .producers import ProducerRow, producer_rows
 from .segment_table import SegmentRow, Segments, files_match, undone
 from .settings import APPEND_BYTES
-from .stream import Link, Stream
+from .stream import SegmentReference, Stream
 from .tokens import Token
 from .transactions import Row as TransactionRow
 
@@ -93,8 +93,8 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Runs that `segments` already reflects, but that are not yet applied to the files."""
     first_config: dict[str, int | str | bool] | None = None
     epochs: Epochs = Epochs()
-    links: list[Link] = []
-    is_side: bool = False
+    references: list[SegmentReference] = msgspec.field(default_factory=list, name="links")
+    is_staging: bool = msgspec.field(default=False, name="is_side")
     first_index: Number = 0
 
 
@@ -142,8 +142,8 @@ Section: TypeAlias = (
     | IndexRows
     | TokenRows
     | JobRows
-    | RosterRows
-    | Held
+    | GroupMetadataRows
+    | OpenTransaction
     | RemovalRows
 )
 _decoder: msgspec.msgpack.Decoder[Section] = msgspec.msgpack.Decoder(Section)
@@ -170,16 +170,18 @@ class Snapshot:
         for stream_id, run in machine.backlog.compactions:
             runs[stream_id].append(run)
         self._streams = [
-            _stream_row(stream, runs.get(stream.id, []), is_side=stream.id in machine.sides)
-            for stream in machine.with_sides()
+            _stream_row(
+                stream, runs.get(stream.id, []), is_staging=stream.id in machine.staging_streams
+            )
+            for stream in machine.with_staging_streams()
         ]
         self._keys = {name: stream.keys.dump() for name, stream in machine.streams.items()}
         self._producers = machine.producers.dump()
         self._group_meta = machine.groups.meta()
         self._groups = machine.groups.dump()
         self._jobs = machine.groups.jobs.dump()
-        self._rosters = machine.rosters.by_group.copy()
-        self._held = machine.held.dump()
+        self._group_metadata = machine.group_metadata.by_group.copy()
+        self._open_transactions = machine.open_transactions.dump()
         self._transactions = machine.transactions.dump()
         self._tokens = machine.tokens.dump()
         self._removals = machine.removals.dump()
@@ -212,8 +214,8 @@ class Snapshot:
         for groups in _chunks(rows_of(self._groups)):
             yield _encoder.encode(GroupRows(groups))
         yield from map(_encoder.encode, sections_of(self._jobs))
-        yield from map(_encoder.encode, roster_sections(self._rosters))
-        yield from map(_encoder.encode, self._held)
+        yield from map(_encoder.encode, group_metadata_sections(self._group_metadata))
+        yield from map(_encoder.encode, self._open_transactions)
         for transactions in _chunks(self._transactions):
             yield _encoder.encode(TransactionRows(transactions))
         if self._indexes.next_index_id > 1:
@@ -234,7 +236,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
     tables: dict[type[Section], Callable[[Any], None]] = {
         GroupRows: machine.groups.load,
         JobRows: machine.groups.jobs.load,
-        RosterRows: machine.rosters.load,
+        GroupMetadataRows: machine.group_metadata.load,
         TransactionRows: machine.transactions.load,
         TokenRows: machine.tokens.load,
         RemovalRows: machine.removals.load,
@@ -255,7 +257,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
         elif isinstance(section, StreamRow):
             if section.name in machine.streams or section.id in logs:
                 raise BadCheckpoint(f"stream {section.name} appears twice")
-            machine.load_stream(_stream(section, machine.cluster_id), is_side=section.is_side)
+            machine.load_stream(_stream(section, machine.cluster_id), is_staging=section.is_staging)
             machine.backlog.compactions += [(section.id, run) for run in section.compactions]
             logs[section.id] = _log_state(section)
         elif isinstance(section, KeyRows):
@@ -264,8 +266,8 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
             producers.extend(section.rows)
         elif isinstance(section, GroupMeta):
             machine.groups.load_meta(section)
-        elif isinstance(section, Held):
-            machine.held.load(section)
+        elif isinstance(section, OpenTransaction):
+            machine.open_transactions.load(section)
         elif isinstance(section, IndexRows):
             indexes = section
         else:
@@ -275,7 +277,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
         machine.streams[name].keys.load(rows)
     machine.producers.load(next_producer_id, producers)
     _load_indexes(machine, indexes)
-    machine.forget_unused_sides()  # a run may have been done while the checkpoint was written
+    machine.drop_unused_staging()  # a run may have been done while the checkpoint was written
     return logs
 
 
@@ -299,7 +301,7 @@ def _check_names(
     strays = {name for name in streams - machine.streams.keys() if not is_order(name)}
     if strays:
         raise BadCheckpoint(f"keys or offsets refer to unknown stream {min(strays)}")
-    if not machine.needed_sides() <= machine.sides.keys():
+    if not machine.needed_staging_ids() <= machine.staging_streams.keys():
         raise BadCheckpoint("missing staging stream for a segment reference or a transaction")
     names = [row.name for row in producers if row.name is not None]
     if len(set(names)) < len(names):
@@ -360,7 +362,7 @@ def _is_of(row: StreamRow, state: LogState) -> bool:
     return files_match(state, row.compactions, row.segments, offsets)
 
 
-def _stream_row(stream: Stream, runs: list[CompactedRun], *, is_side: bool) -> StreamRow:
+def _stream_row(stream: Stream, runs: list[CompactedRun], *, is_staging: bool) -> StreamRow:
     return StreamRow(
         stream.id,
         stream.name,
@@ -376,8 +378,8 @@ def _stream_row(stream: Stream, runs: list[CompactedRun], *, is_side: bool) -> S
         compactions=runs,
         first_config=stream.first_config,
         epochs=stream.epochs,
-        links=stream.links.copy(),
-        is_side=is_side,
+        references=stream.references.copy(),
+        is_staging=is_staging,
         first_index=stream.first_index,
     )
 
@@ -391,7 +393,7 @@ def _stream(row: StreamRow, cluster_id: str | None) -> Stream:
     stream.cleaned_until = row.cleaned_until
     stream.cleanings = row.cleanings.copy()
     stream.first_config, stream.first_index = row.first_config, row.first_index
-    stream.epochs, stream.links = row.epochs, row.links.copy()
+    stream.epochs, stream.references = row.epochs, row.references.copy()
     return stream
 
 

@@ -35,12 +35,12 @@ CLEANINGS_MAX = 64
 SEGMENT_BYTES_MAX = LogConfig().segment_bytes_max
 
 
-class Link(NamedTuple):
+class SegmentReference(NamedTuple):
     """A segment that holds only a reference: its records are still in a staging stream."""
 
     base_offset: Number
     end_offset: Number
-    side: Number
+    staging_id: Number
     size_bytes: Number
     """Size of the staged batches."""
 
@@ -72,7 +72,7 @@ class Stream:
         self.chain = CHAIN_START
         self.epochs = Epochs()
         self.segments = Segments()
-        self.links: list[Link] = []
+        self.references: list[SegmentReference] = []
         """The links that are not yet materialized, by ascending offset."""
         self.cleaned_until = 0
         """Offset below which each key has one record, once the pending compactions are done."""
@@ -105,7 +105,7 @@ class Stream:
     def refusal_of(self, append: AppendBatch, next_offset: int) -> Refused | None:
         """Return the refusal of a batch at `next_offset`, if any: limits first, then conditions.
 
-        The caller has already checked that it is not a duplicate (`repeats.py`).
+        The caller has already checked that it is not a duplicate (`duplicates.py`).
         """
         if append.record_bytes_max > self.record_bytes_max:
             return RecordTooLarge(
@@ -214,16 +214,18 @@ class Stream:
     @property
     def size_bytes(self) -> int:
         """Size of all batches, including those that links refer to."""
-        return self.segments.size_bytes + sum(link.size_bytes for link in self.links)
+        return self.segments.size_bytes + sum(reference.size_bytes for reference in self.references)
 
     @property
-    def settled_until(self) -> int:
+    def materialized_until(self) -> int:
         """Offset below which there is no link."""
-        return self.links[0].base_offset if self.links else self.next_offset
+        return self.references[0].base_offset if self.references else self.next_offset
 
-    def has_link_edge(self, offset: int) -> bool:
+    def has_reference_edge(self, offset: int) -> bool:
         """Return whether a link begins or ends at `offset`."""
-        return any(offset in (link.base_offset, link.end_offset) for link in self.links)
+        return any(
+            offset in (reference.base_offset, reference.end_offset) for reference in self.references
+        )
 
     @property
     def oldest_offset(self) -> int:

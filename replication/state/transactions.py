@@ -90,7 +90,7 @@ class TransactionTable:
         self.weight = 0
         """Sum of the transactions' weights: each one's parts plus two."""
 
-    def repeat(self, command: Transact, log_time: int) -> Transacted | Refused | None:
+    def find_duplicate(self, command: Transact, log_time: int) -> Transacted | Refused | None:
         """Return the first use of the key, a refusal if that differed, or None if it is new."""
         known = self._entries.get(command.key) if command.key is not None else None
         if known is None or known.log_time < log_time - WINDOW_MS:
@@ -133,7 +133,7 @@ class TransactionTable:
             self.weight += done.weight
 
 
-class Trial:
+class DryRun:
     """A dry run of a transaction: each part is validated against the effects of those before it."""
 
     def __init__(
@@ -213,14 +213,14 @@ class Trial:
                 f"producer {producer_id}: expected sequence {before + 1}, got {sequence}",
                 expected=before + 1,
             )
-        repeat = self._producers.repeat(append.producer, stream.id, append.digest)
-        if isinstance(repeat, Appended):
+        duplicate = self._producers.find_duplicate(append.producer, stream.id, append.digest)
+        if isinstance(duplicate, Appended):
             # Not treated as a duplicate: only an Idempotency-Key shows that the rest was applied
             # too.
             return IdempotencyConflict(
-                f"sequence {sequence} was already appended", first_offset=repeat.first_offset
+                f"sequence {sequence} was already appended", first_offset=duplicate.first_offset
             )
-        return repeat
+        return duplicate
 
 
 def blame(refusal: Refused, part: str, at: int) -> Refused:

@@ -31,7 +31,7 @@ class Asked:
 
     peer: str
     question: RepairRead | SnapshotRead
-    answer: RepairData | SnapshotData | None = None
+    response: RepairData | SnapshotData | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,12 +100,12 @@ class Fetcher:
         self._asked_at = clock.now()
         self._post(asked.peer, asked.question)
 
-    def answered(self, peer: str, answer: RepairData | SnapshotData) -> bool:
+    def on_response(self, peer: str, response: RepairData | SnapshotData) -> bool:
         """Accept a node's response; return False if the work no longer waits for it."""
-        asked = self._asked.get(answer.request)
-        if asked is None or asked.peer != peer or asked.answer is not None:
+        asked = self._asked.get(response.request)
+        if asked is None or asked.peer != peer or asked.response is not None:
             return False
-        asked.answer = answer
+        asked.response = response
         if asked is self._awaited:
             self._go(self._take(asked))
         return True
@@ -119,13 +119,13 @@ class Fetcher:
         """If the awaited response has timed out, resend all outstanding requests."""
         if self._awaited is not None and clock.now() - self._asked_at > ANSWER_S:
             for asked in self._asked.values():
-                if asked.answer is None:
+                if asked.response is None:
                     self._send(asked)
 
     def _take(self, asked: Asked) -> RepairData | SnapshotData | None:
         self._awaited = None
         del self._asked[asked.question.request]
-        return asked.answer
+        return asked.response
 
     def _go(self, result: Any) -> None:
         """Take the next step."""
@@ -141,7 +141,7 @@ class Fetcher:
             if not isinstance(step, Asked):
                 self._jobs.run(WorkerThread.STREAMS, step, partial(self._done, steps))
                 return
-            if step.answer is None:
+            if step.response is None:
                 self._awaited = step
                 return
             result = self._take(step)

@@ -121,7 +121,7 @@ class Inbound(asyncio.BufferedProtocol):
         self.transport = cast("asyncio.Transport", transport)
         unproven = self._peers.why_unproven(self.transport, None)
         if unproven is not None:
-            turn_away(self.transport, None, unproven)
+            reject(self.transport, None, unproven)
             return
         strangers = self._peers.strangers
         if len(strangers) >= self._peers.strangers_max:
@@ -159,7 +159,7 @@ class Inbound(asyncio.BufferedProtocol):
             self._refuse(error.refusal)
             return
         except BadFrame as error:
-            turn_away(self.transport, self._peer, str(error))
+            reject(self.transport, self._peer, str(error))
             return
         self._make_room(consumed)
         if self._held and self._peer is not None:
@@ -284,7 +284,7 @@ class Outbound(asyncio.Protocol):
             self.transport.write(frame)
 
 
-def turn_away(transport: asyncio.Transport, peer: str | None, reason: str) -> None:
+def reject(transport: asyncio.Transport, peer: str | None, reason: str) -> None:
     address = transport.get_extra_info("peername")
     logger.warning(
         "refused a connection", extra={"peer": peer, "address": address, "reason": reason}

@@ -29,7 +29,7 @@ from ..raft.members import Members
 from ..raft.messages import PROTOCOL, Hello, Message, Refusal
 from ..runtime.descriptors import STRANGERS_MAX, descriptor_shares
 from .admission import OtherClusters, why_refused
-from .links import Inbound, Inbox, Outbound, Refused, turn_away
+from .links import Inbound, Inbox, Outbound, Refused, reject
 
 logger = logging.getLogger("cute_logger.replication.peers.peers")  # the released name
 
@@ -71,7 +71,7 @@ class Peers:
         self._listen = listen
         self._advertise = advertise
         self._members: Members | None = None
-        self._turned_away: dict[str, str] = {}
+        self._rejected: dict[str, str] = {}
         """The reason last logged for each refused node."""
         self.refused_by: dict[str, str] = {}
         """The nodes that refuse this one, each with its reason."""
@@ -110,7 +110,7 @@ class Peers:
             return lambda: Inbound(self)
 
         def refuse_clear(transport: asyncio.Transport, _: bytes) -> None:
-            turn_away(transport, None, "the peer does not use TLS")
+            reject(transport, None, "the peer does not use TLS")
 
         handshakes = self._handshakes = Handshakes(
             lambda: certificates.current.from_nodes, refuse_clear, self.strangers_max
@@ -278,7 +278,7 @@ class Peers:
             self._note(hello.node, refusal.reason)
             raise Refused(refusal)
         self.other_clusters.forget(hello.node)
-        self._turned_away.pop(hello.node, None)
+        self._rejected.pop(hello.node, None)
         self.refused_by.pop(hello.node, None)
         self.strangers.pop(link, None)
         if self.hellos.get(hello.node, hello).raft != hello.raft:
@@ -324,11 +324,11 @@ class Peers:
 
     def _note(self, node: str, reason: str) -> None:
         """Log a refusal once, however often it is repeated."""
-        if self._turned_away.get(node) == reason:
+        if self._rejected.get(node) == reason:
             return
-        if len(self._turned_away) >= STRANGERS_MAX:
-            self._turned_away.clear()
-        self._turned_away[node] = reason
+        if len(self._rejected) >= STRANGERS_MAX:
+            self._rejected.clear()
+        self._rejected[node] = reason
         logger.warning("refused a node", extra={"peer": node, "reason": reason})
 
     def was_refused(self, peer: str, refusal: Refusal) -> None:

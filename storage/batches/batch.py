@@ -8,7 +8,7 @@ it is built, so the checksum covers everything but itself.
        4     2  magic           "CL"
        6     1  version         1
        7     1  codec           of the body: 0 none, 1 zstd, 2 lz4, 8 a Kafka batch, 9 a link;
-                                plus 16 if a position table comes first (places.py)
+                                plus 16 if a position table comes first (position_table.py)
        8     4  size            bytes of the whole batch, header included
       12     4  count           records in the body
       16     4  span            offsets covered: the next batch begins at base_offset + span
@@ -44,7 +44,7 @@ from ..filesystem import Buffer
 from .codec import CODEC_KAFKA, CODEC_NONE, unpack
 from .kafka import TOO_LARGE, pick_rows, placeholder
 from .packed_rows import PackedRows, one_row
-from .places import CODEC_PLACED, PlacedRun, decode_places, without_places
+from .position_table import CODEC_POSITIONS, PositionRun, decode_positions, without_positions
 from .record import Row, StoredRecord, decode_rows, decode_sparse_rows, encode_rows
 
 BATCH_HEADER_SIZE: Final = 96
@@ -113,10 +113,10 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         number: int = _NUMBER.unpack_from(self.data)[0]
         return number
 
-    def places(self) -> Sequence[PlacedRun]:
+    def places(self) -> Sequence[PositionRun]:
         """Return the runs of offsets that were appended together. Raises CorruptBatch."""
-        if self.codec & CODEC_PLACED:
-            return decode_places(self.body, self.base_offset, self.span)
+        if self.codec & CODEC_POSITIONS:
+            return decode_positions(self.body, self.base_offset, self.span)
         return ((self.base_offset + self.span, self.index, _NUMBER.unpack_from(self.data)[0]),)
 
     @property
@@ -353,9 +353,9 @@ def repacked(batch: Batch, body: Buffer) -> Batch:
     return _with_body(batch, body, CODEC_NONE, batch.number)
 
 
-def unplaced(batch: Batch) -> Batch:
+def without_position_table(batch: Batch) -> Batch:
     """Return a batch without its position table, in the format that clients read."""
-    return _with_body(batch, without_places(batch.body), batch.codec & ~CODEC_PLACED, 0)
+    return _with_body(batch, without_positions(batch.body), batch.codec & ~CODEC_POSITIONS, 0)
 
 
 def _with_body(batch: Batch, body: Buffer, codec: int, number: int) -> Batch:

@@ -16,14 +16,14 @@ from ..errors import CorruptBatch, UnpacksTooLarge
 from ..filesystem import Buffer
 from .compression import lz4, unpack_lz4, unpack_zstd, zstd
 from .kafka import unpack_kafka
-from .places import CODEC_PLACED, without_places
+from .position_table import CODEC_POSITIONS, without_positions
 
 CODEC_NONE: Final = 0
 CODEC_ZSTD: Final = 1
 CODEC_LZ4: Final = 2
 CODEC_KAFKA: Final = 8
-CODEC_LINK: Final = 9
-"""A body that says where the records are, and does not unpack (`link.py`)."""
+CODEC_REFERENCE: Final = 9
+"""A body that says where the records are, and does not unpack (`segment_reference.py`)."""
 CODECS: Final = MappingProxyType({"none": CODEC_NONE, "zstd": CODEC_ZSTD, "lz4": CODEC_LZ4})
 """The codecs of native bodies, by the names that settings use."""
 
@@ -36,9 +36,9 @@ _GAIN: Final = 16
 
 def codec_name(codec: int) -> str:
     """Return the name of `codec`, a number as text if this version does not know it."""
-    if codec - CODEC_PLACED in CODECS.values():
-        codec -= CODEC_PLACED
-    codecs = {**CODECS, "kafka": CODEC_KAFKA, "link": CODEC_LINK}
+    if codec - CODEC_POSITIONS in CODECS.values():
+        codec -= CODEC_POSITIONS
+    codecs = {**CODECS, "kafka": CODEC_KAFKA, "link": CODEC_REFERENCE}
     return next((name for name, known in codecs.items() if known == codec), str(codec))
 
 
@@ -69,6 +69,6 @@ def unpack(codec: int, body: Buffer, bytes_max: int) -> Buffer:
         return unpack_lz4(body, bytes_max)
     if codec == CODEC_KAFKA:
         return unpack_kafka(body, bytes_max)
-    if codec - CODEC_PLACED in CODECS.values():
-        return unpack(codec - CODEC_PLACED, without_places(body), bytes_max)
+    if codec - CODEC_POSITIONS in CODECS.values():
+        return unpack(codec - CODEC_POSITIONS, without_positions(body), bytes_max)
     raise CorruptBatch(None, 0, f"unknown codec {codec}")

@@ -11,8 +11,9 @@ equal bitmap give equal bytes on every node:
 - A new batch is compressed like the last one it comes from. Another version of the library may give
   other bytes: a replica compares its result with the leader's, and fetches that if they differ.
 - A Kafka batch is never merged with others, and its kept records stay as the client sent them.
-- With `keeps_places` a kept record keeps its position in the global order (`places.py`). Without,
-  it gets that of the last batch that it is merged with, as in builds below feature level 6.
+- With `keeps_positions` a kept record keeps its position in the global order (`position_table.py`).
+  Without, it gets that of the last batch that it is merged with, as in builds below feature level
+  6.
 - A hole goes to the batch of the next record; where there is none, to a batch without records.
 """
 
@@ -22,7 +23,7 @@ from collections.abc import Iterator
 
 from ..batches.batch import Batch, build_batch, rechained
 from ..batches.codec import CODEC_KAFKA, CODEC_NONE, pack
-from ..batches.places import CODEC_PLACED, PlacedRun, with_places
+from ..batches.position_table import CODEC_POSITIONS, PositionRun, with_positions
 from ..batches.record import Row, SparseRow, encode_rows, encode_sparse_rows
 from ..filesystem import Buffer
 from .kafka_batches import kept_of
@@ -40,7 +41,7 @@ class BatchRewriter:
     covers exactly the input's offsets, and each batch is chained to the previous one.
     """
 
-    def __init__(self, base_offset: int, chain: bytes, *, keeps_places: bool = False) -> None:
+    def __init__(self, base_offset: int, chain: bytes, *, keeps_positions: bool = False) -> None:
         self.count = 0
         """The number of records kept so far."""
         self.first_offset: int | None = None
@@ -55,10 +56,10 @@ class BatchRewriter:
         self._last: Batch | None = None
         """The newest input batch that reaches into that range."""
         self._timestamp = 0
-        self._keeps_places = keeps_places
-        self._runs: list[PlacedRun] = []
+        self._keeps_positions = keeps_positions
+        self._runs: list[PositionRun] = []
         """The global-order positions of the kept records of that range."""
-        self._place = 0, 0
+        self._position = 0, 0
         """Raft index and number at the end of that range."""
 
     def add(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
@@ -104,16 +105,18 @@ class BatchRewriter:
         """Yield the last batch, if any offsets are still uncovered."""
         yield from self._close(self._end_offset)
 
-    def _take(self, offset: int, row: Row, batch: Batch, place: tuple[int, int]) -> Iterator[Batch]:
+    def _take(
+        self, offset: int, row: Row, batch: Batch, position: tuple[int, int]
+    ) -> Iterator[Batch]:
         size = _size(row)
         is_large = size >= MERGED_BYTES
         if is_large or (self._rows and self._size + size > MERGED_BYTES):
             if offset > batch.base_offset:
-                self._note(batch, place)
+                self._note(batch, position)
             # A large record gets a batch of its own: an added timestamp or offset could push
             # it over BATCH_BYTES_MAX.
             yield from self._close(offset)
-        self._note(batch, place)
+        self._note(batch, position)
         self._reach(offset + 1)
         if self.first_offset is None:
             self.first_offset = offset
@@ -123,19 +126,19 @@ class BatchRewriter:
         if is_large:
             yield from self._close(offset + 1)
 
-    def _note(self, batch: Batch, place: tuple[int, int]) -> None:
+    def _note(self, batch: Batch, position: tuple[int, int]) -> None:
         if self._last is None:
             self._timestamp = batch.timestamp
-        self._last, self._place = batch, place
+        self._last, self._position = batch, position
 
     def _reach(self, end_offset: int) -> None:
         """Assign the current position to the offsets below `end_offset` that no run covers."""
         runs = self._runs
-        if runs and runs[-1][1:] == self._place:
+        if runs and runs[-1][1:] == self._position:
             runs.pop()
         elif runs and runs[-1][0] == end_offset:
             return
-        runs.append((end_offset, *self._place))
+        runs.append((end_offset, *self._position))
 
     def _close(self, end_offset: int) -> Iterator[Batch]:
         """Yield the batch under construction, ending before `end_offset`."""
@@ -151,9 +154,9 @@ class BatchRewriter:
         newest = max((each if row[3] is None else row[3] for _, each, row in rows), default=0)
         body = _body(rows, base_offset, timestamp, is_dense=len(rows) == span)
         codec, body = pack(CODEC_NONE if last.codec == CODEC_KAFKA else _codec_of(last), body)
-        _, index, number = runs[-1] if self._keeps_places else (0, last.index, last.number)
-        if self._keeps_places and len(runs) > 1:
-            codec, body = codec | CODEC_PLACED, with_places(runs, base_offset, body)
+        _, index, number = runs[-1] if self._keeps_positions else (0, last.index, last.number)
+        if self._keeps_positions and len(runs) > 1:
+            codec, body = codec | CODEC_POSITIONS, with_positions(runs, base_offset, body)
         yield self._out(
             build_batch(
                 body,
@@ -176,7 +179,7 @@ class BatchRewriter:
 
 
 def _codec_of(batch: Batch) -> int:
-    return batch.codec & ~CODEC_PLACED
+    return batch.codec & ~CODEC_POSITIONS
 
 
 def _body(

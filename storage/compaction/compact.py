@@ -44,7 +44,7 @@ def compact(
     )
     while planner.scan(_PIECE_BYTES) is not None:
         pass
-    while (step := planner.judge(_PIECE_BYTES)) is not None:
+    while (step := planner.evaluate(_PIECE_BYTES)) is not None:
         _, planned = step
         if planned is not None:
             _merge(log, planned)

@@ -54,7 +54,7 @@ class Made(NamedTuple):
 class Merge:
     """The merge of one run into a new segment. Only one may be in progress per log."""
 
-    def __init__(self, log: Log, run: Run, *, keeps_places: bool = False) -> None:
+    def __init__(self, log: Log, run: Run, *, keeps_positions: bool = False) -> None:
         """Create the new segment's temporary files. Raises OSError."""
         self.run = run
         self.made: Made | None = None
@@ -62,7 +62,7 @@ class Merge:
         self.records_before = 0
         """The number of the run's records read so far."""
         self._log = log
-        self._keeps_places = keeps_places
+        self._keeps_positions = keeps_positions
         self._cursor = VerifyCursor(run.base_offset, swaps=log.swaps)
         self._rewriter: BatchRewriter | None = None
         self._writer = log.new_segment(SegmentName(run.base_offset, run.generation))
@@ -82,7 +82,7 @@ class Merge:
         self.records_before += sum(batch.count for batch in batches)
         if self._rewriter is None:
             self._rewriter = BatchRewriter(
-                self.run.base_offset, batches[0].chain, keeps_places=self._keeps_places
+                self.run.base_offset, batches[0].chain, keeps_positions=self._keeps_positions
             )
         written = [out for batch in batches for out in self._rewriter.add(batch, bitmap(batch))]
         is_last = self._cursor.offset == end_offset
@@ -112,8 +112,8 @@ class Merge:
         self._writer.abandon()
 
 
-def swap(log: Log, run: Run, made: Made, *, settles: bool = False) -> None:
-    """Replace the run by the segment that was made of it; `settles` as in `Log.swap`."""
+def swap(log: Log, run: Run, made: Made, *, materializes: bool = False) -> None:
+    """Replace the run by the segment that was made of it; `materializes` as in `Log.swap`."""
     seam = Compacted(run.base_offset, run.generation, made.digest, made.bridge)
     new = SealedSegment(run.base_offset, run.end_offset, made.size, run.generation, seam)
-    log.swap(new, settles=settles)
+    log.swap(new, settles=materializes)

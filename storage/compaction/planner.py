@@ -1,8 +1,8 @@
 """The compaction planner decides which records to remove, and which segments to merge.
 
 1. It *scans* what is new since the last compaction: where is the newest record of each key?
-2. It *evaluates* the segments, oldest first (`judge`): which records have a newer one? Neighbours
-   that will fit into one segment make a run, with a bitmap of its kept records.
+2. It *evaluates* the segments, oldest first (`evaluate`): which records have a newer one?
+   Neighbours that will fit into one segment make a run, with a bitmap of its kept records.
 3. `Merge` makes a new segment of each run by that bitmap, and decides nothing itself.
 
 Runs come in log order, so a tombstone is removed with or after the older records of its key, and
@@ -24,7 +24,7 @@ from .newest_offsets import NewestOffsets
 RUN_SEGMENTS_MAX = 1_000
 
 
-class JudgedSegment(NamedTuple):
+class EvaluatedSegment(NamedTuple):
     """One segment, with the bitmap of its kept records."""
 
     segment: SealedSegment
@@ -52,7 +52,7 @@ class Planner:
     """The planner of one compaction pass. It works in steps, so that other work can interleave.
 
     It holds the newest offset of each key, a read cursor, and the run being collected, and never
-    changes the log's records. `scan` must finish before `judge` is called. Memory is bounded by
+    changes the log's records. `scan` must finish before `evaluate` is called. Memory is bounded by
     `keys_max` and BITMAP_RECORDS_MAX.
     """
 
@@ -79,11 +79,11 @@ class Planner:
         self._segment_bytes_max = segment_bytes_max
         self._newest = NewestOffsets(cleaned_until, keys_max)
         self._cursor = VerifyCursor(max(cleaned_until, log.first_offset), swaps=log.swaps)
-        self._judging: SealedSegment | None = None
+        self._evaluating: SealedSegment | None = None
         self._bitmap = bytearray()
         self._size = 0
-        self._judged_until = 0
-        self._open: list[JudgedSegment] = []
+        self._evaluated_until = 0
+        self._open: list[EvaluatedSegment] = []
 
     def scan(self, bytes_max: int) -> int | None:
         """Scan the next batches and return their size in bytes; None once the scan is complete.
@@ -100,21 +100,21 @@ class Planner:
                 break
         return sum(batch.size for batch in batches)
 
-    def judge(self, bytes_max: int) -> tuple[int, PlannedMerge | None] | None:
+    def evaluate(self, bytes_max: int) -> tuple[int, PlannedMerge | None] | None:
         """Evaluate the next batches, after the scan; return None when all are done.
 
         Returns their size in bytes, and the merge to make before the next step, if one is due.
         Skips segments that were trimmed meanwhile. Raises DamagedBatch.
         """
-        if self._judging is None and not self._begin():
+        if self._evaluating is None and not self._begin():
             planned = self._close()
             return (0, planned) if planned is not None else None
-        segment = self._judging
+        segment = self._evaluating
         assert segment is not None
         end_offset = segment.next_offset
         if segment.base_offset < self._log.first_offset:
             self._open.clear()
-            self._judging, self._judged_until = None, end_offset
+            self._evaluating, self._evaluated_until = None, end_offset
             return 0, None
         self._cursor, batches = read_verified(self._log, self._cursor, bytes_max, end=end_offset)
         for batch in batches:
@@ -125,39 +125,39 @@ class Planner:
         if len(self._bitmap) > BITMAP_RECORDS_MAX:
             # The bitmap would be too large to replicate, so every pass stops at this segment.
             self.below = min(self.below, segment.base_offset)
-            self._judging = None
+            self._evaluating = None
             return size, None
         if self._cursor.offset < end_offset:
             return size, None
-        judged = JudgedSegment(segment, bytes(self._bitmap), self._size)
-        self._judging, self._judged_until = None, end_offset
-        return size, self._add(judged)
+        evaluated = EvaluatedSegment(segment, bytes(self._bitmap), self._size)
+        self._evaluating, self._evaluated_until = None, end_offset
+        return size, self._add(evaluated)
 
     def _begin(self) -> bool:
         """Move on to the next segment; return False if there is none."""
         for segment in self._log.sealed_segments():
-            if segment.base_offset >= max(self._judged_until, self._log.first_offset):
+            if segment.base_offset >= max(self._evaluated_until, self._log.first_offset):
                 if segment.base_offset >= self.below:
                     return False
-                self._judging, self._bitmap, self._size = segment, bytearray(), 0
+                self._evaluating, self._bitmap, self._size = segment, bytearray(), 0
                 self._cursor = VerifyCursor(segment.base_offset, swaps=self._log.swaps)
                 return True
         return False
 
-    def _add(self, judged: JudgedSegment) -> PlannedMerge | None:
+    def _add(self, evaluated: EvaluatedSegment) -> PlannedMerge | None:
         """Add a segment to the open run; if it does not belong there, close and return that run."""
         # A segment that loses nothing and is over half full is not worth rewriting.
-        is_fine = not judged.loses and judged.size_bytes > self._segment_bytes_max // 2
+        is_fine = not evaluated.loses and evaluated.size_bytes > self._segment_bytes_max // 2
         planned = None
-        if is_fine or not self._fits(judged):
+        if is_fine or not self._fits(evaluated):
             planned = self._close()
         if not is_fine:
-            self._open.append(judged)
+            self._open.append(evaluated)
         return planned
 
-    def _fits(self, judged: JudgedSegment) -> bool:
-        together = [*self._open, judged]
-        first, last = together[0].segment, judged.segment
+    def _fits(self, evaluated: EvaluatedSegment) -> bool:
+        together = [*self._open, evaluated]
+        first, last = together[0].segment, evaluated.segment
         return (
             sum(each.size_bytes for each in together) <= self._segment_bytes_max
             and sum(len(each.bitmap) for each in together) <= BITMAP_RECORDS_MAX

@@ -47,7 +47,7 @@ class _Bytes(bytes):
 
 
 @dataclass(frozen=True, slots=True)
-class SectionPlace:
+class SectionCursor:
     """A cursor between two sections of a checkpoint."""
 
     position: int = 0
@@ -89,7 +89,7 @@ def path_in(folder: str) -> str:
 
 def read(files: FileSystem, path: str) -> list[bytes]:
     """Return the sections of the checkpoint in the file `path`. Raises Damaged, OSError."""
-    return [section for _, section in read_placed(files, path)]
+    return [section for _, section in read_with_positions(files, path)]
 
 
 def parse(data: bytes, path: str) -> list[bytes]:
@@ -97,13 +97,13 @@ def parse(data: bytes, path: str) -> list[bytes]:
     return [section for _, section in _read(_Bytes(data), path)]
 
 
-def read_placed(files: FileSystem, path: str) -> list[tuple[int, bytes]]:
+def read_with_positions(files: FileSystem, path: str) -> list[tuple[int, bytes]]:
     """Return (position, section) for each section in the file `path`. Raises Damaged, OSError."""
     with closing(files.open(path)) as file:
         return _read(file, path)
 
 
-def check_next(files: FileSystem, path: str, at: SectionPlace) -> SectionPlace | None:
+def check_next(files: FileSystem, path: str, at: SectionCursor) -> SectionCursor | None:
     """Check the section at `at`; return the cursor after it, None once the trailer is checked.
 
     Raises Damaged, OSError.
@@ -130,7 +130,7 @@ def _write(file: File, sections: Iterable[bytes]) -> None:
 def _read(file: _Readable, path: str) -> list[tuple[int, bytes]]:
     size = file.size()
     sections: list[tuple[int, bytes]] = []
-    at = SectionPlace()
+    at = SectionCursor()
     while (found := _next_section(file, path, size, at)) is not None:
         body, behind = found
         sections.append((at.position or len(_MAGIC), body))
@@ -139,8 +139,8 @@ def _read(file: _Readable, path: str) -> list[tuple[int, bytes]]:
 
 
 def _next_section(
-    file: _Readable, path: str, size: int, at: SectionPlace
-) -> tuple[bytes, SectionPlace] | None:
+    file: _Readable, path: str, size: int, at: SectionCursor
+) -> tuple[bytes, SectionCursor] | None:
     """Return the section at `at` and the cursor after it; None at the trailer."""
     position = at.position or len(_MAGIC)
     if not at.position and file.read_at(0, len(_MAGIC)) != _MAGIC:
@@ -158,7 +158,7 @@ def _next_section(
     crc = _next_crc(at.crc, head[: _LENGTH.size], body)
     if crc != expected:
         raise Damaged(path, position, "section checksum mismatch")
-    behind = SectionPlace(position + _SECTION.size + body_size, crc, at.count + 1)
+    behind = SectionCursor(position + _SECTION.size + body_size, crc, at.count + 1)
     if not is_trailer:
         return body, behind
     if (at.count,) != _COUNT.unpack(body) or behind.position != size:

@@ -28,7 +28,7 @@ class FilePart(NamedTuple):
     end: int
 
 
-class PlacedBatch(NamedTuple):
+class LocatedBatch(NamedTuple):
     path: str
     position: int
     """The batch's position in the segment."""
@@ -52,7 +52,7 @@ class LogScan:
         *,
         known_durable: int,
         seam: Compacted | None = None,
-    ) -> Iterator[PlacedBatch | Finding]:
+    ) -> Iterator[LocatedBatch | Finding]:
         """Yield the batches of the next segment, up to the first bad one.
 
         An error at a position below `known_durable` is damage, a later one the remains of a crash.
@@ -79,7 +79,7 @@ class LogScan:
         else:
             self.digest = seam.bridge
 
-    def continuation(self, part: FilePart) -> Iterator[PlacedBatch | Finding]:
+    def continuation(self, part: FilePart) -> Iterator[LocatedBatch | Finding]:
         """Yield the batches of a file that begins in mid-segment, none of it known durable."""
         self.next_offset = self.digest = None
         try:
@@ -87,7 +87,7 @@ class LogScan:
         except CorruptBatch as error:
             yield self._lost(part.path, error.position, error.reason, is_damage=False)
 
-    def _part(self, part: FilePart) -> Iterator[PlacedBatch]:
+    def _part(self, part: FilePart) -> Iterator[LocatedBatch]:
         length = part.end - part.start
         if not length:
             return
@@ -102,7 +102,7 @@ class LogScan:
             for batches in store.scan(0, _CHUNK_BYTES):
                 for batch in batches:
                     self._step(batch, part.path, position)
-                    yield PlacedBatch(part.path, part.start + position, batch)
+                    yield LocatedBatch(part.path, part.start + position, batch)
                     position += batch.size
             if store.size < length:
                 reason = f"file is truncated: expected {length} bytes"
@@ -140,7 +140,7 @@ class IndexCheck:
         except ValueError as error:
             self._entries, self.fault = [], str(error)
 
-    def show(self, placed: PlacedBatch) -> None:
+    def show(self, placed: LocatedBatch) -> None:
         if self._number == len(self._entries) or self.fault is not None:
             return
         offset, position = self._entries[self._number]

@@ -21,7 +21,7 @@ from .findings import Finding
 
 
 @dataclass(frozen=True, slots=True)
-class PlacedFrame:
+class LocatedFrame:
     path: str
     position: int
     size: int
@@ -42,7 +42,7 @@ class WalScan:
         self._files = files
         self._folder = folder
 
-    def run(self) -> Iterator[PlacedFrame | Finding]:
+    def run(self) -> Iterator[LocatedFrame | Finding]:
         """Yield every frame and every finding, in file order. Raises OSError."""
         sequences = list_segments(self._files, self._folder)
         segments: dict[int, WalSegment] = {}
@@ -68,7 +68,7 @@ class WalScan:
 
     def _scan(
         self, segment: WalSegment, behind: WalSegment | None, *, is_newest: bool
-    ) -> Iterator[PlacedFrame | Finding]:
+    ) -> Iterator[LocatedFrame | Finding]:
         if self.image is not None:
             try:
                 segment.check_follows(self.image)
@@ -81,13 +81,13 @@ class WalScan:
         with closing(self._files.open(segment.path)) as file:
             header = WalFrameReader(file, segment.seed, position=0).next()
             assert header is not None, "it was read before"
-            yield PlacedFrame(segment.path, 0, segment.header_end, header)
+            yield LocatedFrame(segment.path, 0, segment.header_end, header)
             position = segment.header_end
             replay = Replay(file, segment, self.image, behind)
             for taken in replay.frames():
                 for frame in _singly(taken, replay.known_durable):
                     size = frame_size(len(frame.payload))
-                    yield PlacedFrame(segment.path, position, size, frame)
+                    yield LocatedFrame(segment.path, position, size, frame)
                     position += size
             due = self.image.last_index + 1
             try:

@@ -19,8 +19,8 @@ from contextlib import contextmanager
 from typing import ClassVar, Self
 
 from ..batches.batch import CHAIN_START, Batch, build_batch
-from ..batches.link import is_link
 from ..batches.record import Record, StoredRecord, encode_records
+from ..batches.segment_reference import is_reference
 from ..errors import BadCopy, DamagedBatch, OffsetOutOfRange, Poisoned
 from ..filesystem import OS_FILES, FileSystem
 from ..segments.names import SegmentName
@@ -232,7 +232,11 @@ class Log:
             segment = self._segments.holding(offset)
             batches = segment.read(offset, room, at_least_one=not found)
             found += batches
-            if not batches or batches[-1].next_offset < segment.next_offset or is_link(batches[-1]):
+            if (
+                not batches
+                or batches[-1].next_offset < segment.next_offset
+                or is_reference(batches[-1])
+            ):
                 break
             offset = segment.next_offset
             room -= sum(batch.size for batch in batches)
@@ -316,7 +320,7 @@ class Log:
         written = segment.repair(batches, chain, digest)
         with self._writing():
             segment.sync()
-            segment.settle()
+            segment.finish_repair()
         if segment.next_offset == self.log_end_offset:
             self._end_at(segment)
         return batches[-1], written

@@ -215,7 +215,7 @@ class Segment:
             written += sum(map(len, buffers))
         return written
 
-    def settle(self) -> None:
+    def finish_repair(self) -> None:
         """Find the end and complete the index after a repair, if damage had hidden the end."""
         if self.damage is None:
             return

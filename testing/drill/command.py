@@ -21,7 +21,7 @@ from ...node.setting_values import Number
 from ..cluster import CuteCluster
 from .drill import Drill, Event, Report, plan_of
 from .faults import FAULTS
-from .page import VIOLATIONS_SHOWN, done_in_words, found_in_words, page_of
+from .page import VIOLATIONS_SHOWN, operations_text, page_of, violations_text
 from .workload import workload_of
 
 PERIOD_MS: Final = Number(1_000, 3_600_000, parse_span_ms, duration_text)
@@ -103,12 +103,12 @@ def drill(
         raise click.UsageError(str(error)) from error
     plan = plan_of(_chosen(faults, is_gentle=server is not None), faults == "all", Random(seed))
 
-    def tell(event: Event) -> None:
+    def on_event(event: Event) -> None:
         if not as_json:
             print(event.line(), flush=True)
 
     def run(urls: Sequence[str], cluster: CuteCluster | None = None) -> Report:
-        return asyncio.run(Drill(urls, cluster, work, Random(seed), tell).run(plan, seconds))
+        return asyncio.run(Drill(urls, cluster, work, Random(seed), on_event).run(plan, seconds))
 
     report = _on_local_nodes(run) if server is None else run(asyncio.run(_nodes_of(server)))
     if html is not None:
@@ -121,7 +121,7 @@ def drill(
     else:
         for kind, text in report.violations[:VIOLATIONS_SHOWN]:
             print(f"{kind}: {text}")
-        print(f"{found_in_words(report)}; {done_in_words(report)}; --seed {seed}")
+        print(f"{violations_text(report)}; {operations_text(report)}; --seed {seed}")
         print(report.verdict)
     return 0 if report.verdict == "PASS" else 1
 

@@ -17,8 +17,8 @@ import aiohttp
 
 from ...client import AsyncClient, CuteError, Forbidden, Unauthenticated, UnknownStream
 from ..cluster import CuteCluster
+from .checks import ByNode, check_history
 from .faults import FAULTS
-from .judge import ByNode, judge
 from .load import Load
 from .observations import Observations, Served, Violation
 from .one_node import NotServed, served_by_each
@@ -99,14 +99,14 @@ class Drill:
         cluster: CuteCluster | None,
         workload: Workload | None,
         chance: Random,
-        tell: Callable[[Event], None],
+        on_event: Callable[[Event], None],
     ) -> None:
         """Drill the local `cluster`, or, if that is None, an existing one at `urls`.
 
-        `tell` is called after each fault.
+        `on_event` is called after each fault.
         """
         self.chance = chance
-        self._tell = tell
+        self._on_event = on_event
         self.admin = AsyncClient(urls, ca=os.environ.get("CUTE_CA"))
         self.report = Report(Observations(), f"drill-{secrets.token_hex(4)}")
         self._urls = urls
@@ -131,7 +131,7 @@ class Drill:
             await self.admin.create_stream(report.stream)
             try:
                 await self._play(plan, seconds)
-                await self._judge()
+                await self._check()
             finally:
                 await self._end_clients()
                 if self._cluster is None:
@@ -210,7 +210,7 @@ class Drill:
         await self._go_on(f"{name} was over")
         gaps = seen.gaps(event.began_s, seen.now())
         event.gap_s = max(end - begin for begin, end in gaps)
-        self._tell(event)
+        self._on_event(event)
 
     async def _go_on(self, since: str) -> None:
         try:
@@ -221,14 +221,14 @@ class Drill:
     def _violate(self, kind: str, text: str) -> None:
         self.report.violations.append(Violation(kind, text))
 
-    async def _judge(self) -> None:
+    async def _check(self) -> None:
         try:
             contents = await self._contents()
         except (CuteError, NotServed, aiohttp.ClientError, TimeoutError) as error:
             text = f"{type(error).__name__}: {error}"
             self._violate("unavailable", f"cannot read the final contents: {text}")
         else:
-            self.report.violations += judge(self.report.seen, contents, self.report.stream)
+            self.report.violations += check_history(self.report.seen, contents, self.report.stream)
 
     async def _contents(self) -> dict[str, ByNode]:
         """Read every node's copy of the streams that were appended to."""

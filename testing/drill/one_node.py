@@ -68,10 +68,10 @@ async def _served_by(
             f"{url}/v1/streams/{stream}/records",
             params=query,
             headers={"Accept": "application/msgpack"},
-        ) as answer:
-            body = await answer.read()
-        if answer.status != HTTPStatus.OK:
-            raise NotServed(answer.status, body.decode(errors="replace"))
+        ) as response:
+            body = await response.read()
+        if response.status != HTTPStatus.OK:
+            raise NotServed(response.status, body.decode(errors="replace"))
         records = msgspec.msgpack.decode(body)["records"]
         if not records:
             break

@@ -32,8 +32,8 @@ def page_of(report: Report, command: str) -> str:
             '<meta name="viewport" content="width=device-width">',
             f"<title>{verdict}: failover drill</title><style>{_styles()}</style></head>",
             f'<body><main><section class="verdict"><h1><i class="dot {_DOTS[verdict]}"></i>',
-            f"<span>{verdict}: {escape(found_in_words(report))}</span></h1>",
-            f"<p>{done_in_words(report)}</p></section>",
+            f"<span>{verdict}: {escape(violations_text(report))}</span></h1>",
+            f"<p>{operations_text(report)}</p></section>",
             *_violations(report),
             timeline(report),
             *_faults(report),
@@ -45,13 +45,13 @@ def page_of(report: Report, command: str) -> str:
     )
 
 
-def found_in_words(report: Report) -> str:
+def violations_text(report: Report) -> str:
     kinds = Counter(violation.kind for violation in report.violations)
     found = ", ".join(f"{count:,} × {kind}" for kind, count in kinds.items())
     return found or report.missing or "nothing lost, doubled, moved or stale"
 
 
-def done_in_words(report: Report) -> str:
+def operations_text(report: Report) -> str:
     counts = {
         "fault": len(report.events),
         "election": max(0, len(report.seen.leaders) - 1),

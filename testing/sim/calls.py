@@ -27,7 +27,7 @@ TOLD: Final = (
 """The methods of `AsyncClient` whose calls are recorded; polls and renewals would swamp them."""
 _OPTIONS_TOLD: Final = ("key", "idempotency_key", "if_offset", "offset")
 
-under_way: Final[dict[int, list[str]]] = {}
+in_flight: Final[dict[int, list[str]]] = {}
 """Calls that have no outcome yet, by process id."""
 
 
@@ -76,7 +76,7 @@ def _told(
 
     @wraps(method)
     async def call(*args: Any, **options: Any) -> Any:
-        text, calls = words(*args, **options), under_way.setdefault(kernel.process.pid, [])
+        text, calls = words(*args, **options), in_flight.setdefault(kernel.process.pid, [])
         calls.append(text)
         try:
             result = await method(*args, **options)

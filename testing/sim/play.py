@@ -14,8 +14,8 @@ from random import Random
 from types import FrameType, ModuleType
 from typing import Final, NoReturn
 
+from .checker import Checker, failure_of, in_words
 from .faults import Faults
-from .judge import Judge, failure_of, in_words
 from .nodes import Cluster
 from .plan import FAULTS, Outcome, Plan, Verdict
 from .programs import RESTART_S, is_own, own_line, own_modules
@@ -73,7 +73,7 @@ class Play:
         for program in self._sim._programs:
             scheduler.after(kernel.chance.uniform(0.0, 0.5), program.start)
         self._faults.begin(self._sim.faults, self._plan.seconds)
-        self._checks.spawn(self._judge)
+        self._checks.spawn(self._run_checks)
         end = scheduler.now + self._plan.seconds + OVERTIME_S
         while scheduler.now < end:
             scheduler.run_until(scheduler.now + 0.5)
@@ -113,11 +113,11 @@ class Play:
             check for check in sim._always if not (check.takes_log or check.is_async)
         ]
 
-    def _judge(self) -> None:
+    def _run_checks(self) -> None:
         sim = self._sim
-        judge = Judge(self._cluster, sim._programs, sim._always, sim._eventually)
+        checker = Checker(self._cluster, sim._programs, sim._always, sim._eventually)
         try:
-            failure = judge.run(lambda: self._faults.have_ended)
+            failure = checker.run(lambda: self._faults.have_ended)
         except NotSimulated as refusal:
             self._end(Verdict.ERROR, f"a check{own_line(refusal)}: {refusal}")
         errors = "".join(

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from ...client import sync_client
 from ...client.producer import producer
-from .calls import under_way
+from .calls import in_flight
 from .system import tcp
 from .system.kernel import Fiber, NotSimulated, Process, kernel
 from .system.process_state import run_exit_hooks
@@ -188,7 +188,7 @@ class ProgramProcess(Process):
             for frame in _waiting_frames(fiber)
         )
         at = f" at {', '.join(list(places)[:4])}" if places else ""
-        calls = under_way.get(self.pid)
+        calls = in_flight.get(self.pid)
         return at + (f", during {calls[0]}" if calls else "")
 
 

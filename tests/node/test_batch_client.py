@@ -23,7 +23,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
 
 def codecs(node) -> list[int]:
     machine = node.replica._engine.machine
-    batches = machine.recent.read(machine.streams["orders"].id, 0, 1 << 30)
+    batches = machine.cache.read(machine.streams["orders"].id, 0, 1 << 30)
     return [batch.codec for batch in batches]
 
 

@@ -107,7 +107,7 @@ async def test_a_read_of_many_small_batches_takes_few_calls(
     for _ in range(10):  # a node does other things meanwhile
         with Calls("cute_logger/") as calls:
             page = await pages.read_page(node.context, info, query, 0, bytes_max=1 << 20)
-        node.context.answers.give_back(page.held_bytes)
+        node.context.responses.give_back(page.held_bytes)
         assert len(page.records) == RECORDS
         counts.append(calls.count)
     assert min(counts) / RECORDS <= FOR_A_BATCH_MAX, min(counts)

@@ -19,7 +19,7 @@ class Order:
     count: int
 
 
-class Stock(pydantic.BaseModel):
+class UpstreamField(pydantic.BaseModel):
     apples: str = "7"
 
 
@@ -80,7 +80,7 @@ async def test_mapping_as_a_batch_is_refused_and_nothing_is_written(node: Any) -
     stock = {"apples": "7"}
     async with AsyncClient(node.config.http_url) as log, log.producer("s") as producer:
         await log.create_stream("s")
-        for single in (stock, {}, MappingProxyType(stock), Stock(), Frame(), Order(1)):
+        for single in (stock, {}, MappingProxyType(stock), UpstreamField(), Frame(), Order(1)):
             with pytest.raises(TypeError, match="values: expected an iterable of values"):
                 await producer.send_many(single)
             with pytest.raises(TypeError, match="json: expected an iterable of values"):

@@ -16,7 +16,7 @@ from kafka.record.memory_records import MemoryRecords
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.common.units import KiB, MiB
-from cute_logger.node.http import answers
+from cute_logger.node.http import responses
 from cute_logger.storage.batches import batch as batch_module
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.kafka_batch import kafka_slice
@@ -127,7 +127,7 @@ async def test_fetch_is_limited_by_converted_size(node, codec):
         assert 0 < len(data) <= MiB
         offsets += offsets_in(data)
     assert offsets == [*range(750)]
-    await node.until(lambda: node.context.answers.taken == 0)
+    await node.until(lambda: node.context.responses.taken == 0)
 
 
 async def test_fetch_exceeds_its_limits_only_with_its_first_batch(node):
@@ -203,7 +203,7 @@ async def test_record_with_many_headers_is_read_off_the_loop(node, read):
     await produce(node, MANY_HEADERS)
     with bounded_callbacks():
         await READS[read](node)
-    await node.until(lambda: node.context.answers.taken == 0)
+    await node.until(lambda: node.context.responses.taken == 0)
 
 
 async def test_produce_checks_keys_of_records_with_many_headers_off_the_loop(node):
@@ -223,13 +223,13 @@ async def test_jobs_decompress_large_batches_off_the_loop_and_only_as_needed(nod
 async def test_escaped_json_counts_against_the_budget_and_is_sent_in_slices(node, monkeypatch):
     await node.create("s", **{"compression.type": "zstd"})
     await append(node, "s", [{"value": b"\1" * 900 * KiB}])
-    held, write = [], answers.web.StreamResponse.write
+    held, write = [], responses.web.StreamResponse.write
 
     async def counted(self: Any, data: bytes) -> None:
-        held.append((len(data), node.context.answers.taken))
+        held.append((len(data), node.context.responses.taken))
         await write(self, data)
 
-    monkeypatch.setattr(answers.web.StreamResponse, "write", counted)
+    monkeypatch.setattr(responses.web.StreamResponse, "write", counted)
     body = await get(node, RECORDS)
     assert msgspec.json.decode(body)["records"][0]["value"] == "\1" * 900 * KiB
     assert sum(size for size, _ in held) == len(body)

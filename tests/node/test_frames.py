@@ -101,7 +101,7 @@ async def test_many_appends_at_once_keep_their_order(node) -> None:
         firsts = [answers[n].body()["receipt"]["first_offset"] for n in range(1, 2501)]
     assert firsts == list(range(2500))
     assert node.context.bodies.taken == 0
-    assert node.context.under_way == 0
+    assert node.context.in_flight == 0
 
 
 async def test_duplicate_append_gets_its_original_receipt(node) -> None:
@@ -223,7 +223,7 @@ async def test_requests_before_a_malformed_frame_are_executed(node) -> None:
         await end.frame()
         end.send(append(1, batch(b"a")) + struct.pack("<IIB", 0, 3, APPEND))
         await end.until_closed()
-    await node.until(lambda: node.context.under_way == 0)
+    await node.until(lambda: node.context.in_flight == 0)
     assert (await node.read("orders"))["next_offset"] == 1
 
 
@@ -317,7 +317,7 @@ async def test_requests_in_flight_are_bounded(node, monkeypatch) -> None:
     def counted() -> None:
         nonlocal largest
         began()
-        largest = max(largest, node.context.under_way)
+        largest = max(largest, node.context.in_flight)
 
     monkeypatch.setattr(node.context, "begin", counted)
     async with door(node.config.http) as end:
@@ -342,7 +342,7 @@ async def test_client_that_reads_no_responses_is_paused_and_disconnected(node, m
         with pytest.raises(ConnectionError):
             await _flood(end, 200)
         await node.until(lambda: node.context.connections == 0)
-    assert node.context.under_way == 0
+    assert node.context.in_flight == 0
     assert node.context.bodies.taken == 0
 
 

@@ -287,7 +287,7 @@ async def test_stored_batches_are_returned_unchanged_with_metadata_in_headers(or
     page = await orders.read("orders")
 
     machine = orders.replica._engine.machine
-    stored = machine.recent.read(machine.streams["orders"].id, 0, 1 << 20)
+    stored = machine.cache.read(machine.streams["orders"].id, 0, 1 << 20)
     assert [bytes(batch.data) for batch in batches] == [bytes(batch.data) for batch in stored]
     names = ("Next-Offset", "Log-Start-Offset", "High-Watermark", "Index", "Term", "Lag-Ms")
     for name in names:

@@ -15,7 +15,7 @@ TEXT = "two apples and a pear, " * 20
 def codecs(node, stream: str = "orders") -> list[int]:
     """The codecs of the stream's batches."""
     machine = node.replica._engine.machine
-    return [batch.codec for batch in machine.recent.read(machine.streams[stream].id, 0, 1 << 30)]
+    return [batch.codec for batch in machine.cache.read(machine.streams[stream].id, 0, 1 << 30)]
 
 
 @pytest.mark.parametrize("name", ["zstd", "lz4"])
@@ -102,18 +102,18 @@ async def test_page_size_counts_decompressed_bytes(node) -> None:
 
     assert [record["offset"] for record in one["records"]] == [0]
     assert [record["offset"] for record in more["records"]] == [1, 2]
-    assert node.context.answers.taken == 0
+    assert node.context.responses.taken == 0
 
 
 async def test_decompressed_bytes_count_against_the_response_budget(node) -> None:
     await node.create("orders", **{"compression.type": "zstd"})
     await node.append("orders", "a" * 200_000)
     taken = node.config.answers_bytes_max - 100_000
-    node.context.answers.take(taken)
+    node.context.responses.take(taken)
     await node.refused("GET", RECORDS, "throttled")
-    node.context.answers.give_back(taken)
+    node.context.responses.give_back(taken)
     assert len((await node.read("orders"))["records"]) == 1
-    assert node.context.answers.taken == 0
+    assert node.context.responses.taken == 0
 
 
 async def test_event_stream_delivers_compressed_records(node) -> None:

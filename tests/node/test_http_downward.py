@@ -108,7 +108,7 @@ async def test_paging_by_next_offset_returns_each_record_once(node, seed: int) -
             seen += offsets(page)
             offset = {"offset": page["next_offset"]}
         assert seen == everything[::-1]
-        assert node.context.answers.taken == 0
+        assert node.context.responses.taken == 0
 
 
 async def test_descending_read_ends_at_the_log_start(orders) -> None:

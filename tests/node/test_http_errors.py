@@ -159,7 +159,7 @@ async def test_a_page_that_is_damaged_on_disk_is_refused_and_logged(
         line for line in caplog.records if line.getMessage() == "damaged batch not repaired yet"
     )
     assert warning.path == str(store)
-    assert node.context.answers.taken == 0
+    assert node.context.responses.taken == 0
 
 
 @pytest.mark.parametrize(

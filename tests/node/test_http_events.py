@@ -121,8 +121,8 @@ async def trim(node, before: int) -> None:
 
 
 async def idle(node) -> None:
-    await node.until(lambda: not node.context.polls and not node.context.under_way)
-    assert node.context.answers.taken == 0
+    await node.until(lambda: not node.context.polls and not node.context.in_flight)
+    assert node.context.responses.taken == 0
 
 
 @pytest.mark.parametrize("accept", [SSE, LINES])
@@ -325,11 +325,11 @@ async def test_open_streams_count_as_reads_that_wait(start_node) -> None:
 
 async def test_event_stream_waits_while_too_many_responses_are_in_flight(orders) -> None:
     room = orders.config.answers_bytes_max
-    orders.context.answers.take(room)
+    orders.context.responses.take(room)
     async with follow(orders) as events:
         await orders.append("orders", "a")
         await events.next()
-        orders.context.answers.give_back(room)
+        orders.context.responses.give_back(room)
         assert await events.records(1) == [0]
 
 
@@ -373,7 +373,7 @@ async def test_client_disconnect_ends_its_event_stream_without_an_error(
 
 
 async def test_client_that_reads_nothing_is_disconnected(orders, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("cute_logger.node.http.answers.WRITE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("cute_logger.node.http.responses.WRITE_TIMEOUT_S", 0.2)
     for _ in range(24):
         await orders.append("orders", "x" * 1_000_000)
     async with follow(orders) as events:

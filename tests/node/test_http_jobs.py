@@ -387,7 +387,7 @@ async def test_jobs_taken_are_limited_by_the_response_size(node) -> None:
     first, second = await work(node, take=9), await work(node, take=9)
     assert [job["record"]["offset"] for job in first["jobs"] + second["jobs"]] == [0, 1, 2, 3]
     assert {job["attempt"] for job in second["jobs"]} == {1}
-    assert node.context.answers.taken == 0
+    assert node.context.responses.taken == 0
 
 
 async def test_compacted_job_counts_as_done(jobs) -> None:

@@ -118,9 +118,9 @@ async def test_responses_in_flight_are_bounded(node) -> None:
     await node.create("orders")
     await node.append("orders", "x" * 1000)
     room = node.config.answers_bytes_max - 500
-    node.context.answers.take(room)
+    node.context.responses.take(room)
     await node.refused("GET", RECORDS, "throttled")
-    node.context.answers.give_back(room)
+    node.context.responses.give_back(room)
     assert len((await node.read("orders"))["records"]) == 1
 
 
@@ -233,7 +233,7 @@ async def test_a_node_that_stops_ends_its_waiting_reads_and_refuses_the_rest(nod
 async def test_drain_ends_on_time_despite_an_unfinished_request(node) -> None:
     async with connection(node) as (_, writer):
         writer.write(partial_body(10))
-        await node.until(lambda: node.context.under_way == 1)
+        await node.until(lambda: node.context.in_flight == 1)
         assert not await node.server.drain(0.05)
 
 

@@ -141,7 +141,7 @@ async def test_disconnected_client_is_counted_as_gone(node) -> None:
         await response.content.readline()
         assert (await scrape(node)).value("cute_http_waiting_reads") == 1
         response.close()
-    await node.until(lambda: not node.context.under_way)
+    await node.until(lambda: not node.context.in_flight)
     seen = await scrape(node)
     route = {"route": "/v1/streams/{stream}/records", "method": "GET"}
     assert seen.value("cute_http_requests_total", status="gone", **route) == 1

@@ -169,7 +169,7 @@ async def test_a_filtered_long_poll_waits_for_a_match(orders) -> None:
         page = await poll
 
     assert [record["offset"] for record in page["records"]] == [1]
-    assert orders.context.answers.taken == 0
+    assert orders.context.responses.taken == 0
 
 
 async def test_long_poll_ends_when_its_client_disconnects(orders) -> None:
@@ -253,7 +253,7 @@ async def waiting(node) -> None:
 
 
 async def idle(node) -> None:
-    await node.until(lambda: not node.context.polls and not node.context.under_way)
+    await node.until(lambda: not node.context.polls and not node.context.in_flight)
 
 
 @pytest.mark.parametrize("query", [{}, {"offset": -3}, {"offset": 1, "limit": 2}])

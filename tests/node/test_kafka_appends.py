@@ -138,7 +138,7 @@ async def test_batch_page_is_limited_by_decompressed_size(orders) -> None:
     async with orders.http.get(url, headers=headers) as response:
         assert response.status == 200
         assert 2 << 20 < len(await response.read()) <= 5 << 19
-    assert orders.context.answers.taken == 0
+    assert orders.context.responses.taken == 0
 
 
 async def test_a_compacted_stream_takes_only_records_with_keys(node) -> None:

@@ -138,7 +138,7 @@ async def test_large_kafka_record_is_readable_by_all_clients(
         place, bar = Folder(str(tmp_path / "backups")), ByteBar(None, "")
         await taking.take(BackupCalls(log), place, bar)
     check(place, catalog.load(place, catalog.names_in(place)[0]), bar, {})
-    await node.until(lambda: not (node.context.answers.taken or node.context.bodies.taken))
+    await node.until(lambda: not (node.context.responses.taken or node.context.bodies.taken))
 
 
 async def write(node: Any, log: AsyncClient, way: str, value: bytes) -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from cute_logger.node.http.answers import problem_response
+from cute_logger.node.http.responses import problem_response
 from cute_logger.node.requests.problems import TABLE, Problem, problem_of
 from cute_logger.replication import errors
 

@@ -126,8 +126,8 @@ async def test_condition_needs_a_task_only_if_it_cannot_be_checked_immediately(
             await log.produce("s", "v", key="k7", only_if=Unchanged("k7", MINE[-1]))
         assert in_task.call_count == 1
 
-        judge, first = Guard.judge, [Verdict.LOOK_AGAIN]
-        monkeypatch.setattr(Guard, "judge", lambda *a: first.pop() if first else judge(*a))
+        check, first = Guard.check, [Verdict.LOOK_AGAIN]
+        monkeypatch.setattr(Guard, "check", lambda *a: first.pop() if first else check(*a))
         receipt = await log.produce("s", "v", key="k7", only_if=Unchanged("k7", COUNT))
         assert (receipt.first_offset, in_task.call_count) == (COUNT + 1, 2)
 

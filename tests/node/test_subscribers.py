@@ -186,7 +186,7 @@ async def test_subscribers_end_with_an_unfollow_and_with_their_connection(node) 
         await node.until(lambda: len(node.server.feeds) == 1)
     await node.until(lambda: len(node.server.feeds) == 0)
     assert not node.server.feeds._feeds
-    assert node.context.answers.taken == 0
+    assert node.context.responses.taken == 0
 
 
 async def test_open_reads_are_bounded(start_node) -> None:
@@ -291,10 +291,10 @@ async def test_large_page_is_buffered_only_within_the_response_budget(node) -> N
         options = {"data": body, "headers": {"Content-Type": "application/json"}}
         await node.call("POST", "/v1/streams/orders/records", status=200, **options)
         await node.until(buffered)
-        assert buffered() <= node.context.answers.taken
+        assert buffered() <= node.context.responses.taken
 
         for end in ends:
             end.writer.transport.resume_reading()
         received = await asyncio.gather(*(values_until(end, 1) for end in ends))
         assert [len(value) for (value,) in received] == [14 << 20] * 5
-    await node.until(lambda: node.context.answers.taken == 0)
+    await node.until(lambda: node.context.responses.taken == 0)

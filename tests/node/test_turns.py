@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from cute_logger.node.requests.admission.turns import REQUEST_US, TURN_US, Share, Turns
+from cute_logger.node.requests.admission.time_slices import REQUEST_US, SLICE_US, Share, TimeSlices
 
 
 async def test_a_few_requests_wait_for_nothing() -> None:
-    turns, share = Turns(), Share()
+    turns, share = TimeSlices(), Share()
     loop_went_on = asyncio.Event()
     asyncio.get_running_loop().call_soon(loop_went_on.set)
-    for _ in range(TURN_US // REQUEST_US):
+    for _ in range(SLICE_US // REQUEST_US):
         await turns.take(share)
     assert not loop_went_on.is_set()
     await turns.take(share)  # one more than a turn holds
@@ -19,7 +19,7 @@ async def test_a_few_requests_wait_for_nothing() -> None:
 
 
 async def test_scheduler_yields_to_the_loop_between_requests() -> None:
-    turns, served, seen = Turns(), [], []
+    turns, served, seen = TimeSlices(), [], []
 
     async def ask(number: int) -> None:
         await turns.take(Share())
@@ -31,18 +31,18 @@ async def test_scheduler_yields_to_the_loop_between_requests() -> None:
         seen.append(len(served))
     await asyncio.gather(*asks)
     steps = [after - before for before, after in zip([0, *seen], seen, strict=False)]
-    assert max(steps) <= TURN_US // REQUEST_US
+    assert max(steps) <= SLICE_US // REQUEST_US
     assert served == list(range(200))
 
 
 async def test_cheap_requests_are_served_first() -> None:
-    turns, served = Turns(), []
+    turns, served = TimeSlices(), []
 
     async def ask(cost_us: int) -> None:
         await turns.take(Share(), cost_us)
         served.append(cost_us)
 
-    asks = [asyncio.ensure_future(ask(5 * TURN_US)) for _ in range(100)]
+    asks = [asyncio.ensure_future(ask(5 * SLICE_US)) for _ in range(100)]
     await asyncio.sleep(0)
     await ask(REQUEST_US)
     assert len(served) < 10
@@ -50,7 +50,7 @@ async def test_cheap_requests_are_served_first() -> None:
 
 
 async def test_repeated_cheap_requests_do_not_wait_longer_each_time() -> None:
-    turns, pages, waited = Turns(), 0, []
+    turns, pages, waited = TimeSlices(), 0, []
 
     async def read() -> None:
         nonlocal pages
@@ -73,7 +73,7 @@ async def test_repeated_cheap_requests_do_not_wait_longer_each_time() -> None:
 
 
 async def test_occasional_clients_are_served_before_busy_ones() -> None:
-    turns, served = Turns(), 0
+    turns, served = TimeSlices(), 0
 
     async def ask() -> None:
         nonlocal served
@@ -87,14 +87,14 @@ async def test_occasional_clients_are_served_before_busy_ones() -> None:
         await asyncio.sleep(0)
     before = served
     await turns.take(Share())
-    assert served - before <= TURN_US // REQUEST_US
+    assert served - before <= SLICE_US // REQUEST_US
     await asyncio.gather(*flood)
 
 
 async def test_endless_cheap_requests_starve_no_other_request() -> None:
-    turns = Turns()
+    turns = TimeSlices()
     flood = [asyncio.ensure_future(turns.take(Share())) for _ in range(100)]
-    asked = asyncio.ensure_future(turns.take(Share(), 5 * TURN_US))
+    asked = asyncio.ensure_future(turns.take(Share(), 5 * SLICE_US))
     for _ in range(3000):
         flood += [asyncio.ensure_future(turns.take(Share())) for _ in range(10)]
         await asyncio.sleep(0)

@@ -76,14 +76,14 @@ async def test_cluster_bootstraps_without_a_node_declared_lost(
     await nobody_leads(cluster)
     members = cluster.running["n1"].members
     with pytest.raises(MembershipConflict, match="is reachable"):
-        await members.found(["n2"], timeout_s=60)
+        await members.bootstrap(["n2"], timeout_s=60)
     with pytest.raises(UnknownMember):
-        await members.found(["n9"], timeout_s=60)
-    assert await members.found(["n3"], timeout_s=60) == "n1"
+        await members.bootstrap(["n9"], timeout_s=60)
+    assert await members.bootstrap(["n3"], timeout_s=60) == "n1"
     await (await cluster.leader()).writes.create_stream("s", {}, timeout_s=60)
     await cluster.append(b"a")
     with pytest.raises(MembershipConflict, match="cannot bootstrap: this node has data"):
-        await members.found(["n3"], timeout_s=60)
+        await members.bootstrap(["n3"], timeout_s=60)
 
     await cluster.start("n3")
     await until(lambda: cluster.running["n3"].status.ready, "the late one to join")
@@ -102,7 +102,7 @@ async def test_bootstrap_is_refused_while_a_node_has_data(
     members = cluster.running["n2"].members
     await until(lambda: "n3" in cluster.running["n2"].status.waits_for(), "n3 to be missed")
     with pytest.raises(MembershipConflict, match="n1 has data"):
-        await members.found(["n3"], timeout_s=60)
+        await members.bootstrap(["n3"], timeout_s=60)
 
 
 async def test_data_declared_lost_is_kept_when_its_node_returns(
@@ -111,7 +111,7 @@ async def test_data_declared_lost_is_kept_when_its_node_returns(
     cluster = await make_cluster(timing=FAST)
     await cluster.append(b"kept")
     await restart_without_disks(cluster, "n2", "n3", starting=("n2", "n3"))
-    await cluster.running["n2"].members.found(["n1"], timeout_s=30)
+    await cluster.running["n2"].members.bootstrap(["n1"], timeout_s=30)
     await (await cluster.leader()).writes.create_stream("s", {}, timeout_s=60)
 
     await cluster.start("n1")

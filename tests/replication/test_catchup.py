@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
 from cute_logger.replication.streams.disk import checkpoints
 from cute_logger.replication.streams.snapshots import catchup
@@ -175,7 +175,7 @@ async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
         kept_back.append(ask)
         return None
 
-    monkeypatch.setattr(held, "MEMORY_BYTES", 100)
+    monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 100)
     monkeypatch.setattr(RunWork, "step", step_if_allowed)
     monkeypatch.setattr(catchup.Catchup, "_source_of", keep_segments_back)
     cluster = await make_cluster(limits=replace(SHORT_LOG, checkpoint_after_trim_s=600))
@@ -184,8 +184,8 @@ async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     await cluster.append(b"in a segment before the link")
     large = await kafka_append_of(leader, bytes(VALUE_BYTES))
     till = await leader.producers.register("till", is_kafka=True, timeout_s=60)
-    await leader.held.hold(till, 0, large, timeout_s=60)
-    await leader.held.end(till, commits=True, is_begun=True, timeout_s=60)
+    await leader.open_transactions.hold(till, 0, large, timeout_s=60)
+    await leader.open_transactions.end(till, commits=True, is_begun=True, timeout_s=60)
     await until(lambda: leader._engine.machine.backlog.compactions, "the link's run")
     if trims:
         await leader.writes.trim("s", 1, timeout_s=60)
@@ -206,5 +206,5 @@ async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     await saved.wait()
     monkeypatch.setattr(catchup.Catchup, "_source_of", source_of)
     await until(lambda: cluster.running[away]._engine is not engine, "the snapshot")
-    assert cluster.running[away]._engine.recovered.stream_files.found_damaged == []
+    assert cluster.running[away]._engine.recovered.stream_files.detected_damage == []
     await all_equal(cluster)

@@ -18,7 +18,7 @@ from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots import catchup
-from cute_logger.replication.streams.snapshots.catchup import PIECES_UNDER_WAY, Catchup
+from cute_logger.replication.streams.snapshots.catchup import PIECES_IN_FLIGHT, Catchup
 from cute_logger.replication.streams.snapshots.staging import Staging
 from cute_logger.replication.transport.fetcher import ANSWER_S, PIECE_BYTES
 from cute_logger.storage.filesystem import OS_FILES
@@ -72,13 +72,13 @@ def test_fetch_requests_in_flight_are_bounded_and_late_ones_awaited(
 ) -> None:
     fetch = Fetch(folder, 1 << 40)
     first = list(fetch.asked)
-    assert [each.position for each in first] == [n * PIECE_BYTES for n in range(PIECES_UNDER_WAY)]
+    assert [each.position for each in first] == [n * PIECE_BYTES for n in range(PIECES_IN_FLIGHT)]
     for asked in first[:0:-1]:
         fetch.answer(asked)
     assert fetch.asked == first
     times.append(times[-1] + 0.01)
     fetch.answer(first[0])
-    assert len(fetch.asked) == 2 * PIECES_UNDER_WAY
+    assert len(fetch.asked) == 2 * PIECES_IN_FLIGHT
 
 
 def test_lost_fetch_request_is_retried(folder: DataFolder, times: list[float]) -> None:
@@ -87,7 +87,7 @@ def test_lost_fetch_request_is_retried(folder: DataFolder, times: list[float]) -
     fetch.answer(first[1])
     times.append(times[-1] + ANSWER_S + 0.1)
     fetch.catchup.offered("n1", OFFER)
-    assert fetch.asked[PIECES_UNDER_WAY:] == [first[0], *first[2:]]
+    assert fetch.asked[PIECES_IN_FLIGHT:] == [first[0], *first[2:]]
 
 
 def test_short_response_ends_the_fetch(folder: DataFolder, times: list[float]) -> None:

@@ -14,6 +14,7 @@ from cute_logger.replication.errors import InvalidRequest, StreamImmutable
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import sections as snapshot
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import (
     AlterStream,
     CompactStream,
@@ -23,7 +24,6 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.compacted_run import CompactedRun
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.retention import kept_from
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
@@ -206,7 +206,7 @@ def test_checkpoint_keeps_pending_compactions(applied: Applied) -> None:
         taken = snapshot.Snapshot(machine)
         stream_id = machine.streams["s"].id
         sections = list(taken.sections({stream_id: state}))
-        other = StateMachine(Recent(0), 0)
+        other = StateMachine(BatchCache(0), 0)
         assert snapshot.restore(sections, other) == {stream_id: state}
         assert len(other.backlog.compactions) == waiting
         assert other.streams["s"].segments.rows() == machine.streams["s"].segments.rows()

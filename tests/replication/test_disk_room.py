@@ -16,7 +16,7 @@ from cute_logger.replication.errors import DiskFull
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import disk_backlog
-from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.disk import capacity
 from cute_logger.replication.streams.disk import checkpoints as persistence
 from cute_logger.storage.batches.record import Record, encode_records
@@ -163,7 +163,7 @@ async def with_link(
     make_cluster: MakeCluster, disks: Disks, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> tuple[Cluster, Replica]:
     """Return a cluster, and its node without room for a link in `s`: a follower if it has any."""
-    monkeypatch.setattr(held, "MEMORY_BYTES", 100)
+    monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 100)
     monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
     monkeypatch.setattr(capacity, "LOOK_S", 0.05)
     monkeypatch.setattr(replica, "LOOK_S", 0.05)
@@ -173,10 +173,10 @@ async def with_link(
     node = next((each for each in cluster.running.values() if each is not leader), leader)
     large = await kafka_append_of(leader, bytes(LINK_BYTES), b"large")
     till = await leader.producers.register("till", is_kafka=True, timeout_s=60)
-    await leader.held.hold(till, 0, large, timeout_s=60)
+    await leader.open_transactions.hold(till, 0, large, timeout_s=60)
     disks.free = {node.id: LINK_BYTES}
     await until(lambda: node.status.vitals().disk_free_bytes <= LINK_BYTES, "a look at the disk")
-    await leader.held.end(till, commits=True, is_begun=True, timeout_s=60)
+    await leader.open_transactions.end(till, commits=True, is_begun=True, timeout_s=60)
     return cluster, node
 
 
@@ -207,13 +207,14 @@ async def test_link_without_disk_space_blocks_only_its_stream_and_is_logged(
     cluster, node = await with_link(make_cluster, disks, monkeypatch, 3)
     leader, machine = await cluster.leader(), node._engine.machine
     await until(
-        lambda: machine.backlog.compactions and not leader._engine.machine.sides, "the link's run"
+        lambda: machine.backlog.compactions and not leader._engine.machine.staging_streams,
+        "the link's run",
     )
     await leader.writes.create_stream("t", {}, timeout_s=60)
     await compact(cluster, "t", 3)
     await until(lambda: node.status.vitals().measures.compactions >= 3, "the other stream's runs")
     assert await cluster.values(node.id) == [bytes(LINK_BYTES)]
-    assert machine.backlog.compactions[0][1].side
+    assert machine.backlog.compactions[0][1].staging_id
     told = await until(lambda: alarm(caplog, WAITS), "the alarm")
     assert (told["node"], told["stream"]) == (node.id, "s")
     assert told["free_bytes"] <= LINK_BYTES < told["needed_bytes"]
@@ -226,7 +227,9 @@ async def test_link_without_disk_space_blocks_only_its_stream_and_is_logged(
     disks.free = {}
     machine = cluster.running[node.id]._engine.machine
     assert (await cluster.values(node.id))[0] == bytes(LINK_BYTES)
-    await until(lambda: not (machine.backlog.compactions or machine.sides), "all runs to be done")
+    await until(
+        lambda: not (machine.backlog.compactions or machine.staging_streams), "all runs to be done"
+    )
 
 
 async def test_leader_without_space_to_materialize_reports_it_and_resumes_later(
@@ -239,5 +242,5 @@ async def test_leader_without_space_to_materialize_reports_it_and_resumes_later(
     _, node = await with_link(make_cluster, disks, monkeypatch, 1)
     assert (await until(lambda: alarm(caplog, WAITS), "the alarm"))["stream"] == "s"
     disks.free = {}
-    await until(lambda: not node._engine.machine.sides, "the link to be settled")
+    await until(lambda: not node._engine.machine.staging_streams, "the link to be settled")
     await until(lambda: alarm(caplog, f"over: {WAITS}"), "the alarm's end")

@@ -93,7 +93,7 @@ async def test_a_voter_is_not_paced_while_appends_wait_for_it(
     cluster, leader, slow, other = await with_paced_voter(make_cluster, monkeypatch)
     core, engine = leader._engine.core, cluster.running[other]._engine
     if trouble == "hands over":
-        assert core.hand_over(slow)
+        assert core.hand_off_leadership(slow)
         await until(lambda: cluster.running[slow].status.is_leader, "the hand-over", 30)
         return
     with monkeypatch.context() as patch:

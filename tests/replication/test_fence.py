@@ -137,7 +137,7 @@ async def test_copy_that_fails_over_elsewhere_fences_nothing(
         for message in (hello, Refusal("replaced", False, succession)):
             writer.write(b"".join(encode_frame(message)))
         links = cluster.running["n1"]._peers
-        await until(lambda: links._turned_away.get("n4", "").startswith("this data is"), "a no")
+        await until(lambda: links._rejected.get("n4", "").startswith("this data is"), "a no")
         writer.close()
         await cluster.append(b"b")
         assert not any(each.status.fenced_by for each in cluster.running.values())

@@ -11,7 +11,7 @@ import pytest
 from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import EVENTS, NotConfirmed, Recovery, force
 from cute_logger.replication.engine.recovery import open_folder
-from cute_logger.replication.model.rosters import MemberRow, Roster
+from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow
 from cute_logger.replication.raft.members import Config, Member, bootstrapped_anew
 from cute_logger.replication.streams.inspection.survey import Survey, survey
 from cute_logger.storage.filesystem import OS_FILES
@@ -176,9 +176,9 @@ async def test_kafkas_members_join_again_and_its_producers_abort(make_cluster: M
         await leader.producers.register(name, transaction_ms=60_000, timeout_s=60)
         for name in ("busy", "idle")
     ]
-    roster = Roster(1, members={"a": MemberRow("a", None, "", "", 60_000, 60_000, {})})
-    await leader.rosters.put("g", roster, after=None, timeout_s=60)
-    await leader.held.hold(busy, 0, append, timeout_s=60)
+    roster = GroupMetadata(1, members={"a": MemberRow("a", None, "", "", 60_000, 60_000, {})})
+    await leader.group_metadata.put("g", roster, after=None, timeout_s=60)
+    await leader.open_transactions.hold(busy, 0, append, timeout_s=60)
     await cluster.values("n1")
     for name in ("n1", "n2", "n3"):
         await cluster.crash(name)
@@ -186,5 +186,5 @@ async def test_kafkas_members_join_again_and_its_producers_abort(make_cluster: M
     config = ReplicaConfig("n1", str(cluster.folder_of("n1")), cluster.addresses["n1"], {})
     with closing(open_folder(config, OS_FILES)) as recovered:
         machine = recovered.machine
-        assert (machine.rosters.by_group, machine.held.size) == ({}, 0)
-        assert [machine.held.is_lost(each) for each in (busy, idle)] == [True, True]
+        assert (machine.group_metadata.by_group, machine.open_transactions.size) == ({}, 0)
+        assert [machine.open_transactions.is_lost(each) for each in (busy, idle)] == [True, True]

@@ -13,7 +13,7 @@ import xxhash
 from msgspec.structs import replace
 
 from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
-from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict
+from cute_logger.replication.engine.guards import Guard, UnlessDuplicate, Verdict
 from cute_logger.replication.engine.matching import BUDGET, Excluded, Matcher, Table
 from cute_logger.replication.errors import ConditionFailed, DiskFull
 from cute_logger.replication.state.commands import (
@@ -222,7 +222,9 @@ def refuse(leader: Leader, command: AppendBatch) -> list[Any]:
     """Queue a command that is too much for the disks."""
     outcome: list[Any] = []
     full = DiskFull("no room")
-    guard = UnlessRepeat(command, lambda: full, leader.machine, knows_all=lambda: leader.knows_all)
+    guard = UnlessDuplicate(
+        command, lambda: full, leader.machine, knows_all=lambda: leader.knows_all
+    )
     leader.queue.add(Pending(command, 100, outcome.append, guard))
     return outcome
 
@@ -281,7 +283,7 @@ def test_condition_is_rechecked_when_records_have_left_the_cache(leader: Leader)
         leader.propose()
         leader.apply()
     stream = leader.machine.streams["s"]
-    leader.machine.recent.forget_stream(stream.id)
+    leader.machine.cache.forget_stream(stream.id)
     outcome = leader.add(append(b"k"), guarded=True)
     assert leader.propose() == 0
     assert outcome == [Verdict.LOOK_AGAIN]

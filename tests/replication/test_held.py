@@ -16,7 +16,7 @@ from cute_logger.replication.errors import (
     Throttled,
     TransactionEnded,
 )
-from cute_logger.replication.model.rosters import Committer, MemberRow, Roster
+from cute_logger.replication.model.group_metadata import Committer, GroupMetadata, MemberRow
 from cute_logger.replication.state.commands import (
     CommitOffset,
     CreateStream,
@@ -28,7 +28,7 @@ from cute_logger.replication.state.commands import (
     RefuseParts,
     RegisterProducer,
 )
-from cute_logger.replication.state.kafka.held import REFUSED_MAX
+from cute_logger.replication.state.kafka.open_transactions import REFUSED_MAX
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
 
@@ -73,14 +73,18 @@ def test_the_commit_writes_each_part_once_and_nothing_before(till: Till) -> None
     assert isinstance(till.send(4), OutOfOrderSequence)
     assert (till.offset(1), till.offset(2)) == (None, None)
     machine = till.feed.machine
-    assert (till.written, machine.held.offsets()) == (before, {("g", "t")})
+    assert (till.written, machine.open_transactions.offsets()) == (before, {("g", "t")})
     till.feed.now += 100
     assert [each.timestamp for each in till.end().appends] == [till.feed.now] * 2
     assert (till.written, machine.groups.find("g", "t").offset) == (before + 3, 2)
     assert till.end() is None, "its answer was lost"
     assert till.send(2) is None, "a late copy"
     assert isinstance(till.end(commits=False), TransactionEnded)
-    assert (till.written, machine.held.size, machine.held.by_producer) == (before + 3, 0, {})
+    assert (
+        till.written,
+        machine.open_transactions.size,
+        machine.open_transactions.by_producer,
+    ) == (before + 3, 0, {})
 
 
 def test_after_an_abort_sequences_may_skip_once_and_never_go_back(till: Till) -> None:
@@ -104,7 +108,7 @@ def test_a_transaction_may_have_no_parts(till: Till, commits: bool) -> None:
 def test_new_producer_with_the_same_name_ends_the_transaction(till: Till) -> None:
     till.send(0)
     successor = Till(till.feed)
-    assert till.feed.machine.held.size == 0
+    assert till.feed.machine.open_transactions.size == 0
     for refused in (till.send(1), till.offset(1), till.end(), till.end(commits=False)):
         assert isinstance(refused, ProducerFenced)
     successor.send(0)
@@ -117,7 +121,7 @@ def test_timed_out_transaction_is_lost_until_aborted(till: Till) -> None:
     assert till.send(0) is None
     till.feed.now += 1
     assert isinstance(till.send(1), ProducerExpired)
-    assert till.feed.machine.held.offsets() == set()
+    assert till.feed.machine.open_transactions.offsets() == set()
     assert isinstance(till.end(is_begun=True), TransactionEnded)
     assert (till.end(commits=False), till.send(2), len(till.end().appends)) == (None, None, 1)
 
@@ -135,9 +139,9 @@ def test_transaction_is_lost_when_its_stream_is_deleted(till: Till) -> None:
 
 def test_refused_write_must_be_resent(till: Till) -> None:
     till.refuse(("s", 0), ("g", "t"))
-    size = till.feed.machine.held.size
+    size = till.feed.machine.open_transactions.size
     till.refuse(("s", 0))
-    assert till.feed.machine.held.size == size, "a throttled client asks many times"
+    assert till.feed.machine.open_transactions.size == size, "a throttled client asks many times"
     till.send(0)
     copy = till.feed.copy()
     assert isinstance(copy(EndTransaction(till.holder, True, False, 0)), TransactionEnded)
@@ -149,16 +153,16 @@ def test_refused_write_must_be_resent(till: Till) -> None:
 def test_doomed_transaction_keeps_only_the_reason(till: Till, count: int) -> None:
     assert till.send(0, *LARGE) is None
     till.refuse(*(("s", number) for number in range(1, count + 1)), is_final=count == 1)
-    assert till.feed.machine.held.size < 1_000
+    assert till.feed.machine.open_transactions.size < 1_000
     assert (till.send(1).facts["error"], till.offset(1).detail) == (44, "why")
     assert isinstance(till.end(), TransactionEnded)
 
 
 def test_member_is_validated_when_its_offsets_are_added(till: Till) -> None:
     members = {"a": MemberRow("a", None, "", "", 1, 1, {})}
-    till.feed(PutGroup("g", Roster(1, members=members), None, 0))
+    till.feed(PutGroup("g", GroupMetadata(1, members=members), None, 0))
     assert till.offset(1, Committer("a", None, 1)) is None
-    till.feed(PutGroup("g", Roster(2), None, 0))
+    till.feed(PutGroup("g", GroupMetadata(2), None, 0))
     assert isinstance(till.offset(2, Committer("a", None, 1)), StaleMember)
     assert [each.offset for each in till.end().commits] == [1]
 
@@ -196,7 +200,7 @@ def test_a_checkpoint_has_the_parts_their_sequences_and_the_timeout(till: Till) 
 
 def test_a_snapshot_does_not_change_with_later_parts(till: Till) -> None:
     till.send(0)
-    (dumped,) = till.feed.machine.held.dump()
+    (dumped,) = till.feed.machine.open_transactions.dump()
     till.send(1)
     till.offset(1)
     till.refuse(("s", 2))

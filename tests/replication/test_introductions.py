@@ -17,7 +17,7 @@ def members() -> Members:
     """Those of n1, which has appended at 7 that n0 goes."""
     members = Members("n1", "", Config(()))
     members.add(2, ALL)
-    members.settle(2)
+    members.mark_applied(2)
     members.add(7, ALL.without("n0"))
     return members
 
@@ -31,7 +31,7 @@ def test_leader_omitted_only_by_an_uncommitted_member_list_is_accepted(members: 
     members.hear("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 2), members) is None
     before = members.changes
-    members.settle(7)
+    members.mark_applied(7)
     assert why_refused(hello("n0", 2), members) is not None
     assert members.changes > before, "its open connections would stay"
 
@@ -65,12 +65,12 @@ def test_node_vouched_for_by_another_member_is_accepted(members: Members) -> Non
     members.hear("n2", 8, ("n1", "n2", "n9"))
     assert why_refused(hello("n9", 8), members) is None
     members.add(9, ALL)
-    members.settle(9)
+    members.mark_applied(9)
     assert why_refused(hello("n9", 10), members) is not None, "this node's own list is newer"
 
 
 def test_older_member_list_restores_no_removed_node(members: Members) -> None:
-    members.settle(7)
+    members.mark_applied(7)
     members.hear("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 8), members) is not None
 
@@ -84,7 +84,7 @@ def test_leaderless_node_accepts_an_unknown_node(members: Members) -> None:
 
 def test_leaderless_node_rejects_a_removed_node(members: Members) -> None:
     members.is_leaderless = True
-    members.settle(7)
+    members.mark_applied(7)
     assert why_refused(hello("n0", 8), members) is not None
     members.add(8, members.newest.put(Member("n0", "n0", 0)))
     assert why_refused(hello("n0", 8), members) is None, "it was added again"

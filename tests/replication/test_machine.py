@@ -20,6 +20,7 @@ from cute_logger.replication.errors import (
 )
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
 from cute_logger.replication.state import sections as snapshot
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import (
     AcquireLease,
     AlterStream,
@@ -40,7 +41,6 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.producers import WINDOW_BATCHES
-from cute_logger.replication.state.recent import Recent
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
 from support.mutations import admission  # noqa: F401
@@ -204,7 +204,7 @@ def test_the_first_cluster_id_stays(applied: Applied) -> None:
 
 def test_a_cluster_begins_at_the_first_feature_level_and_only_rises() -> None:
     applied = Applied(level=FIRST_LEVEL)
-    assert StateMachine(Recent(0), 0).feature_level == FIRST_LEVEL
+    assert StateMachine(BatchCache(0), 0).feature_level == FIRST_LEVEL
     assert applied(RaiseLevel(2, applied.now)) == 2
     assert applied(RaiseLevel(1, applied.now)) == 2
     assert applied.machine.feature_level == 2
@@ -273,7 +273,7 @@ def test_a_snapshot_lacks_settings_that_are_altered_while_it_is_written(
 def test_batch_records_its_compression_codec(applied: Applied) -> None:
     for codec in (0, 1, 2, 255):
         applied.append(b"a", codec=codec)
-    batches = applied.machine.recent.read(1, 0, 1 << 20)
+    batches = applied.machine.cache.read(1, 0, 1 << 20)
     assert batches is not None
     assert [batch.codec for batch in batches] == [0, 1, 2, 255]
 

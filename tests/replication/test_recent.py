@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.replication.state.recent import OBJECTS_BYTES, Recent
+from cute_logger.replication.state.batch_cache import OBJECTS_BYTES, BatchCache
 from cute_logger.storage.batches.batch import Batch, build_batch, parse_batch
 from cute_logger.storage.batches.record import Record, encode_records
 
@@ -36,7 +36,7 @@ def offsets(batches: list[Batch] | None) -> list[int] | None:
 
 
 def test_cached_reads_span_consecutive_file_reads():
-    recent = Recent(100 * READ)
+    recent = BatchCache(100 * READ)
     recent.keep(STREAM, [make(0), make(1)], recent.swaps)
     recent.keep(STREAM, [make(2), make(3)], recent.swaps)
     assert offsets(recent.read(STREAM, 1, 2 * SIZE)) == [1, 2]
@@ -45,14 +45,14 @@ def test_cached_reads_span_consecutive_file_reads():
 
 
 def test_short_cached_remainder_falls_back_to_the_file():
-    recent = Recent(100 * READ)
+    recent = BatchCache(100 * READ)
     recent.keep(STREAM, [make(0), make(1)], recent.swaps)
     assert recent.read(STREAM, 1, 10 * SIZE) is None
     assert offsets(recent.read(STREAM, 1, SIZE)) == [1]
 
 
 def test_cached_read_is_extended_with_the_newest_batches_up_to_its_limit():
-    recent = Recent(100 * READ)
+    recent = BatchCache(100 * READ)
     read = [make(0), make(1)]
     assert recent.filled(STREAM, read, 100 * SIZE) == read
     recent.add(STREAM, make(2))
@@ -66,7 +66,7 @@ def test_cached_read_is_extended_with_the_newest_batches_up_to_its_limit():
 
 
 def test_a_batch_is_found_by_any_of_its_offsets():
-    recent = Recent(100 * READ)
+    recent = BatchCache(100 * READ)
     recent.keep(STREAM, [make(10, count=5)], recent.swaps)
     assert offsets(recent.read(STREAM, 14, 1)) == [10]
     assert recent.read(STREAM, 15, 1) is None
@@ -74,7 +74,7 @@ def test_a_batch_is_found_by_any_of_its_offsets():
 
 
 def test_least_recently_used_batch_is_evicted_first():
-    recent = Recent(16 * READ)
+    recent = BatchCache(16 * READ)
     for base_offset in range(16):
         recent.keep(STREAM, [make(base_offset)], recent.swaps)
     assert offsets(recent.read(STREAM, 0, 1)) == [0]
@@ -88,7 +88,7 @@ def test_full_cache_uses_its_memory_budget(value_bytes: int):
     room = 1 << 20
     tracemalloc.start()
     try:
-        recent = Recent(room)
+        recent = BatchCache(room)
         for base_offset in range(1000, 4000):
             recent.add(STREAM, parse_batch(bytes(make(base_offset, 1, value_bytes).data)))
             recent.written(STREAM, base_offset + 1)
@@ -99,7 +99,7 @@ def test_full_cache_uses_its_memory_budget(value_bytes: int):
 
 
 def test_new_batches_shrink_the_read_cache_to_half():
-    recent = Recent(16 * READ)
+    recent = BatchCache(16 * READ)
     for base_offset in range(16):
         recent.keep(STREAM, [make(base_offset)], recent.swaps)
     for base_offset in range(100, 116):
@@ -117,7 +117,7 @@ def test_new_batches_shrink_the_read_cache_to_half():
 
 
 def test_unwritten_batches_are_never_evicted():
-    recent = Recent(4 * TAKEN)
+    recent = BatchCache(4 * TAKEN)
     for base_offset in range(10):
         recent.add(STREAM, make(base_offset))
         recent.keep(STREAM + 1, [make(base_offset)], recent.swaps)
@@ -126,14 +126,14 @@ def test_unwritten_batches_are_never_evicted():
 
 
 def test_one_large_read_does_not_push_out_the_rest():
-    recent = Recent(16 * READ)
+    recent = BatchCache(16 * READ)
     recent.keep(STREAM, [make(0)], recent.swaps)
     recent.keep(STREAM, [make(base_offset) for base_offset in range(1, 9)], recent.swaps)
     assert recent.size_bytes == READ
 
 
 def test_a_deleted_stream_leaves_nothing():
-    recent = Recent(16 * READ)
+    recent = BatchCache(16 * READ)
     recent.keep(STREAM, [make(0)], recent.swaps)
     recent.forget_stream(STREAM)
     assert recent.size_bytes == 0
@@ -141,7 +141,7 @@ def test_a_deleted_stream_leaves_nothing():
 
 
 def test_hits_and_misses_are_counted():
-    recent = Recent(16 * READ)
+    recent = BatchCache(16 * READ)
     recent.read(STREAM, 0, 1)
     recent.keep(STREAM, [make(0)], recent.swaps)
     recent.read(STREAM, 0, 1)
@@ -160,7 +160,7 @@ steps = st.lists(
 def test_cache_returns_the_same_as_the_file_or_misses(steps: list[tuple[bool, int, int, int]]):
     log = [make(base_offset, count=3) for base_offset in range(0, 200, 3)]
     room_for_all = 12 * (log[0].size + OBJECTS_BYTES)
-    recent = Recent(room_for_all)
+    recent = BatchCache(room_for_all)
     written = 0
     for appends, offset, count, room in steps:
         if appends and written < len(log):
@@ -181,7 +181,7 @@ def test_cache_returns_the_same_as_the_file_or_misses(steps: list[tuple[bool, in
 
 
 def test_batches_replaced_by_compaction_are_read_from_the_file():
-    recent = Recent(100 * READ)
+    recent = BatchCache(100 * READ)
     recent.keep(STREAM, [make(0)], recent.swaps)
     for base_offset in range(1, 9):
         recent.add(STREAM, make(base_offset))
@@ -195,7 +195,7 @@ def test_batches_replaced_by_compaction_are_read_from_the_file():
 
 
 def test_batches_read_before_a_swap_are_not_cached_after_it():
-    recent = Recent(100 * READ)
+    recent = BatchCache(100 * READ)
     swaps = recent.swaps
     recent.swapped(STREAM, 4)
     recent.keep(STREAM, [make(0)], swaps)
@@ -203,7 +203,7 @@ def test_batches_read_before_a_swap_are_not_cached_after_it():
 
 
 def test_replaced_batches_can_be_evicted_too():
-    recent = Recent(10 * TAKEN)
+    recent = BatchCache(10 * TAKEN)
     for base_offset in range(10):
         recent.add(STREAM, make(base_offset))
     recent.written(STREAM, 10)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine.reports import LEADERLESS_S, SILENT_S, TELL_S, Reports
+from cute_logger.replication.engine.reports import LEADERLESS_S, REPORT_S, SILENT_S, Reports
 from cute_logger.replication.model.measures import Measures
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import Report
@@ -48,7 +48,7 @@ class World:
             full_in_ms=lambda: None,
         )
         repairs: Any = SimpleNamespace(count=0)
-        lag: Any = SimpleNamespace(told=lambda: None)
+        lag: Any = SimpleNamespace(own_reach=lambda: None)
         return Reports(core, clocks, capacity, Measures(started_at=40.0), repairs, lag, {})
 
     def introduce(self, *, level: int = 2) -> None:
@@ -57,8 +57,8 @@ class World:
         self.nodes["n2"].introduced("n1", hello)
 
     def pass_time(self, seconds: float) -> None:
-        for _ in range(round(seconds / TELL_S)):
-            self.now += TELL_S
+        for _ in range(round(seconds / REPORT_S)):
+            self.now += REPORT_S
             for node in self.nodes.values():
                 node.poll(self.now)
             self.deliver()
@@ -120,7 +120,7 @@ def test_node_learns_the_membership_from_a_peer(world: World) -> None:
     world.introduce()
     world.members["n2"].add(3, INITIAL_MEMBERS.put(Member("n3", "n3", 0)))
     assert not world.members["n1"].may_be_member("n3")
-    world.pass_time(TELL_S)
+    world.pass_time(REPORT_S)
     assert world.members["n1"].may_be_member("n3")
 
 
@@ -128,13 +128,13 @@ def test_node_detects_a_long_absence_of_a_leader(world: World) -> None:
     """Members that are there may know no more than this one, or run a build that tells no list."""
     n1 = world.members["n1"]
     world.introduce()
-    world.pass_time(LEADERLESS_S - TELL_S)
+    world.pass_time(LEADERLESS_S - REPORT_S)
     assert not n1.is_leaderless
-    world.pass_time(2 * TELL_S)
+    world.pass_time(2 * REPORT_S)
     assert n1.is_leaderless
     world.led_at = world.now
-    world.pass_time(TELL_S)
+    world.pass_time(REPORT_S)
     assert not n1.is_leaderless
     world.led_at = float("-inf")
-    world.pass_time(TELL_S)
+    world.pass_time(REPORT_S)
     assert not n1.is_leaderless, "the leader has only just gone"

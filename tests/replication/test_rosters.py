@@ -8,7 +8,12 @@ import pytest
 
 from cute_logger.replication.api.limits import uses
 from cute_logger.replication.errors import LeaseLost, LimitReached, StaleMember, UnknownGroup
-from cute_logger.replication.model.rosters import MEMBER_BYTES, Committer, MemberRow, Roster
+from cute_logger.replication.model.group_metadata import (
+    MEMBER_BYTES,
+    Committer,
+    GroupMetadata,
+    MemberRow,
+)
 from cute_logger.replication.state.commands import CommitOffset, CreateStream, DeleteGroup, PutGroup
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.storage.log.state import LogState
@@ -28,7 +33,7 @@ def put(generation: int, *members: str, name: str = "g", removed: Any = None) ->
         each: MemberRow(each, each[0] if "-" in each else None, "", "", 1, 1, {"": b""})
         for each in members
     }
-    return PutGroup(name, Roster(generation, "consumer", members=rows), removed, 0)
+    return PutGroup(name, GroupMetadata(generation, "consumer", members=rows), removed, 0)
 
 
 def commit(member: str, generation: int, instance: str | None = None) -> CommitOffset:
@@ -56,7 +61,7 @@ def test_an_outsider_commits_only_while_the_group_is_empty(applied: Applied) -> 
 
 def test_a_change_names_only_the_members_that_it_concerns(applied: Applied) -> None:
     applied(put(1, "a", "b", "c"), put(2, "d", removed=["b", "never there"]))
-    rosters = applied.machine.rosters
+    rosters = applied.machine.group_metadata
     assert (list(rosters.by_group["g"].members), rosters.size) == ([*"acd"], 3 * MEMBER_BYTES)
 
 
@@ -75,7 +80,7 @@ def test_empty_groups_are_evicted_for_active_ones(
     refused = applied(put(1, "a"))
     assert (type(refused), refused.facts["limit"]) == (LimitReached, "kafka_groups")
     assert applied(put(2, name="y"), put(1, "a")) == [None, None]
-    assert list(applied.machine.rosters.by_group) == ["x", "g"]
+    assert list(applied.machine.group_metadata.by_group) == ["x", "g"]
 
 
 def test_members_share_a_limit(applied: Applied, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,8 +102,8 @@ def test_checkpoint_has_group_metadata_and_its_eviction_order(
     lower(monkeypatch, "kafka_groups", 3)
     for each in (applied, restored):
         each(put(1, "a", name="z"))
-        assert list(each.machine.rosters.by_group) == ["g", "x", "z"]
-    assert vars(restored.machine.rosters) == vars(applied.machine.rosters)
+        assert list(each.machine.group_metadata.by_group) == ["g", "x", "z"]
+    assert vars(restored.machine.group_metadata) == vars(applied.machine.group_metadata)
 
 
 def test_a_change_sizes_only_the_members_that_it_names(
@@ -107,7 +112,7 @@ def test_a_change_sizes_only_the_members_that_it_names(
     applied(put(1, *map(str, range(100))))
     sized: list[str] = []
     monkeypatch.setattr(MemberRow, "size", property(lambda row: sized.append(row.id) or 7))
-    before = applied.machine.rosters.size
+    before = applied.machine.group_metadata.size
     applied(put(1, "2", "new", removed=["1", "1", "3", "nobody"]))
     assert sorted(sized) == ["1", "2", "2", "3", "new"]
-    assert applied.machine.rosters.size == before - 7
+    assert applied.machine.group_metadata.size == before - 7

@@ -100,7 +100,7 @@ def test_scattered_records_are_loaded_in_one_job_then_cached(node: Counting) -> 
     node.trim(20)
     assert load() == [None] * 10 + [b"a"] * 40
     assert node.reads == 50
-    node.applied.machine.recent.swapped(node.stream.id, 0)
+    node.applied.machine.cache.swapped(node.stream.id, 0)
     load()
     assert node.reads == 90, "compaction may have removed any of them"
 

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import AlterStream, CreateStream
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.sections import (
     BadCheckpoint,
     Snapshot,
@@ -32,7 +32,7 @@ SOUND = [META, STREAM, KEYS, PRODUCERS]
 
 def restored(*rows: list[Any] | bytes) -> dict[int, LogState]:
     sections = [row if isinstance(row, bytes) else msgspec.msgpack.encode(row) for row in rows]
-    return restore(sections, StateMachine(Recent(1 << 20), 1 << 20))
+    return restore(sections, StateMachine(BatchCache(1 << 20), 1 << 20))
 
 
 def with_log(log: Any, segments: Any = SEGMENTS) -> list[Any]:
@@ -40,7 +40,7 @@ def with_log(log: Any, segments: Any = SEGMENTS) -> list[Any]:
 
 
 def test_checkpoint_without_a_feature_level_is_at_the_first_level() -> None:
-    machine = StateMachine(Recent(0), 0)
+    machine = StateMachine(BatchCache(0), 0)
     restore([msgspec.msgpack.encode(META)], machine)
     assert machine.feature_level == 1
     restore(map(msgspec.msgpack.encode, [META, [9, 2]]), machine)
@@ -97,7 +97,7 @@ def test_changes_during_a_checkpoint_write_are_not_in_it() -> None:
     snapshot = Snapshot(applied.machine)
     applied(AlterStream("s", {"max.message.bytes": 1}, 0))
 
-    machine = StateMachine(Recent(1 << 20), 1 << 20)
+    machine = StateMachine(BatchCache(1 << 20), 1 << 20)
     restore(list(snapshot.sections({1: LogState(0, 0, ())})), machine)
     assert machine.streams["s"].config == {"max.message.bytes": 9}
 

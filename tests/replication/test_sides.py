@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.api.held import HeldTransactions
+from cute_logger.replication.api.open_transactions import OpenTransactions
 from cute_logger.replication.engine.guards import Guard, Verdict
 from cute_logger.replication.engine.matching import Matcher
 from cute_logger.replication.errors import (
@@ -28,9 +28,9 @@ from cute_logger.replication.state.commands import (
     Tick,
     TrimStream,
 )
-from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.kafka import open_transactions
+from cute_logger.replication.streams.compaction.materialization import run_for
 from cute_logger.replication.streams.compaction.schedule import pass_over
-from cute_logger.replication.streams.compaction.settling import run_for
 from cute_logger.storage.compaction.merge import Made
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
@@ -44,7 +44,7 @@ COUNT = len(LARGE)
 @pytest.fixture
 def till(monkeypatch: pytest.MonkeyPatch) -> Till:
     """Its open transaction has three batches for `s` in a side of two segments, and one for `t`."""
-    monkeypatch.setattr(held, "MEMORY_BYTES", 3_000)
+    monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 3_000)
     monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 5_000)
     made = Till(GroupFeed())
     assert made.send(0, stream="t") is None
@@ -54,16 +54,22 @@ def till(monkeypatch: pytest.MonkeyPatch) -> Till:
 
 def settle(till: Till, number: int = 0) -> Any:
     stream = till.feed.machine.streams["s"]
-    link = stream.links[number]
-    made = Made(link.size_bytes, link.end_offset - link.base_offset, bytes(16), bytes(16))
-    return till.feed(CompactStream("s", stream.id, run_for(link, made), 0, 0))
+    reference = stream.references[number]
+    made = Made(
+        reference.size_bytes, reference.end_offset - reference.base_offset, bytes(16), bytes(16)
+    )
+    return till.feed(CompactStream("s", stream.id, run_for(reference, made), 0, 0))
 
 
 def test_only_the_largest_partition_leaves_memory(till: Till) -> None:
     machine = till.feed.machine
-    assert [side.next_offset for side in machine.sides.values()] == [3 * COUNT]
-    assert [each.stream for each in machine.held.appends_of(till.holder[0])] == ["t"]
-    assert (machine.held.size < 300, till.written, [*machine.streams]) == (True, 0, ["s", "t"])
+    assert [side.next_offset for side in machine.staging_streams.values()] == [3 * COUNT]
+    assert [each.stream for each in machine.open_transactions.appends_of(till.holder[0])] == ["t"]
+    assert (machine.open_transactions.size < 300, till.written, [*machine.streams]) == (
+        True,
+        0,
+        ["s", "t"],
+    )
 
 
 def test_commit_links_each_segment_of_the_staging_stream(till: Till) -> None:
@@ -75,7 +81,7 @@ def test_commit_links_each_segment_of_the_staging_stream(till: Till) -> None:
     ]
     assert till.feed.append(b"behind").first_offset == 1 + 3 * COUNT
     stream = till.feed.machine.streams["s"]
-    assert [link[:2] for link in stream.links] == [(1, 81), (81, 121)]
+    assert [reference[:2] for reference in stream.references] == [(1, 81), (81, 121)]
     assert [row.base_offset for row in stream.segments] == [0, 1, 81, 121]
     assert stream.segments.size_bytes < 500 < 3 * 50 * COUNT < stream.size_bytes
 
@@ -89,7 +95,7 @@ def test_new_leader_commits_a_fully_staged_transaction(till: Till) -> None:
 @pytest.mark.parametrize("way", ["abort", "timeout", "fence", "refusal", "deletion", "restore"])
 def test_failed_transaction_leaves_no_staging_stream(till: Till, way: str) -> None:
     feed = till.feed
-    (side_id,) = feed.machine.sides
+    (staging_id,) = feed.machine.staging_streams
     {
         "abort": lambda: till.end(commits=False),
         "timeout": lambda: feed(Tick(feed.now + TIMEOUT_MS)),
@@ -99,7 +105,7 @@ def test_failed_transaction_leaves_no_staging_stream(till: Till, way: str) -> No
         "restore": lambda: feed.machine.fork(feed.machine.applied_index + 1, 2, 0),
     }[way]()
     assert isinstance(till.end(), Exception)
-    assert (feed.machine.sides, side_id in feed.machine.backlog.deleted) == ({}, True)
+    assert (feed.machine.staging_streams, staging_id in feed.machine.backlog.deleted) == ({}, True)
 
 
 def test_commit_validates_staged_writes_against_current_settings(till: Till) -> None:
@@ -108,7 +114,7 @@ def test_commit_validates_staged_writes_against_current_settings(till: Till) -> 
     till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))
     assert isinstance(till.end(), InvalidRequest)
     assert isinstance(till.end(), TransactionEnded)
-    assert (till.written, till.feed.machine.sides) == (0, {})
+    assert (till.written, till.feed.machine.staging_streams) == (0, {})
 
 
 def test_staging_stream_stays_until_its_last_link_is_materialized(till: Till) -> None:
@@ -117,21 +123,24 @@ def test_staging_stream_stays_until_its_last_link_is_materialized(till: Till) ->
     stream = machine.streams["s"]
     size = stream.size_bytes - 2 * 112
     assert [settle(till, 1), settle(till), settle(till)] == [False, True, True]
-    assert (stream.links, stream.size_bytes, stream.segments.count) == ([], size, 3 * COUNT)
+    assert (stream.references, stream.size_bytes, stream.segments.count) == ([], size, 3 * COUNT)
     machine.compacted(stream.id, lambda run: run.base_offset == 0)
-    assert machine.sides
+    assert machine.staging_streams
     machine.compacted(stream.id, lambda run: True)
-    assert not machine.sides
+    assert not machine.staging_streams
 
 
 def test_staging_stream_is_removed_with_its_last_linked_record(till: Till) -> None:
     till.end()
     deleted = till.feed.copy()
     till.feed(TrimStream("s", 3 * COUNT - 1, 0))
-    assert (len(till.feed.machine.streams["s"].links), len(till.feed.machine.sides)) == (1, 1)
+    assert (
+        len(till.feed.machine.streams["s"].references),
+        len(till.feed.machine.staging_streams),
+    ) == (1, 1)
     till.feed(TrimStream("s", 3 * COUNT, 0))
     deleted(DeleteStream("s", 0))
-    assert till.feed.machine.sides == deleted.machine.sides == {}
+    assert till.feed.machine.staging_streams == deleted.machine.staging_streams == {}
 
 
 def test_compaction_ends_at_the_first_link(till: Till) -> None:
@@ -150,9 +159,9 @@ def test_a_condition_waits_for_a_commit_that_links_and_then_looks_at_the_files(t
     watch = watch_of(machine.streams["s"], b"absent")
     guard = Guard(till.feed.batch(b"v"), [watch], machine, knows_all=lambda: True)
     guard.join(Matcher(ManualJobs()))
-    assert guard.judge(iter([(1, EndTransaction(till.holder, True, False, 0))])) is Verdict.WAIT
+    assert guard.check(iter([(1, EndTransaction(till.holder, True, False, 0))])) is Verdict.WAIT
     till.end()
-    assert guard.judge(iter(())) is Verdict.LOOK_AGAIN
+    assert guard.check(iter(())) is Verdict.LOOK_AGAIN
 
 
 def test_checkpoint_has_staging_streams_and_links(till: Till) -> None:
@@ -162,20 +171,23 @@ def test_checkpoint_has_staging_streams_and_links(till: Till) -> None:
         assert saved(till.feed.machine) == before
         assert not isinstance(step(), Exception)
     stream = till.feed.machine.streams["s"]
-    assert (till.written, till.feed.copy().machine.streams["s"].links) == (121, stream.links)
+    assert (till.written, till.feed.copy().machine.streams["s"].references) == (
+        121,
+        stream.references,
+    )
 
 
 def test_staged_writes_count_toward_the_limit(till: Till, monkeypatch) -> None:
     lower(monkeypatch, "kafka_transaction", 9_000)
     assert isinstance(till.send(3 * COUNT, *LARGE), LimitReached)
-    monkeypatch.setattr(held, "SIDE_RECORDS_MAX", 3 * COUNT)
+    monkeypatch.setattr(open_transactions, "STAGING_RECORDS_MAX", 3 * COUNT)
     assert isinstance(till.send(3 * COUNT), LimitReached)
 
 
 def test_leader_bounds_staging_streams_by_count_and_disk_space(
     till: Till, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls, feed = HeldTransactions(None, None), till.feed
+    calls, feed = OpenTransactions(None, None), till.feed
     disk = SimpleNamespace(room_bytes=1 << 20, capacity=SimpleNamespace(free_bytes=0))
     calls.attach(SimpleNamespace(machine=feed.machine, background=disk))
     more, another = feed.batch(b"v"), feed.batch(*2 * LARGE, stream="t")
@@ -196,14 +208,14 @@ def test_transactions_that_fill_the_memory_together_do_not_wait_for_each_other(
     tills = [Till(till.feed, f"till {number}") for number in range(10)]
     assert [each.send(0, *LARGE) for each in tills] == [None] * 10
     assert [each.offset(1) for each in tills[-3:]] == [None] * 3
-    assert till.feed.machine.held.size <= 10_000
+    assert till.feed.machine.open_transactions.size <= 10_000
     assert [each.end().appends[0].count for each in tills] == [COUNT] * 10
 
 
 def test_one_transaction_proceeds_when_all_staging_streams_are_taken(
     till: Till, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls, feed, other = HeldTransactions(None, None), till.feed, Till(till.feed, "other")
+    calls, feed, other = OpenTransactions(None, None), till.feed, Till(till.feed, "other")
     calls.attach(SimpleNamespace(machine=feed.machine, background=SimpleNamespace(room_bytes=1e9)))
     assert other.send(0, *2 * LARGE) is None
     lower(monkeypatch, "kafka_sides", 2)

@@ -7,9 +7,9 @@ from hashlib import sha256
 import pytest
 
 from cute_logger.replication.errors import InvalidRequest, NotReady, UnknownToken
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import CreateToken, DeleteToken
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.replication.state.tokens import Token
 from support.applied import Applied, lower
@@ -64,7 +64,7 @@ def test_token_count_is_bounded(applied: Applied, monkeypatch: pytest.MonkeyPatc
 
 def test_checkpoint_keeps_tokens(applied: Applied) -> None:
     applied(CreateToken(token("a"), applied.now), CreateToken(token("b"), applied.now))
-    restored = StateMachine(Recent(0), 0)
+    restored = StateMachine(BatchCache(0), 0)
     restore(list(Snapshot(applied.machine).sections({})), restored)
     assert restored.tokens.dump() == applied.machine.tokens.dump() == [token("a"), token("b")]
 

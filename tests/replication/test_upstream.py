@@ -49,7 +49,7 @@ def test_every_field_we_name_exists_upstream() -> None:
     named = [
         field._key.removeprefix("_SyncObj__")
         for field in vars(elections.Elections).values()
-        if isinstance(field, upstream.Stock)
+        if isinstance(field, upstream.UpstreamField)
     ]
     assert len(named) > 10
     for name in named:

@@ -14,9 +14,9 @@ from cute_logger.replication.streams.snapshots.staging import Staging, plan
 from cute_logger.storage import DataFolder, Wal, WrongFormat
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.findings import Finding
-from cute_logger.storage.inspection.log_scan import FilePart, LogScan, PlacedBatch
+from cute_logger.storage.inspection.log_scan import FilePart, LocatedBatch, LogScan
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
-from cute_logger.storage.inspection.wal_scan import PlacedFrame, WalScan
+from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FRAME_HEADER_SIZE
 from support.data_folders import contents, copied, facts_of, flip
 
@@ -88,7 +88,7 @@ def test_every_flipped_bit_is_reported_at_its_position(clean: Path, name: str) -
 def test_every_flipped_bit_of_the_log_is_damage_or_a_torn_end(clean: Path) -> None:
     covered: list[tuple[str, int, int, bool]] = []
     for seen in WalScan(OS_FILES, str(clean / "wal")).run():
-        assert isinstance(seen, PlacedFrame)
+        assert isinstance(seen, LocatedFrame)
         end = seen.position + FRAME_HEADER_SIZE + len(seen.frame.payload)
         covered.append((seen.path, seen.position, end, True))
     newest = covered[-1][0]
@@ -211,7 +211,7 @@ class TestStaged:
         with DataFolder.open(str(path), "n2") as folder:
             staging = Staging(OS_FILES, folder)
             for path in staging.doubtful():
-                staging.settle(path, UNSYNCED_BYTES_MAX)
+                staging.make_durable(path, UNSYNCED_BYTES_MAX)
             staging.commit(plan(log_states(staging.checkpoint_sections()), {}), {})
 
     def pieces(self, path: Path) -> list[Path]:
@@ -248,7 +248,7 @@ class TestStaged:
             LogScan(OS_FILES).segment(112, [FilePart(str(piece), 0, len(data))], known_durable=0)
         )
         middle = batches[10]
-        assert isinstance(middle, PlacedBatch)
+        assert isinstance(middle, LocatedBatch)
         store = piece.parent / f"{112:020d}.log"
         store.write_bytes(data[: middle.position])
         rest = piece.parent / f"{112:020d}-{middle.position:020d}.piece"

@@ -6,9 +6,19 @@ import random
 
 import pytest
 
-from cute_logger.storage.batches.batch import CHAIN_START, Batch, build_batch, parse_batch, unplaced
+from cute_logger.storage.batches.batch import (
+    CHAIN_START,
+    Batch,
+    build_batch,
+    parse_batch,
+    without_position_table,
+)
 from cute_logger.storage.batches.codec import CODEC_NONE, CODEC_ZSTD, pack
-from cute_logger.storage.batches.places import CODEC_PLACED, decode_places, with_places
+from cute_logger.storage.batches.position_table import (
+    CODEC_POSITIONS,
+    decode_positions,
+    with_positions,
+)
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.compaction import batch_rewriter
 from cute_logger.storage.errors import CorruptBatch
@@ -48,7 +58,7 @@ def test_kept_records_keep_their_global_order_positions(
     first = places_of(batches)
     for merged_bytes in (3000, 600, 2000):  # merged batches are split again, too
         monkeypatch.setattr(batch_rewriter, "MERGED_BYTES", merged_bytes)
-        rewriter = batch_rewriter.BatchRewriter(0, CHAIN_START, keeps_places=True)
+        rewriter = batch_rewriter.BatchRewriter(0, CHAIN_START, keeps_positions=True)
         kept = {offset for offset in places_of(batches) if rng.random() < 0.7}
         bitmaps = [bytes(offset in kept for offset in batch.rows()[0]) for batch in batches]
         made = [out for each in zip(batches, bitmaps, strict=True) for out in rewriter.add(*each)]
@@ -59,16 +69,16 @@ def test_kept_records_keep_their_global_order_positions(
         for batch in batches:
             assert batch.places()[-1] == (batch.next_offset, batch.index, batch.number)
             assert batch.term == 7
-        placed = [batch for batch in batches if batch.codec & CODEC_PLACED]
+        placed = [batch for batch in batches if batch.codec & CODEC_POSITIONS]
         assert placed
-        assert all(unplaced(batch).records() == batch.records() for batch in placed)
+        assert all(without_position_table(batch).records() == batch.records() for batch in placed)
 
 
 def test_position_table_encodes_to_the_expected_bytes() -> None:
     runs, body = [(12, 300, 0), (13, 300, 2), (17, 305, 0)], b"rows"
     data = b"\x0c\0\0\0" + bytes.fromhex("99 02cd012c00 010002 040500") + body
-    assert with_places(runs, 10, body) == data
-    assert decode_places(data, 10, 7) == runs
+    assert with_positions(runs, 10, body) == data
+    assert decode_positions(data, 10, 7) == runs
     for wrong in (data[:9], b"", b"\x01\0\0\0\x90"):
         with pytest.raises(CorruptBatch):
-            decode_places(wrong, 10, 7)
+            decode_positions(wrong, 10, 7)

@@ -10,7 +10,7 @@ import pytest
 from cute_logger.storage import Damaged, Wal
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.findings import Finding
-from cute_logger.storage.inspection.wal_scan import PlacedFrame, WalScan
+from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FrameKind
 
 from .wals import flush
@@ -33,10 +33,10 @@ def written(folder: Path) -> None:
     wal.close()
 
 
-def scanned(folder: Path) -> tuple[list[PlacedFrame], list[Finding], WalScan]:
+def scanned(folder: Path) -> tuple[list[LocatedFrame], list[Finding], WalScan]:
     scan = WalScan(OS_FILES, str(folder))
     seen = list(scan.run())
-    frames = [each for each in seen if isinstance(each, PlacedFrame)]
+    frames = [each for each in seen if isinstance(each, LocatedFrame)]
     return frames, [each for each in seen if isinstance(each, Finding)], scan
 
 

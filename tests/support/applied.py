@@ -9,9 +9,9 @@ import pytest
 
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.limits import LIMITS
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import AppendBatch, Command, Tick, encode_commands
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.storage.batches.record import Record, encode_records
 
 
@@ -24,7 +24,7 @@ class Applied:
     """A state machine fed through the encoded commands, as committed entries reach it."""
 
     def __init__(self, level: int = NEWEST_LEVEL) -> None:
-        self.machine = StateMachine(Recent(1 << 20), 1 << 20)
+        self.machine = StateMachine(BatchCache(1 << 20), 1 << 20)
         self.machine.set_feature_level(level)
         self.now = 1_000_000
         self.term = 1

@@ -12,7 +12,7 @@ from typing import Final
 
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster, Site
-from cute_logger.testing.drill.judge import judge
+from cute_logger.testing.drill.checks import check_history
 from cute_logger.testing.drill.observations import Violation
 
 from . import disks, netns
@@ -155,4 +155,4 @@ class Arena:
         await self.cluster.leader()
         served = await load.served_by(*self.cluster.urls)
         by_node = dict(zip(NAMES, served, strict=True))
-        return judge(load.seen, {load.stream: by_node}, load.stream)
+        return check_history(load.seen, {load.stream: by_node}, load.stream)

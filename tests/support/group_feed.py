@@ -75,6 +75,6 @@ def saved(machine: StateMachine) -> list[bytes]:
             stream.next_offset,
             tuple((row.base_offset, row.size_bytes) for row in stream.segments.rows()),
         )
-        for stream in machine.with_sides()
+        for stream in machine.with_staging_streams()
     }
     return list(snapshot.Snapshot(machine).sections(logs))

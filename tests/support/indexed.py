@@ -218,7 +218,7 @@ class Indexed:
             return None
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        recent = self.applied.machine.recent.read(stream.id, offset, bytes_max)
+        recent = self.applied.machine.cache.read(stream.id, offset, bytes_max)
         if offset < stream.log_start_offset:
             raise OffsetTrimmed("trimmed")
         if recent is not None:
@@ -230,10 +230,10 @@ class Indexed:
 
     @property
     def swaps(self) -> int:
-        return self.applied.machine.recent.swaps
+        return self.applied.machine.cache.swaps
 
     def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        return self.applied.machine.recent.read(stream.id, offset, bytes_max) or []
+        return self.applied.machine.cache.read(stream.id, offset, bytes_max) or []
 
     async def run(self, job: Callable[[], T]) -> T:
         return job()

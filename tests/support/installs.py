@@ -13,7 +13,7 @@ from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, S
 from cute_logger.replication.runtime.runtime import Jobs, Runtime
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import CreateStream, encode_commands
-from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.snapshots.catchup import Catchup
 from cute_logger.replication.streams.snapshots.staging import Piece, Staging, plan
 from cute_logger.storage.folder import checkpoint
@@ -60,19 +60,19 @@ def read_all(disk: SimDisk, path: str, start: int = 0) -> bytes:
     return file.read_at(start, file.size() - start)
 
 
-def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, Held]]:
+def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, LocalExtent]]:
     """A node that is behind and has everything staged."""
     source, leader = grown(seed, THERE)
     disk, node = grown(seed, HERE)
     staging = Staging(disk, node.folder)
     staging.begin()
     staging.write_checkpoint(0, read_all(source, checkpoint.path_in(leader.folder.path)))
-    held = node.stream_files.held({})
-    pieces = plan(snapshot.log_states(staging.checkpoint_sections()), held)
+    local = node.stream_files.local_extents({})
+    pieces = plan(snapshot.log_states(staging.checkpoint_sections()), local)
     for piece in pieces:
         path = store_path(leader.folder.stream_folder(piece.stream_id), piece.base_offset)
         staging.write_piece(piece, piece.start, read_all(source, path, piece.start))
-    return disk, staging, pieces, held
+    return disk, staging, pieces, local
 
 
 def values(node: Recovered) -> list[bytes | None]:

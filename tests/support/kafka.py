@@ -9,7 +9,7 @@ from typing import Any
 
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
-from cute_logger.node.kafka.protocol.envelope import answer_of, bytes_of
+from cute_logger.node.kafka.protocol.envelope import bytes_of, parse_response
 from cute_logger.node.kafka.protocol.messages import MESSAGES, Message
 from cute_logger.replication.engine import engine
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -39,7 +39,7 @@ class KafkaEnd:
             )
 
     async def answer(self, sent: tuple[Message, int]) -> dict[str, Any]:
-        return answer_of(*sent, await self.frame())
+        return parse_response(*sent, await self.frame())
 
     async def ask(self, name: str, version: int | None = None, /, **fields: Any) -> dict[str, Any]:
         return await self.answer(self.send(name, version, **fields))

@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from cute_logger.testing.drill.judge import judge
+from cute_logger.testing.drill.checks import check_history
 from cute_logger.testing.drill.observations import Append, Observations, Read, Served, mark_of
 from cute_logger.testing.sim.engine.checks.history import Outcome
 
@@ -40,7 +40,7 @@ class Past:
 
     def kinds(self) -> set[str]:
         contents = {node: Served(0, marks) for node, marks in self.served.items()}
-        return {each.kind for each in judge(self.seen, {"orders": contents}, "orders")}
+        return {each.kind for each in check_history(self.seen, {"orders": contents}, "orders")}
 
 
 def refuse_c(past: Past) -> None:
@@ -124,4 +124,4 @@ def test_only_the_new_end_of_a_preexisting_stream_is_checked() -> None:
     other.acknowledged(70, 5)
     for marks, kinds in (([A, B], set()), ([B, A], {"moved"})):
         contents = {"orders": {"n1": Served(0, [A, B, C])}, "old": {"n1": Served(70, marks)}}
-        assert {each.kind for each in judge(past.seen, contents, "orders")} == kinds
+        assert {each.kind for each in check_history(past.seen, contents, "orders")} == kinds

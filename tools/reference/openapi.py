@@ -14,7 +14,6 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import UnsetType, inspect
 
-from cute_logger.node.http.answers import PROBLEM
 from cute_logger.node.http.bodies import BATCHES, JSON, MSGPACK, Form
 from cute_logger.node.http.handlers import events, health
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
@@ -23,6 +22,7 @@ from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
 from cute_logger.node.http.handlers.tx import transact
+from cute_logger.node.http.responses import PROBLEM
 from cute_logger.node.http.routes import ROUTES, Route, get_metrics
 from cute_logger.node.requests.problems import TABLE, Facts
 from cute_logger.node.requests.queries import LevelQuery, Query, StreamQuery
@@ -179,12 +179,12 @@ def _responses(route: Route) -> Json:
 
 def _success(route: Route, status: HTTPStatus) -> Json:
     answer: Json = {"description": status.phrase, "headers": _headers(RESPONSE_HEADERS)}
-    if route.method == "HEAD" or route.answer is None:
+    if route.method == "HEAD" or route.returns is None:
         return answer
-    if route.answer in _PLAIN:
-        answer["content"] = _PLAIN[route.answer]
+    if route.returns in _PLAIN:
+        answer["content"] = _PLAIN[route.returns]
         return answer
-    form = route.answer if isinstance(route.answer, Form) else Form(route.answer)
+    form = route.returns if isinstance(route.returns, Form) else Form(route.returns)
     answer["content"] = _content(form)
     if form.takes_batches:
         answer["headers"] |= _headers(OF_BATCHES)
@@ -254,7 +254,7 @@ def _schemas() -> Json:
     """Return the schemas of all request and response bodies, and of their nested types."""
     kinds: list[Any] = [Problem, events.Gap, events.Heartbeat, LogHeartbeat]
     for route in ROUTES:
-        for kind in (route.body, route.answer):
+        for kind in (route.body, route.returns):
             if isinstance(kind, Form):
                 kinds += [each for each in (kind.json, kind.msgpack) if each is not None]
             elif kind is not None and kind not in _PLAIN:

@@ -23,11 +23,11 @@ import msgspec
 import xxhash
 from msgspec import Meta
 
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.sections import restore
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.link import is_link, resolved, source_of
+from cute_logger.storage.batches.segment_reference import is_reference, resolved, source_of
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.log.state import LogState
@@ -116,7 +116,7 @@ def with_links_resolved(
 ) -> Iterator[Batch]:
     """Yield the batches, replacing each link with its staged batches. Raises StorageError."""
     for batch in batches:
-        if not is_link(batch):
+        if not is_reference(batch):
             yield batch
             continue
         side, start = source_of(batch)
@@ -211,7 +211,7 @@ class State(NamedTuple):
 
 def state_of(location: BackupLocation, backup: Backup) -> State:
     """Load a backup's checkpoint. Raises BadBackup."""
-    name, machine = backup.checkpoint, StateMachine(Recent(0), 0)
+    name, machine = backup.checkpoint, StateMachine(BatchCache(0), 0)
     try:
         sections = checkpoint.parse(read_checked(location, name), name)
         return State(sections, machine, restore(sections, machine))

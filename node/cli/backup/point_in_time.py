@@ -27,7 +27,7 @@ from cute_logger.replication.state.dedupe import body_digest, kafka_digest
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.storage.batches.batch import NO_PRODUCER, Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
-from cute_logger.storage.batches.link import is_link
+from cute_logger.storage.batches.segment_reference import is_reference
 from cute_logger.storage.segments.store import parse_all
 
 from .catalog import (
@@ -132,10 +132,10 @@ class PointInTimeRestore:
             for stored in parse_all(read_checked(self._location, name))[0]:
                 # Compaction merges non-Kafka batches; a trimmed link has lost its staging stream.
                 is_merged = is_settled and stored.codec != CODEC_KAFKA
-                is_lost = is_link(stored) and stored.next_offset <= start
+                is_lost = is_reference(stored) and stored.next_offset <= start
                 if stored.index > self._backup.index and not (is_merged or is_lost):
                     for batch in with_links_resolved(self._location, self._later, [stored]):
-                        yield piece.stream, batch, is_settled or is_link(stored)
+                        yield piece.stream, batch, is_settled or is_reference(stored)
 
     def _end(self) -> int | None:
         """Return the Raft index of the first excluded entry; None if all are included."""

@@ -18,8 +18,8 @@ from typing import Any, NoReturn
 from cute_logger.client import NoLeader, Refused
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.sections import restore
 from cute_logger.replication.streams.inspection.survey import extents
 from cute_logger.storage.folder import checkpoint
@@ -91,7 +91,7 @@ class _Copy:
     async def attempt(self) -> Taken:
         began_ms = time.time_ns() // 1_000_000
         state = await self._checkpoint()
-        machine = StateMachine(Recent(0), 0)
+        machine = StateMachine(BatchCache(0), 0)
         logs = restore(checkpoint.parse(state, "the node's checkpoint"), machine)
         cluster_id = machine.cluster_id
         assert cluster_id is not None, "nobody acknowledges anything before it has one"

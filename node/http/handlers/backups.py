@@ -16,8 +16,8 @@ from cute_logger.storage.segments.names import SegmentName
 
 from ...requests.problems import Problem
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
-from ..answers import answer, begin, delivering
 from ..request import Request, reach_level
+from ..responses import begin, delivering, respond
 
 BYTES: Final = "application/octet-stream"
 CHECKPOINT_S: Final = 30.0
@@ -88,4 +88,4 @@ async def note_backup(request: Request, query: WriteQuery, body: BackupBody) -> 
     """
     backups = request.context.live_replica().backups
     text = msgspec.json.encode(body)
-    return answer(request, await backups.note(text, timeout_s=query.timeout_ms / 1000))
+    return respond(request, await backups.note(text, timeout_s=query.timeout_ms / 1000))

@@ -17,8 +17,8 @@ from ...requests.admission.access import Caller
 from ...requests.problems import invalid
 from ...requests.queries import Query, WriteQuery
 from ...setting_values import NODE_ID
-from ..answers import answer
 from ..request import Request
+from ..responses import respond
 
 
 class LeaderBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -64,7 +64,7 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
     certificates = request.context.certificates
     fault = certificates.files_fault if certificates is not None else ""
     status = replace(status, limits=seen, removed_jobs=removed, certificate_fault=fault or None)
-    return answer(request, status)
+    return respond(request, status)
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:
@@ -86,7 +86,7 @@ async def transfer_leadership(
     if node is not None and node not in members:
         raise invalid("node", unknown("node", node, members))
     leader = await replica.members.transfer_leadership(node, timeout_s=query.timeout_ms / 1000)
-    return answer(request, Leader(leader))
+    return respond(request, Leader(leader))
 
 
 async def found_cluster(request: Request, query: WriteQuery, body: FoundBody) -> web.Response:
@@ -95,8 +95,8 @@ async def found_cluster(request: Request, query: WriteQuery, body: FoundBody) ->
     Send this to a node that is waiting to bootstrap. Make sure that the lost nodes have no data.
     """
     replica = request.context.live_replica()
-    leader = await replica.members.found(body.without, timeout_s=query.timeout_ms / 1000)
-    return answer(request, Leader(leader))
+    leader = await replica.members.bootstrap(body.without, timeout_s=query.timeout_ms / 1000)
+    return respond(request, Leader(leader))
 
 
 async def add_member(request: Request, query: WriteQuery, body: MemberBody) -> web.Response:
@@ -113,7 +113,7 @@ async def add_member(request: Request, query: WriteQuery, body: MemberBody) -> w
     member = await context.live_replica().members.add(
         body.id, address, role, timeout_s=query.timeout_ms / 1000
     )
-    return answer(request, member)
+    return respond(request, member)
 
 
 def _raft_address(text: str, *, is_open: bool) -> Address:
@@ -136,7 +136,7 @@ async def remove_member(request: Request, query: WriteQuery) -> web.Response:
     node = request.names["member"]
     replica = request.context.live_replica()
     await replica.members.remove(node, timeout_s=query.timeout_ms / 1000)
-    return answer(request, Removed(node))
+    return respond(request, Removed(node))
 
 
 async def drain_member(request: Request, query: WriteQuery) -> web.Response:
@@ -153,4 +153,4 @@ async def _set_drained(request: Request, query: WriteQuery, *, is_drained: bool)
     leader = await request.context.live_replica().members.drain(
         request.names["member"], is_drained=is_drained, timeout_s=query.timeout_ms / 1000
     )
-    return answer(request, Leader(leader))
+    return respond(request, Leader(leader))

@@ -30,7 +30,7 @@ from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import OffsetTrimmed, ReplicationError, check_range
 from cute_logger.replication.model.types import StreamInfo
 
-from ...requests.admission.turns import bytes_us, page_us
+from ...requests.admission.time_slices import bytes_us, page_us
 from ...requests.problems import Problem, describe, invalid, problem_of
 from ...requests.queries import INTEGER_MAX, ReadQuery
 from ...requests.reads.freshness import before_refusing, with_stream
@@ -45,10 +45,10 @@ from ...requests.reads.pages import (
     skip_older,
     with_times_in_ms,
 )
-from ..answers import accepted, begin, delivering, write_in_slices
 from ..bodies import BATCHES, JSON, MSGPACK
 from ..feeds import Seat
 from ..request import Request, reach_level, waiting
+from ..responses import accepted, begin, delivering, write_in_slices
 
 logger = logging.getLogger(__name__)
 
@@ -127,16 +127,16 @@ async def follow_records(
 ) -> web.StreamResponse:
     """Respond with a stream of events; `wait_ms` is ignored.
 
-    The consistency level holds at the start. Raises as `answer_open` does.
+    The consistency level holds at the start. Raises as `serve_open_read` does.
     """
     await reach_level(request, query)
     info = await with_stream(request.context, name, query.stream_id)
     query = await with_times_in_ms(request.context, info, query)
     start = await _start(request, info, query)
-    return await answer_open(request, EventStream(request, info, query, media_type, start))
+    return await serve_open_read(request, EventStream(request, info, query, media_type, start))
 
 
-async def answer_open(request: Request, read: OpenRead) -> web.StreamResponse:
+async def serve_open_read(request: Request, read: OpenRead) -> web.StreamResponse:
     """Run an open read to its end.
 
     Refusals before the first byte are raised, and so is ConnectionResetError if the client stops
@@ -249,7 +249,7 @@ class OpenRead(ABC):
                 async with delivering(request):
                     await request.writer.drain()
         finally:
-            self._context.answers.give_back(seat.held_bytes)
+            self._context.responses.give_back(seat.held_bytes)
         if pause_s := request.caller.wait_s():
             await asyncio.sleep(pause_s)
 
@@ -294,7 +294,7 @@ class OpenRead(ABC):
         caller.charge(len(events))
         if pause_s := caller.wait_s():
             await asyncio.sleep(pause_s)
-        await self._context.turns.take(self.request.slot.share, bytes_us(len(events)))
+        await self._context.time_slices.take(self.request.slot.share, bytes_us(len(events)))
 
 
 class EventStream(OpenRead):
@@ -321,7 +321,7 @@ class EventStream(OpenRead):
         limit = min(self._records_left, PAGE_RECORDS)
         count = min(self._info().high_watermark - self.position, limit)
         if count > 0:
-            await self._context.turns.take(self.request.slot.share, page_us(count))
+            await self._context.time_slices.take(self.request.slot.share, page_us(count))
         wait_ms = math.ceil(1000 * self._beat_in_s)
         try:
             page = await self._read(self.position, self._end, limit, wait_ms)
@@ -335,7 +335,7 @@ class EventStream(OpenRead):
             try:
                 await self._write_all(self._records(page), weight_of(page))
             finally:
-                self._context.answers.give_back(page.held_bytes)
+                self._context.responses.give_back(page.held_bytes)
             self.position = page.next_offset
             self._records_left -= len(page.records)
             return page.next_offset >= page.result.high_watermark
@@ -380,7 +380,7 @@ class EventStream(OpenRead):
 
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
         page = await self._read(position, end, PAGE_RECORDS)
-        self._context.answers.give_back(page.held_bytes)
+        self._context.responses.give_back(page.held_bytes)
         events = await self._joined(self._records(page), page)
         return None if events is None else (events, page.next_offset)
 

@@ -21,8 +21,8 @@ from ...requests.admission.access import Caller
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LeaseQuery, LevelQuery, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream
-from ..answers import answer, encoded
 from ..request import Request, reach_level
+from ..responses import encoded, respond
 
 TTL_MS_DEFAULT: Final = 30_000
 TTL_MS_MAX: Final = 24 * 3600 * 1000
@@ -82,14 +82,14 @@ async def put_offset(request: Request, query: WriteQuery, body: CommitBody) -> w
     commit = OffsetCommit(group, stream, body.offset, lease, body.stream_id, body.metadata)
     replica, timeout_s = request.context.live_replica(), query.timeout_ms / 1000
     if isinstance(body.open, UnsetType):
-        return answer(request, await replica.groups.commit_offset(commit, timeout_s=timeout_s))
+        return respond(request, await replica.groups.commit_offset(commit, timeout_s=timeout_s))
     if is_order(stream):
         raise invalid("open", "workers require a single stream, not the global order")
     if lease is None:
         raise invalid("lease", "required with open")
     if any(low >= high for low, high in pairwise([*body.open, body.offset])):
         raise invalid("open", "expected ascending offsets, all below offset")
-    return answer(request, await replica.jobs.reopen(commit, body.open, timeout_s=timeout_s))
+    return respond(request, await replica.jobs.reopen(commit, body.open, timeout_s=timeout_s))
 
 
 async def acquire_lease(request: Request, query: LeaseQuery, body: LeaseBody) -> web.Response:
@@ -110,7 +110,7 @@ async def acquire_lease(request: Request, query: LeaseQuery, body: LeaseBody) ->
         )
         if is_held:
             await asyncio.sleep(min(query.hold_ms, query.timeout_ms) / 1000)
-    return answer(request, grant)
+    return respond(request, grant)
 
 
 async def release_lease(request: Request, query: WriteQuery, body: ReleaseBody) -> web.Response:
@@ -152,7 +152,7 @@ async def get_offset(request: Request, query: StreamQuery) -> web.Response:
         await with_stream(context, stream, query.stream_id)
     find = partial(context.live_replica().groups.position, group, stream)
     position = await find_or_catch_up(context, find, UnknownGroup)
-    return answer(request, position)
+    return respond(request, position)
 
 
 async def get_group(request: Request, query: LevelQuery) -> web.Response:
@@ -165,7 +165,7 @@ async def get_group(request: Request, query: LevelQuery) -> web.Response:
     seen = _seen_by(request.caller, info)
     if seen is None:
         raise unknown_group(group)
-    return answer(request, seen)
+    return respond(request, seen)
 
 
 async def list_groups(request: Request, query: LevelQuery) -> web.Response:
@@ -175,7 +175,7 @@ async def list_groups(request: Request, query: LevelQuery) -> web.Response:
     async for some in request.context.live_replica().groups.all():
         seen = (_seen_by(request.caller, each) for each in some)
         packed += [encoded(request, each) for each in seen if each is not None]
-    return answer(request, {"groups": packed})
+    return respond(request, {"groups": packed})
 
 
 def _seen_by(caller: Caller, info: GroupInfo) -> GroupInfo | None:

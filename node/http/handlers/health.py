@@ -11,8 +11,8 @@ from cute_logger.replication.model.measures import DamagedPlace
 
 from ...requests.admission.context import Context
 from ...requests.problems import Problem
-from ..answers import answer
 from ..request import Request
+from ..responses import respond
 
 DAMAGED_MAX: Final = 10
 """Maximum number of damaged ranges in a response."""
@@ -37,7 +37,7 @@ async def livez(request: Request) -> web.Response:
 
     Responds during recovery too, and while the node stops.
     """
-    return answer(request, Alive())
+    return respond(request, Alive())
 
 
 async def readyz(request: Request) -> web.Response:
@@ -56,7 +56,7 @@ async def readyz(request: Request) -> web.Response:
     if not request.caller.may("admin"):
         if reason is not None:
             raise Problem("not_ready", "this node is not ready")
-        return answer(request, Ready("ready"))
+        return respond(request, Ready("ready"))
     if reason is not None:
         waits_for = context.replica.status.waits_for() if context.replica is not None else {}
         detail = f"this node is not ready: {reason}"
@@ -64,7 +64,7 @@ async def readyz(request: Request) -> web.Response:
             detail += "; waiting for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
         raise Problem("not_ready", detail, reason=reason, waits_for=waits_for)
     damaged = context.live_replica().status.damaged(DAMAGED_MAX)
-    return answer(request, Ready("ready", damaged, lag_ms))
+    return respond(request, Ready("ready", damaged, lag_ms))
 
 
 def why_not_ready(context: Context) -> str | None:

@@ -16,8 +16,8 @@ from cute_logger.storage.indexes.values import source_of
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream
-from ..answers import answer
 from ..request import Request, reach_level
+from ..responses import respond
 
 
 class IndexQuery(WriteQuery, frozen=True, kw_only=True):
@@ -63,7 +63,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
         replaces=bool(query.replace),
         timeout_s=query.timeout_ms / 1000,
     )
-    return answer(request, info, status=201 if created else 200)
+    return respond(request, info, status=201 if created else 200)
 
 
 async def delete_index(request: Request, query: WriteQuery) -> web.Response:
@@ -82,7 +82,7 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
     await with_stream(context, stream)
     find = partial(context.live_replica().indexes.info, stream, name)
     info = await find_or_catch_up(context, find, UnknownIndex)
-    return answer(request, info)
+    return respond(request, info)
 
 
 async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
@@ -92,7 +92,7 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     context = request.context
     await with_stream(context, stream)
     infos = context.live_replica().indexes.of_stream(stream)
-    return answer(request, Indexes(infos))
+    return respond(request, Indexes(infos))
 
 
 async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
@@ -102,7 +102,7 @@ async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
     for stream, info in request.context.live_replica().indexes.all():
         if request.caller.may("read", stream=stream):
             streams.setdefault(stream, []).append(info)
-    return answer(request, AllIndexes(streams))
+    return respond(request, AllIndexes(streams))
 
 
 def _names(request: Request) -> tuple[str, str]:

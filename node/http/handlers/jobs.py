@@ -23,10 +23,10 @@ from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream
 from ...requests.reads.pages import R, TextRecord
 from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, send_again
-from ..answers import answer, deliver_records
 from ..request import Request, reach_level, waiting
+from ..responses import deliver_records, respond
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
-from .reads import answered
+from .reads import records_for_response
 
 TAKE_MAX: Final = 1_000
 DELAY_MS_MAX: Final = 366 * 24 * 3600 * 1000
@@ -167,7 +167,9 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         handed = await WorkerCall(context, work, dead_letters, timeout_s).run(failed, wait_s)
     try:
         taken, attempts = handed.taken, dict(handed.taken.jobs)
-        records: Sequence[TextRecord | StoredRecord] = await answered(request, [*handed.records])
+        records: Sequence[TextRecord | StoredRecord] = await records_for_response(
+            request, [*handed.records]
+        )
         jobs = [LeasedJob(attempts[record.offset], record) for record in records]
         described = Jobs(
             taken.lease if jobs else None,
@@ -183,7 +185,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         # Delivered here, so that its bytes count against the budget until they are sent.
         response = await deliver_records(request, described, handed.held_bytes, may_refuse=False)
     finally:
-        context.answers.give_back(handed.held_bytes)
+        context.responses.give_back(handed.held_bytes)
     return response
 
 
@@ -215,7 +217,7 @@ async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.R
         body.offset,
         query.timeout_ms / 1000,
     )
-    return answer(request, receipt)
+    return respond(request, receipt)
 
 
 async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
@@ -232,4 +234,4 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
     find = partial(jobs.open, group, stream, query.offset, query.limit + 1)
     found = await find_or_catch_up(context, find, UnknownGroup)
     next_offset = found[query.limit].offset if len(found) > query.limit else None
-    return answer(request, OpenJobs(found[: query.limit], next_offset))
+    return respond(request, OpenJobs(found[: query.limit], next_offset))

@@ -13,10 +13,10 @@ from ...logs import LAST_LINES, Line
 from ...nearest import unknown
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, Query
-from ..answers import answer
-from ..forward import FORWARDED, AnswerLost, NotConnected
+from ..forward import FORWARDED, NotConnected, ResponseLost
 from ..history import Sample
 from ..request import Request
+from ..responses import respond
 
 TIMEOUT_S: Final = 1.0
 
@@ -49,7 +49,7 @@ async def get_member(request: Request, query: MemberQuery) -> web.Response:
     samples = request.history.since(query.since)
     # Log lines may name any stream, group or token.
     events = LAST_LINES.since(query.since) if request.caller.may("admin") else []
-    return answer(request, MemberView(member, cluster, samples, events))
+    return respond(request, MemberView(member, cluster, samples, events))
 
 
 async def _ask(request: Request, member: str, cluster: ClusterStatus) -> web.Response:
@@ -61,5 +61,5 @@ async def _ask(request: Request, member: str, cluster: ClusterStatus) -> web.Res
         raise Problem("not_ready", f"no contact with {member}")
     try:
         return await request.forwarder.send(request, url, cluster.term, TIMEOUT_S)
-    except (NotConnected, AnswerLost) as error:
+    except (NotConnected, ResponseLost) as error:
         raise Problem("not_ready", f"{member} does not respond") from error

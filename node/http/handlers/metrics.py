@@ -179,7 +179,7 @@ def _http(context: Context) -> Iterator[Metric]:
         labels=("purpose",),
     )
     held.add_metric(("bodies",), context.bodies.taken)
-    held.add_metric(("answers",), context.answers.taken)
+    held.add_metric(("answers",), context.responses.taken)
     yield held
 
 

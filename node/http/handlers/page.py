@@ -53,7 +53,7 @@ async def get_reference(request: Request) -> web.Response:
 
 
 async def _page(request: Request, name: str) -> web.Response:
-    response = await _answer(request, name)
+    response = await _respond(request, name)
     response.headers["Content-Security-Policy"] = policy(request)
     return response
 
@@ -65,15 +65,15 @@ def policy(request: Request) -> str:
 
 async def get_openapi(request: Request) -> web.Response:
     """Get this OpenAPI document."""
-    return await _answer(request, "openapi.json")
+    return await _respond(request, "openapi.json")
 
 
 async def get_file(request: Request) -> web.Response:
     """Serve `/page/{file}`."""
-    return await _answer(request, request.names["file"])
+    return await _respond(request, request.names["file"])
 
 
-async def _answer(request: Request, name: str) -> web.Response:
+async def _respond(request: Request, name: str) -> web.Response:
     file = (await asyncio.to_thread(_files)).get(name)
     if file is None:
         raise Problem("not_found", f"no such path: {request.path[:200]}")

@@ -10,8 +10,8 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ...requests.names import PRODUCER_CHARS_MAX
 from ...requests.queries import WriteQuery
-from ..answers import answer
 from ..request import Request
+from ..responses import respond
 
 
 class ProducerBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -40,4 +40,4 @@ async def register_producer(
         None if isinstance(body.name, UnsetType) else body.name,
         timeout_s=query.timeout_ms / 1000,
     )
-    return answer(request, Registered(producer_id, epoch))
+    return respond(request, Registered(producer_id, epoch))

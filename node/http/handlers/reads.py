@@ -29,7 +29,7 @@ from cute_logger.replication.api.decoder import RECORD_WEIGHT, headers_weight
 from cute_logger.replication.model.types import StreamInfo
 from cute_logger.storage.batches.record import StoredRecord
 
-from ...requests.admission.turns import PAGE_US, page_us
+from ...requests.admission.time_slices import PAGE_US, page_us
 from ...requests.problems import invalid
 from ...requests.queries import ReadQuery
 from ...requests.reads.downward import read_page_down
@@ -46,9 +46,9 @@ from ...requests.reads.pages import (
     skip_older,
     with_times_in_ms,
 )
-from ..answers import deliver, deliver_records, prefers_batches, prefers_msgpack
 from ..bodies import BATCHES
 from ..request import Request, partitions_of, reach_level, waiting
+from ..responses import deliver, deliver_records, prefers_batches, prefers_msgpack
 from .events import follow_records, stream_type
 from .records import SLICE_RECORDS
 
@@ -92,7 +92,7 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
     context = request.context
     await reach_level(request, query)
     info = await with_stream(context, name, query.stream_id)
-    await context.turns.take(request.slot.share, _cost_us(request, info, query))
+    await context.time_slices.take(request.slot.share, _cost_us(request, info, query))
     info = await with_stream(context, name, query.stream_id)  # that may have taken a while
     if not query.from_time is query.to_time is UNSET:
         query = await with_times_in_ms(context, info, query)
@@ -113,7 +113,7 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
             described = await _describe(request, name, query, page)
             response = await deliver_records(request, described, page.held_bytes)
     finally:
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
     return response
 
 
@@ -155,7 +155,7 @@ async def _page_or_wait(request: Request, info: StreamInfo, query: ReadQuery, st
     with waiting(request):
         while _may_come(page, query) and (left_ms := int((deadline - loop.time()) * 1000)) > 0:
             next_offset = page.next_offset
-            context.answers.give_back(page.held_bytes)
+            context.responses.give_back(page.held_bytes)
             del page  # do not hold it while waiting for the next one
             page = await read_page(
                 context,
@@ -203,7 +203,7 @@ async def _describe(
     return RecordPage(
         name,
         result.id,
-        await answered(request, page.records),
+        await records_for_response(request, page.records),
         page.next_offset,
         result.log_start_offset,
         result.high_watermark,
@@ -215,7 +215,7 @@ async def _describe(
     )
 
 
-async def answered(
+async def records_for_response(
     request: Request, records: list[StoredRecord]
 ) -> Sequence[TextRecord | StoredRecord]:
     """Return records of the request's stream in the response's format; report a failure."""

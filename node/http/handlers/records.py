@@ -33,10 +33,10 @@ from ...requests.writes.compression import compressed
 from ...requests.writes.conditions import Condition, conditions_of, given_bytes, records_excluded
 from ...requests.writes.header_limits import check_header_counts, header_count
 from ...stream_settings import RECORDS_MAX
-from ..answers import answer
 from ..bodies import BATCHES
 from ..first_append import append_creating
 from ..request import Request
+from ..responses import respond
 
 SLICE_RECORDS: Final = 1000
 """Records converted between two yields to the event loop."""
@@ -227,8 +227,8 @@ async def append_records(
         batch = await compressed(context.stream_config(stream), batch)
     timeout_s = query.timeout_ms / 1000
     if query.create:
-        return answer(request, await append_creating(request, batch, timeout_s))
-    return answer(request, await context.live_replica().writes.append(batch, timeout_s=timeout_s))
+        return respond(request, await append_creating(request, batch, timeout_s))
+    return respond(request, await context.live_replica().writes.append(batch, timeout_s=timeout_s))
 
 
 def _sent(query: AppendQuery, stream: str, key: str | None, body: bytes) -> Sent:
@@ -350,4 +350,4 @@ async def get_receipt(request: Request, query: Query) -> web.Response:
     context = request.context
     await context.live_replica().reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
     await with_stream(context, name)
-    return answer(request, context.live_replica().reads.idempotency_receipt(name, key))
+    return respond(request, context.live_replica().reads.idempotency_receipt(name, key))

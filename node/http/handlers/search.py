@@ -28,9 +28,9 @@ from ...requests.reads.freshness import before_refusing, check_lag, with_stream
 from ...requests.reads.pages import R, TextRecord, checked_ms
 from ...requests.terms import Items, items_of
 from ...requests.writes.conditions import After
-from ..answers import deliver_records
 from ..request import Request, partitions_of, reach_level
-from .reads import answered
+from ..responses import deliver_records
+from .reads import records_for_response
 
 PAGE_BYTES_MAX: Final = 1 << 20
 """Limit on a page's keys, values and headers; a single record may be larger."""
@@ -136,7 +136,7 @@ async def search_records(request: Request, query: SearchQuery) -> web.StreamResp
         bytes_max=PAGE_BYTES_MAX,
         cursor=cursor,
     )
-    return await _answer_page(request, query, search)
+    return await _respond_with_page(request, query, search)
 
 
 async def search_by_query(
@@ -169,7 +169,7 @@ async def search_by_query(
         bytes_max=PAGE_BYTES_MAX,
         cursor=cursor,
     )
-    return await _answer_page(request, query, search)
+    return await _respond_with_page(request, query, search)
 
 
 async def _ms(
@@ -178,11 +178,11 @@ async def _ms(
     return default if time is UNSET else await checked_ms(context, info, time, field)
 
 
-async def _answer_page(
+async def _respond_with_page(
     request: Request, query: StreamQuery, search: Callable[[], Awaitable[SearchResult]]
 ) -> web.StreamResponse:
     context = request.context
-    context.answers.take(_HELD_BYTES)
+    context.responses.take(_HELD_BYTES)
     try:
         try:
             result = await search()
@@ -194,7 +194,7 @@ async def _answer_page(
         # Delivered here, so that its bytes count against the budget until they are sent.
         response = await deliver_records(request, body, _HELD_BYTES, size=_size_of(result.records))
     finally:
-        context.answers.give_back(_HELD_BYTES)
+        context.responses.give_back(_HELD_BYTES)
     return response
 
 
@@ -223,7 +223,7 @@ async def _describe(
     return SearchPage(
         name,
         result.id,
-        await answered(request, result.records),
+        await records_for_response(request, result.records),
         result.cursor,
         result.coverage,
         result.log_start_offset,
@@ -258,7 +258,7 @@ async def get_newest(request: Request, query: KeyQuery) -> web.Response:
         await before_refusing(context)
         record = await replica.indexes.newest(name, key, as_of)
     check_lag(query, replica.status.lag_ms)
-    (shown,) = await answered(request, [record])
+    (shown,) = await records_for_response(request, [record])
     return await deliver_records(request, shown, 0, size=_size_of([record]), may_refuse=False)
 
 

@@ -11,7 +11,7 @@ from cute_logger.replication.replica import Replica
 
 from ...requests.admission.access import Caller
 
-INDEXES_TOLD: Final = 20
+INDEXES_REPORTED: Final = 20
 """Count of secondary indexes reported by name: those furthest behind."""
 
 
@@ -49,7 +49,7 @@ def indexes(replica: Replica, caller: Caller) -> Iterator[Metric]:
         "Records indexed. If it stalls while the lag grows, the disk is low on space.",
         labels=("stream", "index"),
     )
-    for stream, info in sorted(found, key=lambda each: -each[1].lag)[:INDEXES_TOLD]:
+    for stream, info in sorted(found, key=lambda each: -each[1].lag)[:INDEXES_REPORTED]:
         lag.add_metric((stream, info.name), info.lag)
         ready.add_metric((stream, info.name), info.state == "ready")
         records.add_metric((stream, info.name), info.records)

@@ -26,8 +26,8 @@ from ...stream_settings import (
     shown,
     whole_stream_config,
 )
-from ..answers import answer
 from ..request import Request, partitions_of, reach_level
+from ..responses import respond
 
 
 class StreamBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -90,7 +90,7 @@ async def put_stream(request: Request, query: WriteQuery, body: StreamBody) -> w
             )
             detail = f"{refusal.detail}: {', '.join(details)}"
             raise Problem(refusal.code, detail, stream=name, differs=differs) from None
-    return answer(request, _whole(request, info), status=201 if created else 200)
+    return respond(request, _whole(request, info), status=201 if created else 200)
 
 
 def _differences(
@@ -119,7 +119,7 @@ async def patch_stream(request: Request, query: WriteQuery, body: AlterBody) -> 
     info = await replica.writes.alter_stream(
         request.names["stream"], changes, timeout_s=query.timeout_ms / 1000
     )
-    return answer(request, _whole(request, info))
+    return respond(request, _whole(request, info))
 
 
 def _whole(request: Request, info: StreamInfo) -> StreamInfo:
@@ -143,7 +143,7 @@ async def trim_stream(request: Request, query: WriteQuery, body: TrimBody) -> we
     start = await replica.writes.trim(
         request.names["stream"], body.before, timeout_s=query.timeout_ms / 1000
     )
-    return answer(request, Trimmed(start, partitions_of(request, request.names["stream"])))
+    return respond(request, Trimmed(start, partitions_of(request, request.names["stream"])))
 
 
 async def delete_stream(request: Request, query: WriteQuery) -> web.Response:
@@ -161,7 +161,7 @@ async def get_stream(request: Request, query: StreamQuery) -> web.Response:
     context = request.context
     await reach_level(request, query)
     info = await with_stream(context, request.names["stream"], query.stream_id)
-    return answer(request, _whole(request, info))
+    return respond(request, _whole(request, info))
 
 
 async def list_streams(request: Request, query: LevelQuery) -> web.Response:
@@ -169,7 +169,7 @@ async def list_streams(request: Request, query: LevelQuery) -> web.Response:
     context = request.context
     await reach_level(request, query)
     caller, found = request.caller, context.live_replica().reads.streams()
-    return answer(
+    return respond(
         request,
         Streams([_whole(request, each) for each in found if caller.may("read", stream=each.name)]),
     )

@@ -15,8 +15,8 @@ from cute_logger.replication.state.tokens import Role, Token
 from ...requests.admission.access import OWN_NAMES, digest_of
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
-from ..answers import answer
 from ..request import Request, reach_level
+from ..responses import respond
 
 PREFIX: Final = "cute_"
 """The prefix of every token, by which people and secret scanners recognise one."""
@@ -107,7 +107,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
         quota.requests_per_s,
     )
     await tokens.create(token, timeout_s=query.timeout_ms / 1000)
-    return answer(request, Created(body.name, secret))
+    return respond(request, Created(body.name, secret))
 
 
 async def list_tokens(request: Request, query: LevelQuery) -> web.Response:
@@ -124,7 +124,7 @@ async def list_tokens(request: Request, query: LevelQuery) -> web.Response:
         )
         for token in request.context.live_replica().tokens.all()
     ]
-    return answer(request, Tokens(found))
+    return respond(request, Tokens(found))
 
 
 async def revoke_token(request: Request, query: WriteQuery) -> web.Response:

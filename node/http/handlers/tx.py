@@ -19,8 +19,8 @@ from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
 from ...requests.writes.compression import compressed
 from ...stream_settings import RECORDS_MAX
-from ..answers import answer
 from ..request import Request
+from ..responses import respond
 from .groups import LeaseNumber, Metadata, lease_number
 from .records import (
     JsonAppend,
@@ -103,7 +103,7 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
     receipt = await context.live_replica().groups.transact(
         transaction, timeout_s=query.timeout_ms / 1000
     )
-    return answer(request, receipt)
+    return respond(request, receipt)
 
 
 def _check_access(

@@ -1,8 +1,8 @@
 """The coordinator of all consumer groups, which is the Raft leader.
 
-A new leader loads the groups from their replicated metadata (`Roster`), and gives each member a
-full session timeout. Below feature level 6 group metadata is not replicated: members rejoin at each
-new leader, and the groups' current state is written when the level is raised.
+A new leader loads the groups from their replicated metadata (`GroupMetadata`), and gives each
+member a full session timeout. Below feature level 6 group metadata is not replicated: members
+rejoin at each new leader, and the groups' current state is written when the level is raised.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from functools import partial
 from typing import Final
 
 from cute_logger.replication.errors import ReplicationError
+from cute_logger.replication.model.group_metadata import Committer, GroupMetadata
 from cute_logger.replication.model.limits import LIMITS
-from cute_logger.replication.model.rosters import Committer, Roster
 
 from ...requests.admission.context import Budget, Context
 from ...requests.problems import Problem
@@ -62,7 +62,7 @@ class Coordinator:
 
     @property
     def is_replicated(self) -> bool:
-        return self._context.live_replica().rosters.are_kept
+        return self._context.live_replica().group_metadata.are_kept
 
     def groups(self) -> Mapping[str, Group]:
         """Return the groups by name. Raises Refusal if another node leads."""
@@ -79,12 +79,12 @@ class Coordinator:
         if name not in self._groups:
             if len(self._groups) >= GROUPS_MAX:
                 self._make_room()
-            self._add(name, self._context.live_replica().rosters.all().get(name))
+            self._add(name, self._context.live_replica().group_metadata.all().get(name))
         return self._groups[name]
 
-    def _add(self, name: str, roster: Roster | None) -> None:
-        draft = Draft(roster, partial(self._unsaved.add, name))
-        self._groups[name] = Group(name, self.room, draft, roster or Roster())
+    def _add(self, name: str, metadata: GroupMetadata | None) -> None:
+        draft = Draft(metadata, partial(self._unsaved.add, name))
+        self._groups[name] = Group(name, self.room, draft, metadata or GroupMetadata())
 
     async def remove(self, name: str) -> bool:
         """Forget a group; return whether there was one. Raises Refusal if it has members."""
@@ -140,11 +140,13 @@ class Coordinator:
         if self.is_replicated:
             await group.draft.save(partial(self._write, group))
 
-    async def _write(self, group: Group, roster: Roster, before: Roster | None) -> None:
+    async def _write(
+        self, group: Group, metadata: GroupMetadata, before: GroupMetadata | None
+    ) -> None:
         if self.groups().get(group.name) is not group:
             raise Refusal(NOT_COORDINATOR, "the leader has changed")
-        rosters = self._context.live_replica().rosters
-        await rosters.put(group.name, roster, after=before, timeout_s=_SAVE_S)
+        group_metadata = self._context.live_replica().group_metadata
+        await group_metadata.put(group.name, metadata, after=before, timeout_s=_SAVE_S)
 
     async def _save_all(self) -> None:
         groups = [self._groups[name] for name in self._unsaved]
@@ -169,8 +171,8 @@ class Coordinator:
         if term != self._term:
             self._forget()
             self._term = term
-            for name, roster in replica.rosters.all().items() if term is not None else ():
-                self._add(name, roster)
+            for name, metadata in replica.group_metadata.all().items() if term is not None else ():
+                self._add(name, metadata)
         if term is None:
             raise Refusal(NOT_COORDINATOR, "this node is not the leader")
 

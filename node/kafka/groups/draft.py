@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from cute_logger.replication.model.rosters import MemberRow, Roster
+from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow
 
 
 class Draft:
     """A group's latest metadata. Changes made during a write are batched into the next one."""
 
-    def __init__(self, saved: Roster | None, on_change: Callable[[], None]) -> None:
+    def __init__(self, saved: GroupMetadata | None, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
-        self._head = saved or Roster()
+        self._head = saved or GroupMetadata()
         """The metadata other than the members."""
         self.rows = dict(self._head.members)
         self._saved = saved
@@ -31,9 +31,9 @@ class Draft:
     def is_saved(self) -> bool:
         return self._saved_changes == self._changes
 
-    def put(self, roster: Roster) -> None:
+    def put(self, metadata: GroupMetadata) -> None:
         """Record the result of a rebalance."""
-        self._head, self.rows = roster, dict(roster.members)
+        self._head, self.rows = metadata, dict(metadata.members)
         self._changed()
 
     def remove(self, member_id: str) -> None:
@@ -58,7 +58,9 @@ class Draft:
         self._changes += 1
         self._on_change()
 
-    async def save(self, write: Callable[[Roster, Roster | None], Awaitable[None]]) -> None:
+    async def save(
+        self, write: Callable[[GroupMetadata, GroupMetadata | None], Awaitable[None]]
+    ) -> None:
         """Return once all changes are applied; `write` gets the new and the old metadata."""
         wanted = self._changes
         if self.is_saved:
@@ -66,7 +68,7 @@ class Draft:
         async with self._saving:
             if self._saved_changes >= wanted:
                 return
-            changes, roster = self._changes, replace(self._head, members=dict(self.rows))
+            changes, metadata = self._changes, replace(self._head, members=dict(self.rows))
             before, self._saved = self._saved, None
-            await write(roster, before)
-            self._saved, self._saved_changes = roster, changes
+            await write(metadata, before)
+            self._saved, self._saved_changes = metadata, changes

@@ -23,7 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cute_logger.replication.model.rosters import MEMBER_BYTES, MemberRow, Roster
+from cute_logger.replication.model.group_metadata import MEMBER_BYTES, GroupMetadata, MemberRow
 
 from ...requests.admission.context import Budget
 from ..protocol.errors import (
@@ -60,18 +60,18 @@ class Group:
     budget until they are removed. Changes that must survive a failover are recorded in `draft`.
     """
 
-    def __init__(self, name: str, room: Budget, draft: Draft, roster: Roster) -> None:
-        """Continue from `roster`, with a full session timeout for each member."""
+    def __init__(self, name: str, room: Budget, draft: Draft, metadata: GroupMetadata) -> None:
+        """Continue from `metadata`, with a full session timeout for each member."""
         self.name = name
         self._room = room
         self.draft = draft
-        self.state = STABLE if roster.members else EMPTY
-        self.generation = roster.generation
+        self.state = STABLE if metadata.members else EMPTY
+        self.generation = metadata.generation
         """Count of completed join phases."""
-        self.protocol_type = roster.protocol_type
-        self.protocol = roster.protocol
-        self.leader = roster.leader
-        self.members = {key: Member(row, is_unheard=True) for key, row in roster.members.items()}
+        self.protocol_type = metadata.protocol_type
+        self.protocol = metadata.protocol
+        self.leader = metadata.leader
+        self.members = {key: Member(row, is_unheard=True) for key, row in metadata.members.items()}
         self._promised: dict[str, asyncio.TimerHandle] = {}
         """Expiry timers of ids that new members were given and have not joined with yet."""
         self._timer: asyncio.TimerHandle | None = None
@@ -83,7 +83,7 @@ class Group:
         for member in self.members.values():
             room.take(member.row.size)
             self.heard(member)
-        if self.members and not roster.is_stable:
+        if self.members and not metadata.is_stable:
             self._rebalance()
 
     def subscribed_topics(self) -> set[str] | None:
@@ -141,16 +141,16 @@ class Group:
             self._remove(former)
         self.members[member.id] = member
         self.protocol_type = protocol_type
-        answer = member.answer = asyncio.get_running_loop().create_future()
+        response = member.response = asyncio.get_running_loop().create_future()
         if goes_on and leader == self.leader:
-            member.tell(self._joined(member))
+            member.respond(self._joined(member))
         elif goes_on and may_skip:  # as leader it watches all members' topics for new partitions
-            member.tell(self._joined(member) | {"skips_assignment": True})
+            member.respond(self._joined(member) | {"skips_assignment": True})
         elif goes_on:  # a group's leader that is told its former id does not reassign
-            member.tell(self._joined(member) | {"leader": leader, "members": []})
+            member.respond(self._joined(member) | {"leader": leader, "members": []})
         self.heard(member)
         self._check_joined()
-        return answer
+        return response
 
     def _known(self, row: MemberRow) -> Member | None:
         """Return the existing member that this one replaces, if any. Raises Refusal."""
@@ -224,7 +224,7 @@ class Group:
 
     def _replace(self, known: Member, member: Member, *, goes_on: bool) -> None:
         is_other = known.id != member.id
-        known.tell(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "rejoined"))
+        known.respond(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "rejoined"))
         member.row = replace(member.row, assignment=known.row.assignment)
         known.row = replace(known.row, assignment=b"")  # its budget moves with it
         self._release(known)
@@ -259,7 +259,7 @@ class Group:
         """Begin a rebalance: all members have to join again."""
         if self.state == JOINING:
             return
-        self._tell_waiting(Refusal(REBALANCE_IN_PROGRESS, "the group is rebalancing: rejoin"))
+        self._respond_to_waiting(Refusal(REBALANCE_IN_PROGRESS, "the group is rebalancing: rejoin"))
         self._is_in_initial_delay = self.state == EMPTY
         self.state = JOINING
         self._end_after(
@@ -287,7 +287,7 @@ class Group:
         self.generation += 1
         if not joined:
             self.state, self.protocol, self.leader = EMPTY, None, None
-            self._note_roster()
+            self._record_metadata()
             self._end_after(0, None)
             return
         self.state = SYNCING
@@ -296,13 +296,13 @@ class Group:
             self.leader = joined[0].id
         self._end_after(self._rebalance_timeout_s(), self._drop_silent)
         for member in joined:
-            member.tell(self._joined(member))
+            member.respond(self._joined(member))
             self.heard(member)
 
     def _joined(self, member: Member) -> Values:
         """Return the response to JoinGroup. Only the group's leader gets the members."""
         assert self.protocol is not None
-        told = [
+        described = [
             {
                 "member": each.id,
                 "instance": each.row.instance,
@@ -317,7 +317,7 @@ class Group:
             "protocol": self.protocol,
             "leader": self.leader,
             "member": member.id,
-            "members": told,
+            "members": described,
         }
 
     def sync(self, member: Member, assignments: dict[str, bytes]) -> asyncio.Future[Values]:
@@ -330,25 +330,27 @@ class Group:
         has_assigned = self.state == SYNCING and member.id == self.leader
         if has_assigned:
             self._room.take(sum(len(assignments.get(each, b"")) for each in self.members))
-        member.tell(Refusal(REBALANCE_IN_PROGRESS, "superseded by a newer SyncGroup request"))
-        answer = member.answer = asyncio.get_running_loop().create_future()
+        member.respond(Refusal(REBALANCE_IN_PROGRESS, "superseded by a newer SyncGroup request"))
+        response = member.response = asyncio.get_running_loop().create_future()
         if has_assigned:
             self.state = STABLE
             self._end_after(0, None)
             for each in self.members.values():
                 self._room.give_back(len(each.row.assignment))
                 each.row = replace(each.row, assignment=assignments.get(each.id, b""))
-                each.tell(self._synced(each))
+                each.respond(self._synced(each))
                 self.heard(each)
-            self._note_roster()
+            self._record_metadata()
         elif self.state == STABLE:
-            member.tell(self._synced(member))
-        return answer
+            member.respond(self._synced(member))
+        return response
 
-    def _note_roster(self) -> None:
+    def _record_metadata(self) -> None:
         rows = {key: member.row for key, member in self.members.items()}
         self.draft.put(
-            Roster(self.generation, self.protocol_type, self.protocol, self.leader, members=rows)
+            GroupMetadata(
+                self.generation, self.protocol_type, self.protocol, self.leader, members=rows
+            )
         )
 
     def _synced(self, member: Member) -> Values:
@@ -365,16 +367,16 @@ class Group:
 
     def end(self, refusal: Refusal) -> None:
         """Refuse all waiting members and forget them, because this node has lost leadership."""
-        self._tell_waiting(refusal)
+        self._respond_to_waiting(refusal)
         self._end_after(0, None)
         for member in list(self.members.values()):
             self._release(member)
         for member_id in list(self._promised):
             self._redeem(member_id)
 
-    def _tell_waiting(self, refusal: Refusal) -> None:
+    def _respond_to_waiting(self, refusal: Refusal) -> None:
         for member in self.members.values():
-            member.tell(refusal)
+            member.respond(refusal)
 
     def _remove(self, member: Member) -> None:
         self._release(member)
@@ -383,7 +385,7 @@ class Group:
     def _release(self, member: Member) -> None:
         if member.silence is not None:
             member.silence.cancel()
-        member.tell(Refusal(UNKNOWN_MEMBER_ID, "the member has left the group"))
+        member.respond(Refusal(UNKNOWN_MEMBER_ID, "the member has left the group"))
         self._room.give_back(member.row.size)
         del self.members[member.id]
 

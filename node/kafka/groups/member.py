@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from cute_logger.replication.model.rosters import MemberRow
+from cute_logger.replication.model.group_metadata import MemberRow
 
 from ..protocol.errors import Refusal
 from ..protocol.fields import KINDS, Array, MalformedRequest, Reader, Values
@@ -26,7 +26,7 @@ _TOPICS: Final = Array(KINDS["text"])
 class Member:
     row: MemberRow
     """The member as its last JoinGroup described it; its id is empty before the first join."""
-    answer: asyncio.Future[Values] | None = None
+    response: asyncio.Future[Values] | None = None
     """The pending response to its JoinGroup or SyncGroup."""
     silence: asyncio.TimerHandle | None = None
     is_unheard: bool = False
@@ -38,7 +38,7 @@ class Member:
 
     @property
     def waits(self) -> bool:
-        return self.answer is not None and not self.answer.done()
+        return self.response is not None and not self.response.done()
 
     def restarted_as(self, row: MemberRow) -> bool:
         """Return whether a new member is this one, back under another id after a failover.
@@ -50,14 +50,14 @@ class Member:
         is_alike = (old.client, old.host, old.protocols) == (row.client, row.host, row.protocols)
         return self.is_unheard and is_alike and _KAFKAJS in row.protocols
 
-    def tell(self, answer: Values | Refusal) -> None:
+    def respond(self, response: Values | Refusal) -> None:
         """Respond to the member's waiting request, if any."""
-        if self.answer is None or self.answer.done():
+        if self.response is None or self.response.done():
             return
-        if isinstance(answer, Refusal):
-            self.answer.set_exception(answer)
+        if isinstance(response, Refusal):
+            self.response.set_exception(response)
         else:
-            self.answer.set_result(answer)
+            self.response.set_result(response)
 
 
 def topics_of(row: MemberRow, protocol: str | None) -> set[str] | None:

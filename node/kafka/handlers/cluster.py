@@ -7,7 +7,7 @@ from typing import Final
 from cute_logger.replication.model.partitions import partition_name
 
 from ...stream_settings import complete_stream_config
-from ..acts import note_creation
+from ..audit_events import note_creation
 from ..broker import Cluster
 from ..calls import SYSTEMS, Call, each_once
 from ..fenced import reset_if_fenced
@@ -63,8 +63,8 @@ async def metadata(call: Call) -> Values:
         wanted = each_once(wanted, "name", "id")
         missing = _missing(call, [topic["name"] for topic in wanted])
         for name in missing:
-            if not broker.is_leading and (answer := await ask_leader(call, MESSAGES[METADATA])):
-                return answer
+            if not broker.is_leading and (response := await ask_leader(call, MESSAGES[METADATA])):
+                return response
             config = complete_stream_config({})
             await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
         await note_creation(call, missing)

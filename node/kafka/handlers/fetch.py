@@ -21,7 +21,7 @@ from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from cute_logger.storage.batches.kafka_batch import kafka_slice
 from cute_logger.storage.filesystem import Buffer
 
-from ...requests.admission.turns import PAGE_US
+from ...requests.admission.time_slices import PAGE_US
 from ...requests.problems import Problem
 from ..calls import Call
 from ..protocol.errors import FENCED_LEADER_EPOCH, Refusal, refusal_of
@@ -57,7 +57,7 @@ async def fetch(call: Call) -> Values:
             call.caller.charge(call.held_bytes)
             return {"topics": reading.topics}
         reading.topics.clear()
-        context.answers.give_back(call.held_bytes)
+        context.responses.give_back(call.held_bytes)
         call.held_bytes = 0
         with context.waiting(call.transport, call.caller):
             if not reading.has_more():
@@ -89,28 +89,28 @@ class _Reading:
 
     async def take(self) -> None:
         for topic in self._call.fields["topics"]:
-            partitions = [await self._answer(topic, each) for each in topic["partitions"]]
+            partitions = [await self._respond(topic, each) for each in topic["partitions"]]
             self.topics.append(topic | {"partitions": partitions})
 
-    async def _answer(self, topic: Values, partition: Values) -> Values:
-        answer: Values = {"index": partition["index"]}
+    async def _respond(self, topic: Values, partition: Values) -> Values:
+        response: Values = {"index": partition["index"]}
         await self._reads.decoder.pace(_PARTITION_WEIGHT)
         try:
             name = self._call.name_of(topic)
             stream = self._call.broker.topics.stream_of(name, partition["index"])
             self._call.check("read", stream=stream)
             try:
-                await self._read(answer, stream, partition)
+                await self._read(response, stream, partition)
             except Exception as error:
                 if not isinstance(error, Refusal):
                     self._context.note_read_error(stream, error)
                 raise
         except Exception as error:
             self.is_over = True
-            answer["error"] = refusal_of(error).number
-        return answer
+            response["error"] = refusal_of(error).number
+        return response
 
-    async def _read(self, answer: Values, stream: str, partition: Values) -> None:
+    async def _read(self, response: Values, stream: str, partition: Values) -> None:
         self._call.broker.check_leading()  # a follower does not know how far it is behind
         found = self._reads.find(stream)
         epochs, term = found.epochs, self._context.live_replica().status.term
@@ -123,32 +123,32 @@ class _Reading:
         bytes_max = max(min(room, partition["bytes_max"]), 0)
         if self._call.held_bytes and (room <= 0 or self._scanned_bytes >= _SCANNED_BYTES_MAX):
             self.is_over = True
-            answer |= _bounds_of(self._reads.stream(stream))
+            response |= _bounds_of(self._reads.stream(stream))
             return
         result = await self._result(found, offset, bytes_max)
         self.ends[stream] = result.high_watermark
-        answer |= _bounds_of(result)
+        response |= _bounds_of(result)
         if result.batches:
             with suppress(Problem):  # over budget: return no records, so they are read again
-                answer["records"] = await self._records(found, result.batches, offset, bytes_max)
+                response["records"] = await self._records(found, result.batches, offset, bytes_max)
 
     async def _records(
         self, stream: Stream, batches: list[Batch], offset: int, bytes_max: int
     ) -> list[Buffer]:
         """Return the batches' records that fit `bytes_max` once converted. Problem `throttled`."""
-        call, answers = self._call, self._context.answers
+        call, responses = self._call, self._context.responses
         epochs = [stream.epochs.of(batch.term) for batch in batches]
         convert = partial(_convert, batches, epochs, offset, bytes_max, not call.held_bytes)
         stored = _counted(sum([batch.size for batch in batches]))
-        answers.take(stored, stored)
+        responses.take(stored, stored)
         try:
             converted = await self._reads.decoder.run(sum(map(_weight_of, batches)), convert)
         finally:
-            answers.give_back(stored)
+            responses.give_back(stored)
         self._scanned_bytes += stored + converted.scanned_bytes
         size = _counted(sum(map(len, converted.parts)))
-        answers.take(size, size)
-        self._context.turns.spend(PAGE_US)
+        responses.take(size, size)
+        self._context.time_slices.spend(PAGE_US)
         call.held_bytes += size
         self.is_over = self.is_over or converted.is_cut
         return converted.parts

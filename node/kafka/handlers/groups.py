@@ -26,12 +26,12 @@ async def find_coordinator(call: Call) -> Values:
         await broker.know_leader()
         cluster = broker.cluster
         found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
-    answer = found[0] if found else {"id": -1, "host": "", "port": -1}
+    response = found[0] if found else {"id": -1, "host": "", "port": -1}
     if not found:
-        answer |= {"error": COORDINATOR_NOT_AVAILABLE, "message": "no leader is available"}
+        response |= {"error": COORDINATOR_NOT_AVAILABLE, "message": "no leader is available"}
     if call.version < _SEVERAL_SINCE:
-        return answer
-    return {"coordinators": [answer | {"name": name} for name in call.fields["names"]]}
+        return response
+    return {"coordinators": [response | {"name": name} for name in call.fields["names"]]}
 
 
 async def list_groups(call: Call) -> Values:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Final
 
-from cute_logger.replication.model.rosters import MemberRow
+from cute_logger.replication.model.group_metadata import MemberRow
 
 from ..calls import Call, address_of
 from ..groups.group import JOINING, Group
@@ -77,9 +77,9 @@ async def join_group(call: Call) -> Values:
         return {"error": MEMBER_ID_REQUIRED, "member": promised}
     with call.broker.context.waiting(call.transport, call.caller):
         may_skip = call.version >= _SKIPS_SINCE
-        answer = await group.join(row, fields["protocol_type"], may_skip=may_skip)
+        response = await group.join(row, fields["protocol_type"], may_skip=may_skip)
     await call.broker.coordinator.save(group)  # the next leader must know a static member's new id
-    return answer
+    return response
 
 
 def _member_of(call: Call, group: Group) -> Member:
@@ -97,9 +97,9 @@ async def sync_group(call: Call) -> Values:
     member = _member_of(call, group)
     assignments = {each["member"]: bytes(each["assignment"]) for each in call.fields["assignments"]}
     with call.broker.context.waiting(call.transport, call.caller):
-        answer = await group.sync(member, assignments)
+        response = await group.sync(member, assignments)
     await call.broker.coordinator.save(group)  # the former owners' commits are refused from here on
-    return answer
+    return response
 
 
 @_or_refused
@@ -112,7 +112,7 @@ async def heartbeat(call: Call) -> Values:
 async def consumer_group_heartbeat(call: Call) -> Values:
     """Refuse the protocol of KIP-848, with the error of a Kafka broker that has it switched off."""
     detail = "group.protocol=consumer is not supported: set group.protocol=classic"
-    call.broker.tell_once(f"unsupported Kafka request: {detail}")
+    call.broker.warn_once(f"unsupported Kafka request: {detail}")
     return {"error": UNSUPPORTED_VERSION, "message": detail}
 
 
@@ -121,16 +121,16 @@ async def leave_group(call: Call) -> Values:
     group, fields = _group_of(call), call.fields
     if call.version < _MANY_SINCE:
         group.leave(group.member(fields["member"], None))
-    answer = {"members": [_left(group, each) for each in fields["members"] or ()]}
+    response = {"members": [_left(group, each) for each in fields["members"] or ()]}
     await call.broker.coordinator.save(group)
-    return answer
+    return response
 
 
 def _left(group: Group, named: Values) -> Values:
     """Remove one member. An administrator names a static member by its instance id alone."""
-    answer = {"member": named["member"], "instance": named["instance"]}
+    response = {"member": named["member"], "instance": named["instance"]}
     try:
         group.leave(group.member(named["member"], named["instance"]))
     except Refusal as refusal:
-        answer["error"] = refusal.number
-    return answer
+        response["error"] = refusal.number
+    return response

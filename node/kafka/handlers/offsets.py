@@ -54,7 +54,7 @@ async def each_partition(
     """
     refused = await _why_stale(call) if is_fresh else None
 
-    async def answer(topic: str, partition: Values) -> Values:
+    async def response(topic: str, partition: Values) -> Values:
         told = {"index": partition["index"]}
         try:
             if refused is not None:
@@ -68,7 +68,7 @@ async def each_partition(
     return [
         {
             "name": topic["name"],
-            "partitions": [await answer(topic["name"], each) for each in topic["partitions"]],
+            "partitions": [await response(topic["name"], each) for each in topic["partitions"]],
         }
         for topic in call.fields["topics"]
     ]

@@ -6,9 +6,9 @@ import asyncio
 from typing import Final
 
 from cute_logger.replication.errors import UnknownGroup
+from cute_logger.replication.model.group_metadata import Committer
 from cute_logger.replication.model.partitions import split_partition
 from cute_logger.replication.model.patterns import is_order
-from cute_logger.replication.model.rosters import Committer
 from cute_logger.replication.model.types import OffsetCommit
 
 from ..calls import Call, each_once
@@ -97,11 +97,13 @@ async def offset_fetch(call: Call) -> Values:
     refused, held = NONE, set[tuple[str, str]]()
     try:
         call.broker.coordinator.check_leading()
-        in_memory = call.broker.transactions.held_offsets() if fields.get("only_stable") else held
+        in_memory = (
+            call.broker.transactions.pending_offsets() if fields.get("only_stable") else held
+        )
         # A new leader may not have applied yet what its predecessor has acknowledged.
         await replica.reads.barrier(timeout_s=call.timeout_s)
         if fields.get("only_stable"):
-            held = in_memory | replica.held.offsets()
+            held = in_memory | replica.open_transactions.offsets()
     except Exception as error:
         refused = group_refusal_of(error).number
     if call.version >= _SEVERAL_SINCE:

@@ -48,52 +48,52 @@ async def produce(call: Call) -> Outcome:
     """Return once all batches are queued, in their order."""
     produced, count = _Produced(call), 0
     for topic in call.fields["topics"]:
-        answers: list[Values] = []
-        produced.topics.append({"name": topic["name"], "partitions": answers})
+        responses: list[Values] = []
+        produced.topics.append({"name": topic["name"], "partitions": responses})
         for partition in topic["partitions"]:
             count += 1
             if not count % _SLICE_BATCHES:
                 await asyncio.sleep(0)
-            answer = {"index": partition["index"]}
-            answers.append(answer)
+            response = {"index": partition["index"]}
+            responses.append(response)
             produced.open += 1
             try:
-                await _append(call, topic["name"], partition, answer, produced)
+                await _append(call, topic["name"], partition, response, produced)
             except Exception as error:
-                produced.settle(answer, await _refused(call, topic["name"], partition, error))
-    produced.settle({}, None)
+                produced.resolve(response, await _refused(call, topic["name"], partition, error))
+    produced.resolve({}, None)
     return produced.outcome
 
 
 async def _append(
-    call: Call, topic: str, partition: Values, answer: Values, produced: _Produced
+    call: Call, topic: str, partition: Values, response: Values, produced: _Produced
 ) -> None:
     """Queue a batch, or keep it for its transaction."""
     if call.fields["acks"] not in ACKS:
         raise Refusal(INVALID_REQUIRED_ACKS, f"expected acks -1, 0 or 1, got {call.fields['acks']}")
     stream = call.broker.topics.stream_of(topic, partition["index"])
     call.check("write", stream=stream)
-    before = _enter(call, stream, partition["records"], answer)
+    before = _enter(call, stream, partition["records"], response)
     if partition.get("size", 0) > len(partition["records"]):  # the rest was not even kept
         raise Refusal(
             MESSAGE_TOO_LARGE, f"batch of {partition['size']} bytes exceeds the size limit"
         )
     replica, batch = call.broker.context.live_replica(), parse_kafka_batch(partition["records"])
     append = await _checked(call, stream, batch)
-    answer["log_start_offset"] = replica.reads.find(stream).log_start_offset
+    response["log_start_offset"] = replica.reads.find(stream).log_start_offset
     if append.keyless:
         # Only apply refuses it: it may duplicate a batch from before the topic was compacted.
-        answer["keyless"] = []
+        response["keyless"] = []
         if produced.names_left:
             async with call.broker.context.unpacking:
                 keyless = await asyncio.to_thread(keyless_in, append.body)
-            answer["keyless"] = keyless[: produced.names_left]
-            produced.names_left -= len(answer["keyless"])
+            response["keyless"] = keyless[: produced.names_left]
+            produced.names_left -= len(response["keyless"])
     if not batch.is_transactional:
         if before is not None and replica.producers.may_skip(batch.producer_id, stream):
             await before.wait_taken(call.timeout_s)
-        settle = partial(produced.settle, answer)
-        replica.writes.submit_append(append, settle, timeout_s=call.timeout_s)
+        on_outcome = partial(produced.resolve, response)
+        replica.writes.submit_append(append, on_outcome, timeout_s=call.timeout_s)
         return
     name = call.fields["transactional_id"]
     if name is None or not call.caller.may("write", group=name):
@@ -111,18 +111,18 @@ async def _append(
             await transactions.hold(holder, batch.base_sequence, append, call.timeout_s)
         except Exception as error:
             refusal = await _refused(call, topic, partition, error)
-        produced.settle(answer, refusal)
+        produced.resolve(response, refusal)
 
     call.broker.start(hold())  # tasks begin in their order, so the batches keep theirs
 
 
-def _enter(call: Call, stream: str, data: memoryview, answer: Values) -> Sent | None:
+def _enter(call: Call, stream: str, data: memoryview, response: Values) -> Sent | None:
     """Register an idempotent producer's batch before any refusal; return its predecessor."""
     if len(data) < KAFKA_HEADER_SIZE:
         return None
     batch, before = header_of(data), None
     if batch.producer_id >= 0 and not batch.is_transactional:
-        answer["sent"], before = call.broker.pipelines.enter(stream, batch)
+        response["sent"], before = call.broker.pipelines.enter(stream, batch)
     return before
 
 
@@ -178,32 +178,32 @@ class _Produced:
         self.outcome: asyncio.Future[Values | None]
         self.outcome = asyncio.get_running_loop().create_future()
         self._pipelines = call.broker.pipelines
-        self._wants_answer = call.fields["acks"] != 0
+        self._wants_response = call.fields["acks"] != 0
         self._refusal: Refusal | None = None
 
-    def settle(self, answer: Values, outcome: Receipt | Exception | None) -> None:
-        if "sent" in answer:
-            self._pipelines.settle(answer.pop("sent"), is_taken=isinstance(outcome, Receipt))
+    def resolve(self, response: Values, outcome: Receipt | Exception | None) -> None:
+        if "sent" in response:
+            self._pipelines.resolve(response.pop("sent"), is_taken=isinstance(outcome, Receipt))
         if isinstance(outcome, Throttled | DiskFull):
-            later = partial(self._note, answer, outcome)
+            later = partial(self._note, response, outcome)
             asyncio.get_running_loop().call_later(_PAUSE_S, later)
         else:
-            self._note(answer, outcome)
+            self._note(response, outcome)
 
-    def _note(self, answer: Values, outcome: Receipt | Exception | None) -> None:
-        keyless = answer.pop("keyless", None)
+    def _note(self, response: Values, outcome: Receipt | Exception | None) -> None:
+        keyless = response.pop("keyless", None)
         if isinstance(outcome, Receipt):
-            answer["offset"] = outcome.first_offset
+            response["offset"] = outcome.first_offset
         elif outcome is not None:
             self._refusal = refusal_of(outcome)
-            answer |= {"error": self._refusal.number, "message": self._refusal.detail}
+            response |= {"error": self._refusal.number, "message": self._refusal.detail}
             if isinstance(outcome, InvalidRequest) and keyless is not None:
                 wrong = [{"index": number} for number in keyless]
-                answer |= {"error": INVALID_RECORD, "wrong_records": wrong}
+                response |= {"error": INVALID_RECORD, "wrong_records": wrong}
         self.open -= 1
         if self.open:
             return
-        if self._wants_answer:
+        if self._wants_response:
             self.outcome.set_result({"topics": self.topics})
         elif self._refusal is None:
             self.outcome.set_result(None)

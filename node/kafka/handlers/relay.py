@@ -9,7 +9,7 @@ from typing import Final
 from ...requests.admission.certificates import trust_for
 from ..broker import address_in
 from ..calls import Call
-from ..protocol.envelope import SIZE, answer_of, bytes_of
+from ..protocol.envelope import SIZE, bytes_of, parse_response
 from ..protocol.fields import MalformedRequest, Values
 from ..protocol.messages import MESSAGES, SASL_AUTHENTICATE, Message
 
@@ -47,4 +47,4 @@ async def _ask(
 ) -> Values:
     writer.writelines(bytes_of(message, version, _NAME, fields))
     (size,) = SIZE.unpack(await reader.readexactly(SIZE.size))
-    return answer_of(message, version, await reader.readexactly(size))
+    return parse_response(message, version, await reader.readexactly(size))

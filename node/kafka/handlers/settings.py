@@ -124,10 +124,10 @@ def described(config: StreamConfig, voters: int) -> list[Values]:
         }
         for name, setting in STREAM_SETTINGS.items()
     ]
-    return told + _told_fixed(_fixed(voters))
+    return told + _describe_fixed(_fixed(voters))
 
 
-def _told_fixed(settings: Mapping[str, str]) -> list[Values]:
+def _describe_fixed(settings: Mapping[str, str]) -> list[Values]:
     return [
         {
             "name": name,
@@ -148,29 +148,29 @@ def _text(name: str, value: int | str | bool) -> str:
 
 
 async def describe_configs(call: Call) -> Values:
-    answers = []
+    responses = []
     for resource in each_once(call.fields["resources"], "type", "name"):
-        answer = {"type": resource["type"], "name": resource["name"]}
+        response = {"type": resource["type"], "name": resource["name"]}
         try:
             settings = {each["name"]: each for each in _settings_of(call, resource)}
             if not call.fields["wants_help"]:
                 settings = {name: each | {"help": None} for name, each in settings.items()}
             names = resource["settings"] or settings
-            answer["settings"] = [
+            response["settings"] = [
                 settings[name] for name in dict.fromkeys(names) if name in settings
             ]
         except Exception as error:
             refusal = refusal_of(error)
-            answer |= {"error": refusal.number, "message": refusal.detail}
-        answers.append(answer)
-    return {"resources": answers}
+            response |= {"error": refusal.number, "message": refusal.detail}
+        responses.append(response)
+    return {"resources": responses}
 
 
 def _settings_of(call: Call, resource: Values) -> list[Values]:
     voters = len(call.broker.cluster.voters)
     if resource["type"] == BROKER:
         call.caller.check("read")
-        return _told_fixed(_of_broker(voters, call.broker.partition_count))
+        return _describe_fixed(_of_broker(voters, call.broker.partition_count))
     name = _topic_of(resource)
     call.check("read", stream=name)
     return described(call.broker.topics.config(name), voters)
@@ -222,9 +222,9 @@ def _default_text(default: int | str | bool | None) -> str | None:
 async def _alter(
     call: Call, changes_of: Callable[[str, list[Values], int], StreamConfig]
 ) -> Values:
-    answers = []
+    responses = []
     for resource in call.fields["resources"]:
-        answer = {"type": resource["type"], "name": resource["name"]}
+        response = {"type": resource["type"], "name": resource["name"]}
         try:
             name = _topic_of(resource)
             call.check("admin", stream=name)
@@ -235,6 +235,6 @@ async def _alter(
                 await call.broker.topics.alter(name, changes, call.timeout_s)
         except Exception as error:
             refusal = controller_refusal_of(error)
-            answer |= {"error": refusal.number, "message": refusal.detail}
-        answers.append(answer)
-    return {"resources": answers}
+            response |= {"error": refusal.number, "message": refusal.detail}
+        responses.append(response)
+    return {"resources": responses}

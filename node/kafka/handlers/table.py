@@ -7,7 +7,7 @@ from typing import Final
 
 from ...requests.admission.access import STRANGER
 from ...requests.problems import Problem
-from ..acts import note_act
+from ..audit_events import audit_request
 from ..calls import Call, Outcome
 from ..fenced import reset_if_fenced
 from ..protocol.messages import Message
@@ -86,12 +86,12 @@ async def handle(call: Call, message: Message) -> Outcome:
     if call.caller is STRANGER and message.name not in _FOR_STRANGERS:
         raise Problem("unauthenticated", "token required: send it as the SASL PLAIN password")
     if message.name in _ON_LEADER and not call.broker.is_leading:
-        answer = await ask_leader(call, message)
-        if answer is not None:
-            return answer
+        response = await ask_leader(call, message)
+        if response is not None:
+            return response
     if message.name not in _AT_ONCE:
-        await call.broker.take_over()
+        await call.broker.wait_caught_up()
     outcome = await _HANDLERS[message.name](call)
     if isinstance(outcome, dict):
-        await note_act(call, message, outcome)
+        await audit_request(call, message, outcome)
     return outcome

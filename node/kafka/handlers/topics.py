@@ -48,17 +48,17 @@ async def _each(
     call: Call, topics: list[Values], handle: Callable[[Call, Values], Awaitable[Values]]
 ) -> list[Values]:
     """Return the response of `handle`, or an error, for each topic."""
-    answers = []
+    responses = []
     for topic in topics:
-        answer = {"name": topic["name"], "id": topic.get("id", NO_ID)}
+        response = {"name": topic["name"], "id": topic.get("id", NO_ID)}
         try:
-            answer["name"] = call.name_of(topic)
-            answer |= await handle(call, topic | answer)
+            response["name"] = call.name_of(topic)
+            response |= await handle(call, topic | response)
         except Exception as error:
             refusal = controller_refusal_of(error)
-            answer |= {"error": refusal.number, "message": refusal.detail}
-        answers.append(answer)
-    return answers
+            response |= {"error": refusal.number, "message": refusal.detail}
+        responses.append(response)
+    return responses
 
 
 async def _create(call: Call, topic: Values) -> Values:

@@ -8,10 +8,10 @@ from types import MappingProxyType
 from typing import Final
 
 from cute_logger.replication.errors import ProducerExpired, ProducerFenced, TransactionEnded
+from cute_logger.replication.model.group_metadata import Committer
 from cute_logger.replication.model.partitions import partition_name
-from cute_logger.replication.model.rosters import Committer
 from cute_logger.replication.model.types import OffsetCommit
-from cute_logger.replication.state.commands import Part
+from cute_logger.replication.state.commands import WriteId
 
 from ...requests.names import PRODUCER_CHARS_MAX
 from ..calls import Call
@@ -190,7 +190,7 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
 
     `refused` is the error of those that have none of their own.
     """
-    by_error: defaultdict[int, list[tuple[Part, Values]]] = defaultdict(list)
+    by_error: defaultdict[int, list[tuple[WriteId, Values]]] = defaultdict(list)
     for topic in topics:
         for told in topic["partitions"]:
             if number := told["error"] or refused:

@@ -17,7 +17,7 @@ KIND: Final = struct.Struct(">ih")
 """The start of a request: its size and its API key."""
 _HEAD: Final = struct.Struct(">hhi")
 _TEXT_SIZE: Final = struct.Struct(">h")
-_ANSWER_HEAD: Final = struct.Struct(">ii")
+_RESPONSE_HEAD: Final = struct.Struct(">ii")
 
 
 OTHERS_BYTES_MAX: Final = 1 * MiB
@@ -83,7 +83,7 @@ def _parse_head(reader: Reader) -> Request:
     return Request(message, version, correlation, client, {})
 
 
-def answer_to(request: Request, values: Values) -> list[Buffer]:
+def encode_response(request: Request, values: Values) -> list[Buffer]:
     """Return the parts of a response, for `writelines`."""
     message, version = request.message, request.version
     is_flexible = version >= message.flexible
@@ -91,9 +91,9 @@ def answer_to(request: Request, values: Values) -> list[Buffer]:
     writer.parts.append(b"")
     if message.key != API_VERSIONS:  # it has the old header: no version is agreed yet
         writer.tags()
-    message.answer.write(writer, values)
-    size = sum(map(len, writer.parts)) + _ANSWER_HEAD.size - SIZE.size
-    writer.parts[0] = _ANSWER_HEAD.pack(size, request.correlation)
+    message.response.write(writer, values)
+    size = sum(map(len, writer.parts)) + _RESPONSE_HEAD.size - SIZE.size
+    writer.parts[0] = _RESPONSE_HEAD.pack(size, request.correlation)
     return writer.parts
 
 
@@ -108,11 +108,11 @@ def bytes_of(message: Message, version: int, client: str, fields: Values) -> lis
     return [SIZE.pack(size), *head, *writer.parts]
 
 
-def answer_of(message: Message, version: int, data: bytes) -> Values:
+def parse_response(message: Message, version: int, data: bytes) -> Values:
     """Parse another node's response. Raises MalformedRequest."""
     reader = Reader(data)
-    reader.at = _ANSWER_HEAD.size - SIZE.size
+    reader.at = _RESPONSE_HEAD.size - SIZE.size
     reader.speak(version, message.flexible)
     if message.key != API_VERSIONS:
         reader.pass_tags()
-    return message.answer.read(reader)
+    return message.response.read(reader)

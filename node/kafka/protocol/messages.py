@@ -245,7 +245,7 @@ class Message(NamedTuple):
     flexible: int
     """The first flexible version."""
     request: Structure
-    answer: Structure
+    response: Structure
 
 
 _HEAD: Final = re.compile(r"(\d+) (\w+) (\d+)-(\d+)(?:, flexible (\d+))?")
@@ -259,10 +259,10 @@ def _message(text: str) -> Message:
     match = _HEAD.fullmatch(head)
     assert match is not None, head
     key, name, oldest, newest, flexible = match.groups(str(LATEST))
-    request, answer = (
+    request, response = (
         Structure(*_fields(deque(_TOKEN.findall(part + "]")))[0]) for part in fields.split("\n< ")
     )
-    return Message(int(key), name, int(oldest), int(newest), int(flexible), request, answer)
+    return Message(int(key), name, int(oldest), int(newest), int(flexible), request, response)
 
 
 def _fields(tokens: deque[str]) -> tuple[list[Field], str]:

@@ -35,13 +35,13 @@ ANSWER_S: Final = 0.5
 TRIES_S: Final = 10.0
 _TRY_S: Final = 2.0
 _PAUSE_S: Final = 0.1
-_UNDER_WAY_MAX: Final = 1000
+_IN_FLIGHT_MAX: Final = 1000
 
 BEGUN: Final = "begun"
 DONE: Final = "done"
 
 
-class Act(msgspec.Struct, frozen=True):
+class AuditEvent(msgspec.Struct, frozen=True):
     """A record of the stream `_audit`, stored as JSON."""
 
     at: int
@@ -66,7 +66,7 @@ class Audit:
     def __init__(self) -> None:
         self.lost = 0
         """Count of audit events that are only in the node's log."""
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._in_flight: set[asyncio.Task[None]] = set()
         self._refused: dict[tuple[str, str], float] = {}
         """Time of the last recorded refusal, by caller and kind."""
         self._copied: dict[str, float] = {}
@@ -91,41 +91,45 @@ class Audit:
         self._copied = {name: at for name, at in self._copied.items() if now < at + COPY_S}
         self._copied[who] = now
 
-    async def note(self, replica: Replica, act: Act) -> None:
+    async def note(self, replica: Replica, event: AuditEvent) -> None:
         """Record an audit event; return when that is done, or after `ANSWER_S`."""
-        if len(self._under_way) >= _UNDER_WAY_MAX:
-            self._lose(act, "too many audit writes in flight")
+        if len(self._in_flight) >= _IN_FLIGHT_MAX:
+            self._lose(event, "too many audit writes in flight")
             return
-        task = asyncio.create_task(self._write(replica, act))
-        self._under_way.add(task)
-        task.add_done_callback(self._under_way.discard)
+        task = asyncio.create_task(self._write(replica, event))
+        self._in_flight.add(task)
+        task.add_done_callback(self._in_flight.discard)
         await asyncio.wait({task}, timeout=ANSWER_S)
 
-    async def _write(self, replica: Replica, act: Act) -> None:
-        text, key = msgspec.json.encode(act), secrets.token_hex(16)
+    async def _write(self, replica: Replica, event: AuditEvent) -> None:
+        text, key = msgspec.json.encode(event), secrets.token_hex(16)
         deadline = time.monotonic() + TRIES_S
         while True:
             try:
                 await replica.writes.note(AUDIT, text, config=_CONFIG, key=key, timeout_s=_TRY_S)
             except ReplicationError as error:
                 if isinstance(error, ShuttingDown) or time.monotonic() > deadline:
-                    self._lose(act, str(error))
+                    self._lose(event, str(error))
                     return
             else:
                 return
             await asyncio.sleep(_PAUSE_S)
 
-    def _lose(self, act: Act, reason: str) -> None:
+    def _lose(self, event: AuditEvent, reason: str) -> None:
         self.lost += 1
-        extra = msgspec.structs.asdict(act) | {"reason": reason}
+        extra = msgspec.structs.asdict(event) | {"reason": reason}
         logger.error("cannot write an audit event to _audit", extra=extra)
 
 
-def log(act: Act) -> None:
-    logger.info("audit event", extra=msgspec.structs.asdict(act))
+def log(event: AuditEvent) -> None:
+    logger.info("audit event", extra=msgspec.structs.asdict(event))
 
 
 def bounded(body: object) -> object:
     """Return a request's body for its audit record, or a remark if it is too large."""
-    told = msgspec.to_builtins(body)
-    return told if len(msgspec.json.encode(told)) <= BODY_BYTES_MAX else "too large to be noted"
+    builtins = msgspec.to_builtins(body)
+    return (
+        builtins
+        if len(msgspec.json.encode(builtins)) <= BODY_BYTES_MAX
+        else "too large to be noted"
+    )

@@ -26,8 +26,8 @@ from .access import Access, Caller, root_tokens
 from .audit import Audit
 from .certificates import certificates_of
 from .held_leases import HeldLeases
+from .time_slices import TimeSlices
 from .traffic import Traffic
-from .turns import Turns
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
@@ -101,10 +101,10 @@ class Context:
         self.non_http: set[asyncio.Transport] = set()
         """Open connections that do not speak HTTP, or have not spoken yet."""
         self.bodies = Budget("request bodies", config.bodies_bytes_max)
-        self.answers = Budget("responses", config.answers_bytes_max)
+        self.responses = Budget("responses", config.answers_bytes_max)
         self.retrying = asyncio.Lock()
         """The lock that lets open reads retry one at a time while the response budget is full."""
-        self.under_way = 0
+        self.in_flight = 0
         """Count of requests being answered, waiting reads included."""
         self._idle: asyncio.Future[None] | None = None
         """The future that `wait_idle` awaits."""
@@ -113,7 +113,7 @@ class Context:
         self.polls: dict[asyncio.BaseTransport, Poll] = {}
         """Waiting reads by their clients' connections."""
         self.traffic = Traffic()
-        self.turns = Turns()
+        self.time_slices = TimeSlices()
         self.has_members: Callable[[str], bool] = lambda _: False
         """A check whether a group has Kafka members; only the leader knows of any."""
         self._vitals: Vitals | None = None
@@ -133,7 +133,7 @@ class Context:
         self.access.set_roots(roots)
         self.config = config
         self.bodies.bytes_max = config.bodies_bytes_max
-        self.answers.bytes_max = config.answers_bytes_max
+        self.responses.bytes_max = config.answers_bytes_max
 
     @property
     def has_caught_up(self) -> bool:
@@ -221,16 +221,16 @@ class Context:
 
     def begin(self) -> None:
         """Count one request as in flight, until `end`."""
-        self.under_way += 1
+        self.in_flight += 1
 
     def end(self) -> None:
-        self.under_way -= 1
-        if self._idle is not None and not self.under_way and not self._idle.done():
+        self.in_flight -= 1
+        if self._idle is not None and not self.in_flight and not self._idle.done():
             self._idle.set_result(None)
 
     async def wait_idle(self) -> None:
         """Wait until no request is in flight."""
-        if self.under_way:
+        if self.in_flight:
             self._idle = asyncio.get_running_loop().create_future()
             await self._idle
 

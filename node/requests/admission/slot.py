@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from .context import Context
-from .turns import Share
+from .time_slices import Share
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""

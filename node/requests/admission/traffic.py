@@ -23,7 +23,7 @@ class Traffic:
         self.appends = Durations(BOUNDS_S)
         """Durations of all `APPENDS` together."""
 
-    def count_answer(self, route: tuple[str, str], status: int | None) -> None:
+    def count_response(self, route: tuple[str, str], status: int | None) -> None:
         """Count one response; `status` is None if the client left before it."""
         key = (*route, "gone" if status is None else f"{status // 100}xx")
         self.requests[key] = self.requests.get(key, 0) + 1

@@ -64,7 +64,7 @@ async def _page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Pa
     try:
         await _fill(context, info, page, query)
     except BaseException as error:
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
         context.note_read_error(info.name, error)
         raise
     return page

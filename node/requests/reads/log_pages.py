@@ -24,7 +24,7 @@ from cute_logger.replication.errors import OffsetTrimmed, UnknownStream
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order.merge import Merge, Part
 from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
-from cute_logger.replication.streams.global_order.places import Place
+from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch
 from cute_logger.storage.batches.codec import CODEC_NONE
@@ -33,7 +33,7 @@ from cute_logger.storage.filesystem import Buffer
 
 from ..admission.access import Caller
 from ..admission.context import Context
-from ..admission.turns import PAGE_US, TURN_US, Share
+from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX
 from .log_query import LogQuery, time_of
@@ -59,7 +59,7 @@ class Range(NamedTuple):
 
     after: int
     until: int
-    within: Place | None = None
+    within: GlobalPosition | None = None
 
 
 class Piece(NamedTuple):
@@ -84,7 +84,7 @@ class LogPage:
     """Number of records in the pieces."""
     next: int = 0
     """The next page's `after`; in a descending read, its `until`."""
-    within: Place | None = None
+    within: GlobalPosition | None = None
     """The position at which the page ends, if that is in the middle of an entry."""
     has_more: bool = False
     """True if the page ends before its range does, as far as that is applied."""
@@ -123,7 +123,7 @@ async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
         until = INTEGER_MAX
     elif isinstance(until, str) or query.until_index is None:
         until = await _last_before(context, caller, query, "until", until)
-    return Range(after, until, query.place_within)
+    return Range(after, until, query.position_within)
 
 
 async def _last_before(
@@ -136,7 +136,7 @@ async def _last_before(
     for stream in sorted(streams_of(context, caller, query), key=attrgetter("first_index")):
         if stream.first_index > last:
             break
-        await context.turns.take(share)
+        await context.time_slices.take(share)
         with contextlib.suppress(UnknownStream):
             last = min(last, await _entry_at(reads, stream, ms) - 1)
     return last
@@ -166,11 +166,11 @@ async def read_log_page(
             await _Filling(context, query, page, as_bodies).run(streams, wanted)
             return page
         except BaseException as error:
-            context.answers.give_back(page.held_bytes)
+            context.responses.give_back(page.held_bytes)
             if not isinstance(error, Overtaken):
                 context.note_read_error(query.streams, error)
                 raise
-        await context.turns.take(Share(), PAGE_US)
+        await context.time_slices.take(Share(), PAGE_US)
         await asyncio.sleep(0)
 
 
@@ -218,11 +218,17 @@ class _Filling:
         if until <= after:
             return
         if is_down:
-            place, last = min(Place(until + 1), wanted.within or Place(until + 1)), after + 1
+            position, last = (
+                min(GlobalPosition(until + 1), wanted.within or GlobalPosition(until + 1)),
+                after + 1,
+            )
         else:
-            place, last = max(Place(after + 1), wanted.within or Place(0)), until
+            position, last = (
+                max(GlobalPosition(after + 1), wanted.within or GlobalPosition(0)),
+                until,
+            )
         size = self._expected_bytes(streams)
-        merge = await order.merge(streams, place, last, bytes_max=size, is_down=is_down)
+        merge = await order.merge(streams, position, last, bytes_max=size, is_down=is_down)
         done = await self._fill(merge, last)
         # `within` is client input, and the remembered merge is shared by all readers.
         if page.within is None and wanted.within is None:
@@ -231,7 +237,7 @@ class _Filling:
         page.has_more = done != last
         page.scanned_bytes = self._scanned_bytes
         spare = max(0, page.held_bytes - self._taken_bytes)  # the merge's part
-        self._context.answers.give_back(spare)
+        self._context.responses.give_back(spare)
         page.held_bytes -= spare
 
     def _expected_bytes(self, streams: Sequence[Stream]) -> int:
@@ -278,7 +284,7 @@ class _Filling:
             detail = f"entry {part.index} has too many records for one page: add within= to the"
             raise invalid("within", f"{detail} request, and continue with each response's `within`")
         offset = part.end if self._is_down else part.start
-        self._page.within = Place(part.index, part.number, part.stream.id, offset)
+        self._page.within = GlobalPosition(part.index, part.number, part.stream.id, offset)
         return part.index + 1 if self._is_down else part.index - 1
 
     async def _add(self, part: Part) -> None:
@@ -333,8 +339,8 @@ class _Filling:
         # Cap a page at the smallest budget, or the largest batch could never be read.
         held = min(self._taken_bytes + self._decoded_bytes + merge.held_bytes, BATCH_BYTES_MAX)
         if (more := held - page.held_bytes) > _UNCOUNTED_BYTES:
-            self._context.answers.take(more, more)
+            self._context.responses.take(more, more)
             page.held_bytes = held
-        if self._worked_us > TURN_US:
-            await self._context.turns.take(self._share, self._worked_us)
+        if self._worked_us > SLICE_US:
+            await self._context.time_slices.take(self._share, self._worked_us)
             self._worked_us = 0

@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 from cute_logger.common.headers import HEADER_LIST, from_stored
 from cute_logger.common.moments import is_time_not_offset, looks_like_seconds, parse_place
 from cute_logger.replication.model.patterns import Patterns, patterns_of
-from cute_logger.replication.streams.global_order.places import Place
+from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.storage.batches.record import StoredRecord
 
 from ..names import checked_patterns
@@ -87,8 +87,8 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         return until if isinstance(until, int) and not is_time_not_offset(until, None) else None
 
     @property
-    def place_within(self) -> Place | None:
-        return Place(*map(int, self.within.split("."))) if self.within else None
+    def position_within(self) -> GlobalPosition | None:
+        return GlobalPosition(*map(int, self.within.split("."))) if self.within else None
 
     def filter(self) -> Callable[[StoredRecord], bool] | None:
         """Return the test of key, headers and times; None if every record passes."""

@@ -28,15 +28,15 @@ from cute_logger.storage.batches.batch import (
     BATCH_HEADER_SIZE,
     Batch,
     repacked,
-    unplaced,
+    without_position_table,
 )
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE
-from cute_logger.storage.batches.places import CODEC_PLACED
+from cute_logger.storage.batches.position_table import CODEC_POSITIONS
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.filesystem import Buffer
 
 from ..admission.context import Context
-from ..admission.turns import TURN_US, Share
+from ..admission.time_slices import SLICE_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing
@@ -188,7 +188,7 @@ async def read_page(
             take = partial(_take_up, page, query)
             await take_batches(context, page, result.batches, bytes_max, take)
     except BaseException as error:
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
         context.note_read_error(stream.name, error)
         raise
     return page
@@ -238,7 +238,7 @@ def hold(context: Context, page: Page, size: int) -> None:
     """Count `size` bytes more that the page holds. Raises Problem `throttled`."""
     # Cap a page at the smallest budget, or the largest batch could never be read.
     size = min(size, BATCH_BYTES_MAX - page.held_bytes)
-    context.answers.take(size, size)
+    context.responses.take(size, size)
     page.held_bytes += size
 
 
@@ -254,8 +254,8 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         if batch.codec == CODEC_KAFKA:
             batch = repacked(batch, await context.live_replica().reads.decoder.unpacked(batch))
             hold(context, page, batch.size)
-        elif batch.codec & CODEC_PLACED:
-            batch = unplaced(batch)
+        elif batch.codec & CODEC_POSITIONS:
+            batch = without_position_table(batch)
         size += batch.size
         if page.batches and size > bytes_max:
             return
@@ -297,9 +297,9 @@ async def take_batches(
         uncounted += _RECORD_BYTES * (len(page.records) - count)
         if not has_room:
             break
-        if worked_s * 1e6 > TURN_US:
+        if worked_s * 1e6 > SLICE_US:
             hold(context, page, uncounted)
-            await context.turns.take(share, int(worked_s * 1e6))
+            await context.time_slices.take(share, int(worked_s * 1e6))
             worked_s, uncounted = 0.0, 0
     hold(context, page, uncounted)
     return has_room and page.scanned_bytes < bytes_max

@@ -42,7 +42,7 @@ from cute_logger.storage.errors import CorruptBatch, UnpacksTooLarge
 
 from ...stream_settings import RECORDS_MAX
 from ..admission.context import Context
-from ..admission.turns import TURN_US
+from ..admission.time_slices import SLICE_US
 from ..problems import Problem, invalid
 from ..queries import INTEGER_MAX
 from .compression import INLINE_BYTES_MAX, compressed, compressed_inline
@@ -125,8 +125,8 @@ def _too_large(limit: int) -> Problem:
 def _inline_contents(context: Context, batch: Batch) -> Contents:
     """Check a small batch on the event loop, and charge the turn if that was much work."""
     contents = contents_of(batch, INLINE_BYTES_MAX if batch.codec else _PLAIN_INLINE_BYTES_MAX)
-    if (cost_us := (batch.count + contents.headers) // _ITEMS_PER_US) > TURN_US:
-        context.turns.spend(cost_us)
+    if (cost_us := (batch.count + contents.headers) // _ITEMS_PER_US) > SLICE_US:
+        context.time_slices.spend(cost_us)
     return contents
 
 

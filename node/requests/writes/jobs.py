@@ -175,12 +175,12 @@ class WorkerCall:
             stuck += await self._keep_back(lease, timeless)
         surplus = offsets[count:]
         try:
-            self._context.answers.take(held_bytes)
+            self._context.responses.take(held_bytes)
         except Problem:
-            await self._settle(lease, gone, [*found, *surplus], stuck)
+            await self._report_jobs(lease, gone, [*found, *surplus], stuck)
             raise
         if gone or surplus or stuck:
-            await self._settle(lease, gone, surplus, stuck)
+            await self._report_jobs(lease, gone, surplus, stuck)
         return Handed(replace(taken, jobs=jobs), records, held_bytes)
 
     async def _keep_back(self, lease: int, offsets: list[int]) -> list[int]:
@@ -199,7 +199,7 @@ class WorkerCall:
         error = f"{NOT_BEFORE} is no time: ms since the epoch, or ISO 8601 with a zone"
         return await self._make_dead_letters(untried, LeasedJobs(lease, offsets), error)
 
-    async def _settle(
+    async def _report_jobs(
         self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]
     ) -> None:
         """Resolve the jobs that the worker does not get: finish removed ones, return the others."""
@@ -300,7 +300,7 @@ async def send_again(
         raise invalid("offset", f"not a dead letter: missing header {MARKS[0]}")
     caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
     if source is not None:
-        record = await _record_at(replica, origin, _offset_told(letter), source)
+        record = await _record_at(replica, origin, _offset_in_notice(letter), source)
     weight = _MARKING * headers_weight([record])
     unmarked = await replica.reads.decoder.run(weight, partial(_marked, record, {}))
     append = await _append_of(context, origin, [unmarked])
@@ -316,7 +316,7 @@ async def _record_at(replica: Replica, stream: str, offset: int, stream_id: str)
     return record
 
 
-def _offset_told(notice: StoredRecord) -> int:
+def _offset_in_notice(notice: StoredRecord) -> int:
     """Return the offset that a notice points to. Raises Problem `invalid_request`."""
     try:
         return int(notice.headers[MARKS[1]])

@@ -87,7 +87,7 @@ class JobQueue:
         self._leased_count = 0
         """Number of open jobs that a worker holds, or held when it timed out."""
         self._counted: _Counted | None = None
-        self._told_at: int | None = None
+        self._reported_at: int | None = None
         """The result of `free_at` at the last call of `has_news`."""
 
     @property
@@ -105,9 +105,9 @@ class JobQueue:
 
     def has_news(self) -> bool:
         """Return whether a job is free, or becomes free sooner than at the last call."""
-        at, told_at = self.free_at(), self._told_at
-        self._told_at = at
-        return bool(self._free) or (at is not None and (told_at is None or at < told_at))
+        at, reported_at = self.free_at(), self._reported_at
+        self._reported_at = at
+        return bool(self._free) or (at is not None and (reported_at is None or at < reported_at))
 
     def held(self, now: int) -> OpenJob | None:
         """Return any job that a worker holds, or None."""
@@ -164,7 +164,9 @@ class JobQueue:
             job = self.open.get(offset)
             if job is not None and job.free_at <= now:
                 self._leased_count += not job.lease
-                attempts, doubt = _judged(job) if has_suspects else (job.attempts + 1, NO_DOUBT)
+                attempts, doubt = (
+                    _attempts_of(job) if has_suspects else (job.attempts + 1, NO_DOUBT)
+                )
                 taken[offset] = self.open[offset] = OpenJob(
                     job.key,
                     until,
@@ -353,7 +355,7 @@ class JobQueue:
         ]
 
 
-def _judged(job: OpenJob) -> tuple[int, int]:
+def _attempts_of(job: OpenJob) -> tuple[int, int]:
     """Return a job's attempts, including the one that starts now, and its `doubt`."""
     if not job.lease:  # its last worker gave it back, if there was one
         return job.attempts + 1, job.doubt

@@ -7,7 +7,7 @@
 The leader already has the new segment and only swaps it in. All steps are short, rate-limited jobs
 on the streams thread, so that neither reads nor appends wait for them.
 
-Links are materialized in the same way (`settling.py`). A pass may take hours, so the leader
+Links are materialized in the same way (`materialization.py`). A pass may take hours, so the leader
 alternates between its steps and those of a link. A link that waits for disk space blocks its
 stream's runs, and on the leader new passes.
 
@@ -45,9 +45,9 @@ from ..disk.capacity import Capacity
 from ..disk.work_context import WorkContext
 from ..repair.repairs import Repairs
 from .fetched_segment import FetchedSegment
-from .merging import LinkWork, Outcome, PassWork, RunWork, Step, or_error
+from .materialization import ROOM_FACTOR, NoRoom, due_reference
+from .merging import MaterializationWork, Outcome, PassWork, RunWork, Step, or_error
 from .schedule import due_ends, due_pass
-from .settling import ROOM_FACTOR, NoRoom, due_link
 
 logger = logging.getLogger("cute_logger.replication.compaction.compactor")  # the released name
 
@@ -72,7 +72,7 @@ FIRST_REQUEST = 1 << 32
 class _Draft:
     """The leader's work on new segments: a compaction pass, or the materialization of a link."""
 
-    work: PassWork | LinkWork
+    work: PassWork | MaterializationWork
     proposed: CompactedRun | None = None
     """The run that must be applied and swapped in before the work continues."""
     agreed: CompactedRun | None = None
@@ -113,8 +113,8 @@ class Compactor:
         self._work: RunWork | None = None
         self._drafts: deque[_Draft] = deque()
         """At most one pass and one link; the one to step next comes first."""
-        self._settle_at = 0.0
-        self._settled_last = 0
+        self._materialize_at = 0.0
+        self._materialized_last = 0
         """Id of the stream whose link this node most recently started to materialize."""
         self._failed_at: dict[int, float] = {}
         """Time of the last error in a step of the leader, by stream id."""
@@ -129,19 +129,19 @@ class Compactor:
         """Return a link whose materialization is waiting for disk space, or None."""
         machine = self._machine
         waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
-        links = [
+        references = [
             (of, run.size_bytes)
             for of, run in waiting
-            if run.side or machine.backlog.has_too_many_runs
+            if run.staging_id or machine.backlog.has_too_many_runs
         ]
-        is_settling = any(isinstance(each.work, LinkWork) for each in self._drafts)
-        if self._core.is_leader and machine.sides and not is_settling:
-            plan = due_link(machine.streams.values(), self._settled_last)
-            if plan is not None and not self._has_room(plan.link.size_bytes):
-                links.append((plan.stream_id, plan.link.size_bytes))
-        if not links:
+        is_materializing = any(isinstance(each.work, MaterializationWork) for each in self._drafts)
+        if self._core.is_leader and machine.staging_streams and not is_materializing:
+            plan = due_reference(machine.streams.values(), self._materialized_last)
+            if plan is not None and not self._has_room(plan.reference.size_bytes):
+                references.append((plan.stream_id, plan.reference.size_bytes))
+        if not references:
             return None
-        (stream_id, size), free_bytes = links[0], self._capacity.free_bytes or 0
+        (stream_id, size), free_bytes = references[0], self._capacity.free_bytes or 0
         name = next(each.name for each in machine.streams.values() if each.id == stream_id)
         return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs)
 
@@ -183,7 +183,7 @@ class Compactor:
         """Handle a peer's copy; return False if it is the response to a repair request."""
         if message.request < FIRST_REQUEST:
             return False
-        self._fetcher.answered(peer, message)
+        self._fetcher.on_response(peer, message)
         return True
 
     def _run(self, job: Callable[[], Any], done: Callable[[Future[Any]], None]) -> None:
@@ -220,7 +220,7 @@ class Compactor:
         if self._work is not None and self._work.run is run:
             return False
         size = run.size_bytes
-        fits = self._has_room(size) if run.side else not self._capacity.is_critical(size)
+        fits = self._has_room(size) if run.staging_id else not self._capacity.is_critical(size)
         return not fits and not any(each.proposed == run for each in self._drafts)
 
     def _next_run(self) -> PendingRun | None:
@@ -258,9 +258,9 @@ class Compactor:
                 self._end(*self._drafts)
             else:
                 made, own.proposed = own.work.hand_over(), None
-                if run.side:
+                if run.staging_id:
                     self._end(own)
-                    self._settle_at = 0.0
+                    self._materialize_at = 0.0
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
         self._run(partial(or_error, work.step), partial(self._run_stepped, work))
 
@@ -336,10 +336,10 @@ class Compactor:
             outcome = Outcome.GOES_ON
             while outcome is Outcome.GOES_ON:
                 wanted = (stream_id, segment.due_offset, PIECE_BYTES, row.generation)
-                answer = yield self._fetcher.ask(peer, RepairRead, *wanted)
-                if answer is None or answer.data is None:
+                response = yield self._fetcher.ask(peer, RepairRead, *wanted)
+                if response is None or response.data is None:
                     break
-                outcome = yield partial(segment.add, answer.data)
+                outcome = yield partial(segment.add, response.data)
             if outcome is Outcome.DONE:
                 # The segment covers all runs in its range, including those committed since.
                 self._finish(
@@ -361,7 +361,7 @@ class Compactor:
     # ---- drafts, on the leader
 
     def _do_draft(self, now: float) -> None:
-        for kind, due in (PassWork, self._due_pass), (LinkWork, self._due_link):
+        for kind, due in (PassWork, self._due_pass), (MaterializationWork, self._due_reference):
             if not any(isinstance(each.work, kind) for each in self._drafts) and (work := due(now)):
                 self._drafts.append(_Draft(work))
         draft = next((each for each in self._drafts if each.proposed is None), None)
@@ -380,18 +380,18 @@ class Compactor:
         plan = due_pass(self._workable(now), self._log_ms())
         if plan is None:
             return None
-        plan = plan._replace(keeps_places=self._machine.feature_level >= levels.GLOBAL_ORDER)
+        plan = plan._replace(keeps_positions=self._machine.feature_level >= levels.GLOBAL_ORDER)
         return PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
 
-    def _due_link(self, now: float) -> LinkWork | None:
-        if not self._machine.sides or now < self._settle_at:
+    def _due_reference(self, now: float) -> MaterializationWork | None:
+        if not self._machine.staging_streams or now < self._materialize_at:
             return None
-        self._settle_at = now + AGAIN_S  # reset once this link is materialized
-        plan = due_link(self._workable(now), self._settled_last)
-        if plan is None or not self._has_room(plan.link.size_bytes):
+        self._materialize_at = now + AGAIN_S  # reset once this link is materialized
+        plan = due_reference(self._workable(now), self._materialized_last)
+        if plan is None or not self._has_room(plan.reference.size_bytes):
             return None
-        self._settled_last = plan.stream_id
-        return LinkWork(self._stream_files, plan)
+        self._materialized_last = plan.stream_id
+        return MaterializationWork(self._stream_files, plan)
 
     def _workable(self, now: float) -> Iterator[Stream]:
         """Return the streams on which no step has failed recently."""

@@ -24,8 +24,8 @@ from cute_logger.storage.segments.names import SegmentName
 from ...model.derived_work import DISK_ERRORS
 from ...state.compacted_run import CompactedRun
 from ..disk.stream_files import StreamFiles
+from .materialization import DueReference, Move, run_for
 from .schedule import Pass
-from .settling import DueLink, Move, run_for
 
 STEP_BYTES = 64 << 10
 
@@ -104,14 +104,14 @@ class RunWork:
                 return size, Outcome.GOES_ON
         if self._merge.made != made_of(self.run):
             return size, Outcome.DIFFERS
-        swap(log, run_of(self.run), self._merge.made, settles=bool(self.run.side))
+        swap(log, run_of(self.run), self._merge.made, materializes=bool(self.run.staging_id))
         return size, Outcome.DONE
 
     def _begin(self, log: Log) -> Merge | Move:
-        if self.run.side:
+        if self.run.staging_id:
             return Move(self._files, log, self.run.base_offset)
         self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
-        return Merge(log, run_of(self.run), keeps_places=self.run.keeps_places)
+        return Merge(log, run_of(self.run), keeps_positions=self.run.keeps_positions)
 
     def _make(self, merge: Merge | Move) -> int:
         if isinstance(merge, Move):
@@ -200,13 +200,13 @@ class PassWork:
             size = self._planner.scan(STEP_BYTES)
             self._is_scanned = size is None
             return Step(size or 0)
-        judged = self._planner.judge(STEP_BYTES)
-        if judged is None:
+        evaluated = self._planner.evaluate(STEP_BYTES)
+        if evaluated is None:
             return Step(0, below=self._planner.below)
-        size, planned = judged
+        size, planned = evaluated
         if planned is not None:
             self._planned, self._bitmap = planned, BitmapReader(planned.bitmap)
-            self._merge = Merge(log, planned.run, keeps_places=self.plan.keeps_places)
+            self._merge = Merge(log, planned.run, keeps_positions=self.plan.keeps_positions)
         return Step(size)
 
     def _make(self) -> Step:
@@ -221,7 +221,9 @@ class PassWork:
         bitmap = pack_bitmap(planned.bitmap)
         end_offset = planned.segments[-1].next_offset
         first_offset = self._merge.first_offset or 0
-        run = CompactedRun(names, end_offset, bitmap, *made, first_offset, self.plan.keeps_places)
+        run = CompactedRun(
+            names, end_offset, bitmap, *made, first_offset, self.plan.keeps_positions
+        )
         return Step(size, run)
 
     def hand_over(self) -> Merge | None:
@@ -235,25 +237,25 @@ class PassWork:
             self._merge = None
 
 
-class LinkWork:
+class MaterializationWork:
     """Copies one staged segment into its partition; the leader runs it as a one-run compaction."""
 
-    def __init__(self, files: StreamFiles, plan: DueLink) -> None:
+    def __init__(self, files: StreamFiles, plan: DueReference) -> None:
         self.plan = plan
         self._files = files
         self._move: Move | None = None
 
     def step(self) -> Step | None:
         """Take a step; None if the link is gone, or not written yet. Raises DamagedBatch."""
-        log, link = self._files.log(self.plan.stream_id), self.plan.link
-        if log is None or not log.first_offset <= link.base_offset < log.log_end_offset:
+        log, reference = self._files.log(self.plan.stream_id), self.plan.reference
+        if log is None or not log.first_offset <= reference.base_offset < log.log_end_offset:
             return None
-        self._move = self._move or Move(self._files, log, link.base_offset)
+        self._move = self._move or Move(self._files, log, reference.base_offset)
         try:
             size = self._move.step()
         except OffsetOutOfRange:
             return None
-        return Step(size, run_for(link, self._move.made) if self._move.made else None)
+        return Step(size, run_for(reference, self._move.made) if self._move.made else None)
 
     def hand_over(self) -> Move | None:
         """Transfer ownership of the finished segment, to be swapped in."""

@@ -27,7 +27,7 @@ class Pass(NamedTuple):
     segment_bytes_max: int
     urgency: float
     """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
-    keeps_places: bool = False
+    keeps_positions: bool = False
     """True if merged records keep their global order positions, as in `CompactedRun`."""
 
 
@@ -63,7 +63,7 @@ def pass_over(stream: Stream, now_ms: int) -> Pass | None:
             clean_bytes += row.size_bytes
             continue
         is_young = lag_ms_min and now_ms - row.last_at < lag_ms_min
-        if is_young or row.end_offset > stream.settled_until:
+        if is_young or row.end_offset > stream.materialized_until:
             break
         dirty_bytes += row.size_bytes
         end_offset = row.end_offset

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.link import in_place_of, is_link, source_of
+from cute_logger.storage.batches.segment_reference import is_reference, rebased_to, source_of
 from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.filesystem import FileSystem
 from cute_logger.storage.folder.data_folder import DataFolder
@@ -22,7 +22,7 @@ from cute_logger.storage.segments.store_pool import StorePool
 
 from ...runtime.descriptors import descriptor_shares
 from ...state.disk_backlog import Unwritten
-from .held import Held, kept_ends
+from .local_extent import LocalExtent, kept_ends
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
 """No size limit: apply decides when a segment is sealed."""
@@ -34,12 +34,12 @@ That is enough for random reads in ten million records in segments of 16 MiB.
 
 
 @contextmanager
-def blaming_side(side_id: int) -> Iterator[None]:
+def attributed_to_staging(staging_id: int) -> Iterator[None]:
     """Attribute damage found in the block to the staging stream, not to the linking stream."""
     try:
         yield
     except DamagedBatch as damage:
-        damage.side = side_id
+        damage.side = staging_id
         raise
 
 
@@ -55,7 +55,7 @@ class StreamFiles:
         self._files = StorePool(files, descriptor_shares().stores)
         self._logs: dict[int, Log] = {}
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
-        self.found_damaged: list[tuple[int, DamagedBatch]] = []
+        self.detected_damage: list[tuple[int, DamagedBatch]] = []
         """Damage found while opening the logs, each with its stream's id."""
 
     @property
@@ -84,7 +84,7 @@ class StreamFiles:
         path = self._folder.stream_folder(stream_id)
 
         def on_damage(damage: DamagedBatch) -> None:
-            self.found_damaged.append((stream_id, damage))
+            self.detected_damage.append((stream_id, damage))
 
         self._logs[stream_id] = Log.open(
             path, _CONFIG, files=self._files, vouched=state, on_damage=on_damage, idle=self._idle
@@ -120,17 +120,17 @@ class StreamFiles:
         """
         log = self._logs.get(stream_id)
         found = log.read(offset, bytes_max) if log is not None else []
-        if found and is_link(found[-1]):
-            return found[:-1] or self._read_linked(found[-1], offset, bytes_max)
+        if found and is_reference(found[-1]):
+            return found[:-1] or self._read_referenced(found[-1], offset, bytes_max)
         return found
 
-    def _read_linked(self, link: Batch, offset: int, bytes_max: int) -> list[Batch]:
+    def _read_referenced(self, reference: Batch, offset: int, bytes_max: int) -> list[Batch]:
         """Return the link's staged batches, which are written no later and removed no earlier."""
-        side_id, start = source_of(link)
-        with blaming_side(side_id):
-            at, end = start + offset - link.base_offset, start + link.span
-            found = self._logs[side_id].read(at, bytes_max, end=end)
-        return [in_place_of(link, batch, link.chain) for batch in found]
+        staging_id, start = source_of(reference)
+        with attributed_to_staging(staging_id):
+            at, end = start + offset - reference.base_offset, start + reference.span
+            found = self._logs[staging_id].read(at, bytes_max, end=end)
+        return [rebased_to(reference, batch, reference.chain) for batch in found]
 
     def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
         """Return an offset below which all records are older than `timestamp` (ms), and its batch.
@@ -213,15 +213,19 @@ class StreamFiles:
         for log in self._logs.values():
             log.remove_trimmed()
 
-    def held(self, wanted: Mapping[int, LogState]) -> dict[int, Held]:
+    def local_extents(self, wanted: Mapping[int, LogState]) -> dict[int, LocalExtent]:
         """Sync each stream and return its extent, with the digests needed to fetch `wanted`."""
-        held = {}
+        extents = {}
         for stream_id, log in self._logs.items():
             state = log.sync()
             ends = kept_ends(wanted.get(stream_id, LogState()), state)
-            links = {end: link for end in ends if (link := log.chain.at_segment(end)) is not None}
-            held[stream_id] = Held(state, log.last_digest, links)
-        return held
+            chains = {
+                end: reference
+                for end in ends
+                if (reference := log.chain.at_segment(end)) is not None
+            }
+            extents[stream_id] = LocalExtent(state, log.last_digest, chains)
+        return extents
 
     def __enter__(self) -> StreamFiles:
         return self

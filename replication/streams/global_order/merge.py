@@ -11,9 +11,9 @@ import msgspec
 from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.batch import Batch
 
-from ...state.recent import from_offset
+from ...state.batch_cache import from_offset
 from ...state.stream import Stream
-from .places import Spot
+from .positions import Spot
 
 HELD_BYTES_MAX: Final = 12 * MiB
 """Maximum bytes of buffered batches; beyond that they are dropped, and read again later."""
@@ -87,7 +87,7 @@ class Merge:
         self.held_bytes = 0
         """Size of the buffered batches."""
         self.swaps = 0
-        """`Recent.swaps` from before the first read; `Order` sets it."""
+        """`BatchCache.swaps` from before the first read; `Order` sets it."""
         self._read = read
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index

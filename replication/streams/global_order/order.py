@@ -21,7 +21,7 @@ from ...state.machine import StateMachine
 from ...state.stream import Stream, identity_of
 from ..disk.stream_files import StreamFiles
 from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
-from .places import Bracket, Place, Spot, bracket_of, closed
+from .positions import Bracket, GlobalPosition, Spot, bracket_of, closed
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -69,7 +69,7 @@ class _Ahead(NamedTuple):
     batches: dict[int, list[Batch]]
     size_bytes: int
     swaps: int
-    """`Recent.swaps` before they were read: what compaction removed since must not be served."""
+    """`BatchCache.swaps` before the read: records compacted away since must not be served."""
 
 
 class Order:
@@ -84,9 +84,9 @@ class Order:
         self._reader = reader
         self._machine: StateMachine
         self._files: StreamFiles
-        self._spots: OrderedDict[Place, dict[int, Spot]] = OrderedDict()
+        self._spots: OrderedDict[GlobalPosition, dict[int, Spot]] = OrderedDict()
         """The positions at which pages have ended, with their spots by stream id."""
-        self._ahead: OrderedDict[Place, _Ahead] = OrderedDict()
+        self._ahead: OrderedDict[GlobalPosition, _Ahead] = OrderedDict()
         self._chosen: OrderedDict[str, tuple[int, list[Stream]]] = OrderedDict()
         """The streams that match each pattern, and the value of `index_changes` at the time."""
         self._trimmed: dict[int, tuple[int, int]] = {}
@@ -124,20 +124,20 @@ class Order:
     async def merge(
         self,
         streams: Sequence[Stream],
-        place: Place,
+        position: GlobalPosition,
         last_index: int,
         *,
         bytes_max: int,
         is_down: bool = False,
     ) -> Merge:
-        """Return the merge of `streams` from `place` to entry `last_index`, which is applied.
+        """Return the merge of `streams` from `position` to entry `last_index`, which is applied.
 
         The caller will consume about `bytes_max`. This and the merge raise Overtaken, Unreadable.
         """
-        known = self._spots.get(place, {})
-        wanted = streams if is_down else self._with_records_from(streams, place.entry)
+        known = self._spots.get(position, {})
+        wanted = streams if is_down else self._with_records_from(streams, position.entry)
         spots = [(each, known[each.id]) for each in wanted if each.id in known]
-        spots += await self._seek([each for each in wanted if each.id not in known], place)
+        spots += await self._seek([each for each in wanted if each.id not in known], position)
         for at, (stream, spot) in enumerate(spots):
             self._check_there(stream)
             if spot.offset < stream.log_start_offset:
@@ -146,8 +146,8 @@ class Order:
         size = bytes_max // count + KiB
         if known:
             size = max(size, min(_AHEAD_PAGES * size, HELD_BYTES_MAX // count, PIECE_BYTES_MAX))
-        swaps = self._machine.recent.swaps
-        ahead = None if is_down else self._ahead.pop(place, None)
+        swaps = self._machine.cache.swaps
+        ahead = None if is_down else self._ahead.pop(position, None)
         at_hand = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
         merge = Merge(spots, last_index, self._read, at_hand, piece_bytes=size, is_down=is_down)
         merge.swaps = swaps
@@ -155,10 +155,10 @@ class Order:
 
     def remember(self, merge: Merge, index: int, *, is_down: bool = False) -> None:
         """Note that a page of `merge` has ended with entry `index`: the next one need not seek."""
-        place = Place(index if is_down else index + 1)
-        _remember(self._spots, place, merge.spots(index))
+        position = GlobalPosition(index if is_down else index + 1)
+        _remember(self._spots, position, merge.spots(index))
         if merge.held_bytes and not is_down:
-            _remember(self._ahead, place, _Ahead(merge.at_hand(), merge.held_bytes, merge.swaps))
+            _remember(self._ahead, position, _Ahead(merge.at_hand(), merge.held_bytes, merge.swaps))
             while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
                 self._ahead.popitem(last=False)
 
@@ -166,33 +166,37 @@ class Order:
     def _with_records_from(streams: Sequence[Stream], index: int) -> list[Stream]:
         return [each for each in streams if each.segments.last_index >= index]
 
-    async def _seek(self, streams: Sequence[Stream], place: Place) -> list[tuple[Stream, Spot]]:
+    async def _seek(
+        self, streams: Sequence[Stream], position: GlobalPosition
+    ) -> list[tuple[Stream, Spot]]:
         machine = self._machine
         brackets = {
-            each: bracket_of(each, place, machine.recent.of(each.id), machine.applied_index)
+            each: bracket_of(each, position, machine.cache.of(each.id), machine.applied_index)
             for each in streams
         }
         opened = [(each, at) for each, at in brackets.items() if at.low < at.high]
         for first in range(0, len(opened), _SEEKS_AT_A_TIME):
             some = opened[first : first + _SEEKS_AT_A_TIME]
-            found = await self._reader.run(partial(self._closed_all, some, place))
+            found = await self._reader.run(partial(self._closed_all, some, position))
             for (stream, bracket), done in zip(some, found, strict=True):
-                job = partial(self._closed, stream, bracket, place)
+                job = partial(self._closed, stream, bracket, position)
                 brackets[stream] = done or await self._repairing(stream, bracket.low, job)
         return [(stream, bracket.spot) for stream, bracket in brackets.items()]
 
-    def _closed_all(self, some: list[tuple[Stream, Bracket]], place: Place) -> list[Bracket | None]:
+    def _closed_all(
+        self, some: list[tuple[Stream, Bracket]], position: GlobalPosition
+    ) -> list[Bracket | None]:
         """Search the files, on the streams thread; None for a stream that must be retried alone."""
         found: list[Bracket | None] = []
         for stream, bracket in some:
             try:
-                found.append(self._closed(stream, bracket, place))
+                found.append(self._closed(stream, bracket, position))
             except (DamagedBatch, OffsetOutOfRange, Overtaken):
                 found.append(None)
         return found
 
-    def _closed(self, stream: Stream, bracket: Bracket, place: Place) -> Bracket:
-        return closed(bracket, stream.id, place, partial(self._stored, stream.id))
+    def _closed(self, stream: Stream, bracket: Bracket, position: GlobalPosition) -> Bracket:
+        return closed(bracket, stream.id, position, partial(self._stored, stream.id))
 
     def _stored(self, stream_id: int, offset: int) -> Batch:
         """Return the batch at `offset`, even if trimmed, if a file has it; streams thread only."""
@@ -264,7 +268,7 @@ class Order:
             return trim.through
         known = self._trimmed.get(stream.id)
         if known is None or known[0] != start:
-            newest = self._machine.recent.newest(stream.id, start - 1, 1)
+            newest = self._machine.cache.newest(stream.id, start - 1, 1)
             job = partial(self._stored, stream.id, start - 1)
             batch = newest[0] if newest else await self._repairing(stream, start - 1, job)
             known = start, next(index for end, index, _ in batch.places() if end >= start)

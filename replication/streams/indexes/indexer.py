@@ -287,9 +287,9 @@ class Indexer:
 
     def _read(self, content: Content, read: Read) -> None:
         stream_id, bytes_max = content.stream.id, PIECE_BYTES
-        recent = self._machine.recent.read(stream_id, read.offset, bytes_max)
-        if recent is not None:
-            self._digest(content, read, recent)
+        cache = self._machine.cache.read(stream_id, read.offset, bytes_max)
+        if cache is not None:
+            self._digest(content, read, cache)
             return
 
         def job() -> list[Batch] | DamagedBatch:

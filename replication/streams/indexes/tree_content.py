@@ -378,7 +378,7 @@ def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = No
     """Return whether a compaction of the stream, or of `offset`, has not reached the files yet."""
     return any(
         stream_id == stream.id
-        and not run.side
+        and not run.staging_id
         and (offset is None or run.base_offset <= offset < run.end_offset)
         for stream_id, run in machine.backlog.compactions
     )

@@ -18,9 +18,9 @@ from cute_logger.storage.batches.codec import codec_name
 from cute_logger.storage.errors import Damaged
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.inspection.findings import Finding
-from cute_logger.storage.inspection.log_scan import FilePart, LogScan, PlacedBatch
+from cute_logger.storage.inspection.log_scan import FilePart, LocatedBatch, LogScan
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
-from cute_logger.storage.inspection.wal_scan import PlacedFrame, WalScan
+from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.segments.names import segment_names, store_path
 from cute_logger.storage.segments.offset_index import RELATIVE_OFFSET_MAX
@@ -30,14 +30,18 @@ from ...errors import BadEntry
 from ...raft.members import decode_config
 from ...raft.upstream import COMMAND, MEMBERS, NOOP
 from ...state.commands import decode_commands
+from ...state.kafka.group_metadata import GroupMetadataRows
+from ...state.kafka.transaction import OpenTransaction
 from ...state.sections import BadCheckpoint, StreamRow, decode_section
-from ..disk.held import segment_sizes
+from ..disk.local_extent import segment_sizes
 from ..snapshots.staging import FETCHED, FETCHING
 
 Row: TypeAlias = dict[str, Any]
 
 ITEMS_SHOWN = 16
 """Maximum number of items or bytes (in hexadecimal) shown; longer values are only counted."""
+_RELEASED_KINDS: dict[type, str] = {OpenTransaction: "held", GroupMetadataRows: "roster_rows"}
+"""Checkpoint sections whose kind in the output differs from their class name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +118,7 @@ class Dump:
         if not files.exists(path):
             return
         try:
-            sections = checkpoint.read_placed(files, path)
+            sections = checkpoint.read_with_positions(files, path)
         except Damaged as error:
             yield self._finding(Finding.of(error, path))
             return
@@ -124,7 +128,7 @@ class Dump:
             except BadCheckpoint as error:
                 yield self._finding(Finding(path, position, str(error)))
                 continue
-            kind = _words(type(decoded).__name__)
+            kind = _RELEASED_KINDS.get(type(decoded)) or _words(type(decoded).__name__)
             fields = _shown(decoded)
             yield self._row(path, position, kind, size=len(section), **fields)
 
@@ -145,7 +149,7 @@ class Dump:
             return True
         return frame.kind == FrameKind.ENTRY and selection.holds(frame.index, frame.index + 1)
 
-    def _frame(self, placed: PlacedFrame) -> Row:
+    def _frame(self, placed: LocatedFrame) -> Row:
         frame = placed.frame
         kind = FrameKind(frame.kind).name.lower()
         fields: Row = {"index": frame.index, "term": frame.term, "size": placed.size}
@@ -209,7 +213,7 @@ class Dump:
                     stream = row.name if row is not None else None
                     yield self._batch(seen, stream, is_durable=seen.position < durable)
 
-    def _batch(self, placed: PlacedBatch, stream: str | None, *, is_durable: bool) -> Row:
+    def _batch(self, placed: LocatedBatch, stream: str | None, *, is_durable: bool) -> Row:
         batch = placed.batch
         producer: Row = {}
         if batch.producer_id != NO_PRODUCER:

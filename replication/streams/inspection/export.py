@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from itertools import dropwhile, takewhile
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.link import is_link, resolved, source_of
 from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.batches.segment_reference import is_reference, resolved, source_of
 from cute_logger.storage.errors import Damaged
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.node_mark import Succession
@@ -19,8 +19,8 @@ from cute_logger.storage.segments.names import store_path
 
 from ...model.partitions import partitions_of
 from ...state import sections
+from ...state.batch_cache import BatchCache
 from ...state.machine import StateMachine
-from ...state.recent import Recent
 from ...state.stream import Stream
 from .dump import UnknownName
 from .survey import log_behind, replay
@@ -37,7 +37,7 @@ def records(
     Blocks, and needs memory for the log after the checkpoint. Raises UnknownName, Damaged at the
     first record that cannot be read, and other StorageErrors.
     """
-    machine, logs = StateMachine(Recent(0), 0), dict[int, LogState]()
+    machine, logs = StateMachine(BatchCache(0), 0), dict[int, LogState]()
     path = checkpoint.path_in(folder.path)
     if folder.files.exists(path):
         logs = sections.restore(checkpoint.read(folder.files, path), machine)
@@ -56,10 +56,12 @@ def records(
         yield from _of_files(folder, stream_id, logs.get(stream_id), segment)
         yield from newest.get(stream_id, ())
 
-    def linked(link: Batch) -> Iterator[Batch]:
-        side_id, start = source_of(link)
-        later = dropwhile(lambda each: each.base_offset < start, batches_of(side_id, start))
-        return resolved(link, takewhile(lambda each: each.base_offset < start + link.span, later))
+    def referenced(reference: Batch) -> Iterator[Batch]:
+        staging_id, start = source_of(reference)
+        later = dropwhile(lambda each: each.base_offset < start, batches_of(staging_id, start))
+        return resolved(
+            reference, takewhile(lambda each: each.base_offset < start + reference.span, later)
+        )
 
     names = partitions_of(machine.streams, name)
     for stream in [machine.streams[each] for each in names]:
@@ -68,7 +70,7 @@ def records(
             start = max(start, shared_until(fence, stream, stored) if fence else 0)
             if stored.next_offset <= start:
                 continue
-            for batch in linked(stored) if is_link(stored) else [stored]:
+            for batch in referenced(stored) if is_reference(stored) else [stored]:
                 yield from ((told_as, record) for record in batch.records_from(start))
     if damages:
         raise Damaged(folder.wal_folder, 0, damages[0])

@@ -18,8 +18,8 @@ from cute_logger.storage.wal.wal import Entry
 from ...raft.members import decode_config
 from ...raft.upstream import COMMAND, MEMBERS
 from ...state import sections as snapshot
+from ...state.batch_cache import BatchCache
 from ...state.machine import StateMachine
-from ...state.recent import Recent
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Survey:
 
 def survey(folder: StoppedFolder) -> Survey:
     """Survey a folder. Blocks, and holds the log's tail in memory. Raises StorageError, OSError."""
-    machine = StateMachine(Recent(0), 0)
+    machine = StateMachine(BatchCache(0), 0)
     damages = [str(finding.reason) for finding in folder.findings if finding.is_damage]
     path = checkpoint.path_in(folder.path)
     if folder.files.exists(path):
@@ -85,7 +85,7 @@ def replay(machine: StateMachine, entry: Entry) -> None:
     """Apply one more entry, as if it were known to be committed."""
     payload = memoryview(entry.payload)
     if payload[:1] == MEMBERS:
-        machine.settle(entry.index, decode_config(payload[1:]))
+        machine.apply_membership(entry.index, decode_config(payload[1:]))
     command = payload[1:] if payload[:1] == COMMAND else None
     machine.apply(entry.index, entry.term, command)
 

@@ -31,7 +31,7 @@ from cute_logger.storage.segments.names import (
 )
 
 from ...state.sections import BadCheckpoint, Meta, StreamRow, decode_section
-from ..disk.held import segment_sizes
+from ..disk.local_extent import segment_sizes
 from ..snapshots.staging import FETCHED, FETCHING, PIECE_SUFFIX, parse_piece_name
 
 
@@ -108,7 +108,7 @@ class Verification:
         if not folder.files.exists(path):
             return checkpointed
         try:
-            sections = checkpoint.read_placed(folder.files, path)
+            sections = checkpoint.read_with_positions(folder.files, path)
         except Damaged as error:
             checkpointed.findings.append(Finding.of(error, path))
             checkpointed.is_readable = False

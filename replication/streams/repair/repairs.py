@@ -108,7 +108,7 @@ class Repairs:
         self._pending: dict[tuple[int, int], PendingRepair] = {}
         self._fetcher = Fetcher(self._jobs, self._post)
         self._scrub = Scrub(context, self, renew_checkpoint)
-        for stream_id, damage in self._stream_files.found_damaged:
+        for stream_id, damage in self._stream_files.detected_damage:
             self._note(stream_id, damage)
 
     def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
@@ -150,7 +150,7 @@ class Repairs:
 
     def places(self, count_max: int) -> list[DamagedPlace]:
         """Describe the first `count_max` pending repairs."""
-        names = {stream.id: stream.name for stream in self._machine.with_sides()}
+        names = {stream.id: stream.name for stream in self._machine.with_staging_streams()}
         return [
             DamagedPlace(
                 names.get(pending.stream_id),
@@ -196,13 +196,13 @@ class Repairs:
             return
         for peer in peers:
             wanted = (*pending.key, PIECE_BYTES, generation)
-            answer = yield self._fetcher.ask(peer, RepairRead, *wanted)
-            if answer is None:
+            response = yield self._fetcher.ask(peer, RepairRead, *wanted)
+            if response is None:
                 continue
-            if answer.data is None:
+            if response.data is None:
                 pending.copies[peer] = DAMAGED
                 continue
-            repaired: Repaired = yield partial(self._write, pending, answer.data)
+            repaired: Repaired = yield partial(self._write, pending, response.data)
             if repaired.refused is None:
                 self._repaired(pending, repaired)
                 return
@@ -213,7 +213,7 @@ class Repairs:
 
     def on_data(self, peer: str, message: RepairData) -> None:
         """Handle a peer's copy, or its refusal."""
-        self._fetcher.answered(peer, message)
+        self._fetcher.on_response(peer, message)
 
     def _write(self, pending: PendingRepair, data: bytes) -> Repaired:
         files, (stream_id, offset) = self._stream_files, pending.key
@@ -248,14 +248,14 @@ class Repairs:
     def _go_on(self, pending: PendingRepair, damage: DamagedBatch) -> None:
         """Move a repair on to the next batch, which is damaged too."""
         del self._pending[pending.key]
-        self._answer(pending, True)
+        self._notify(pending, True)
         pending.damage = damage
         self._pending.setdefault(pending.key, pending)
 
     def _end(self, pending: PendingRepair, event: str) -> None:
         logger.info(event, extra={**pending.facts(), "bytes": pending.repaired_bytes})
         del self._pending[pending.key]
-        self._answer(pending, True)
+        self._notify(pending, True)
 
     def _put_off(self, pending: PendingRepair) -> None:
         """Retry later: no peer has a usable copy, or earlier damage must be repaired first."""
@@ -265,9 +265,9 @@ class Repairs:
         if pending.failures == 1:
             facts = {**pending.facts(), "again_in_s": pause_s, "copies": pending.copies}
             logger.warning("damaged batch not repaired yet", extra=facts)
-        self._answer(pending, False)
+        self._notify(pending, False)
 
-    def _answer(self, pending: PendingRepair, is_repaired: bool) -> None:
+    def _notify(self, pending: PendingRepair, is_repaired: bool) -> None:
         waiting, pending.waiting = pending.waiting, []
         for then in waiting:
             then(is_repaired)

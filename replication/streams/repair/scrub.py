@@ -83,7 +83,7 @@ class Scrub:
         self._next_at = max(self._next_at, now - LATE_S_MAX)
         self._is_reading = True
         if not self._streams and not self._is_at_checkpoint:
-            self._streams = [stream.id for stream in self._machine.with_sides()]
+            self._streams = [stream.id for stream in self._machine.with_staging_streams()]
             self._cursor = VerifyCursor()
             self._is_at_checkpoint = True
             self._checkpoint.begin()
@@ -94,7 +94,7 @@ class Scrub:
         job = partial(self._step, self._streams[-1], self._cursor, skips)
         self._jobs.run(WorkerThread.STREAMS, job, self._stepped)
 
-    def _checkpoint_stepped(self, done: Future[checkpoint.SectionPlace | Damaged | None]) -> None:
+    def _checkpoint_stepped(self, done: Future[checkpoint.SectionCursor | Damaged | None]) -> None:
         self._is_reading = False
         size = self._checkpoint.stepped(done.result())
         if size is None:
@@ -163,15 +163,15 @@ class CheckpointScrub:
         self._path = checkpoint.path_in(folder)
         self._measures = measures
         self._renew = renew
-        self._at = checkpoint.SectionPlace()
+        self._at = checkpoint.SectionCursor()
         self._saved = 0
         """Number of checkpoints saved when this pass began."""
 
     def begin(self) -> None:
-        self._at = checkpoint.SectionPlace()
+        self._at = checkpoint.SectionCursor()
         self._saved = self._measures.checkpoints
 
-    def step(self) -> checkpoint.SectionPlace | Damaged | None:
+    def step(self) -> checkpoint.SectionCursor | Damaged | None:
         """Check the next section, on the streams thread."""
         try:
             if self._files.exists(self._path):
@@ -180,7 +180,7 @@ class CheckpointScrub:
             return damage
         return None
 
-    def stepped(self, found: checkpoint.SectionPlace | Damaged | None) -> int | None:
+    def stepped(self, found: checkpoint.SectionCursor | Damaged | None) -> int | None:
         """Take the result of `step`, and return the bytes it checked; None at the end."""
         if self._measures.checkpoints != self._saved:
             # A new checkpoint has replaced the one being read.
@@ -189,7 +189,7 @@ class CheckpointScrub:
             logger.error("the checkpoint is damaged", extra={"reason": str(found)})
             self._measures.damaged_checkpoints += 1
             self._renew()
-        if not isinstance(found, checkpoint.SectionPlace):
+        if not isinstance(found, checkpoint.SectionCursor):
             return None
         size, self._at = found.position - self._at.position, found
         return size

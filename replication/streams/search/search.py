@@ -167,7 +167,7 @@ class Search(Scan):
         """Return the first offset from `start` on whose segment may hold a match."""
         at = start
         while (rows := self._filtered(at, is_down=False)) and rows[0][0] <= at:
-            skipped = await self._judge(rows)
+            skipped = await self._count_skipped(rows)
             if not skipped:
                 return at
             at = rows[skipped - 1][1]
@@ -178,7 +178,7 @@ class Search(Scan):
     async def skip_down(self, start: int, top: int) -> tuple[int, int]:
         """Return end (at most `top`) and base offset of the next segment down that may match."""
         while top > start and (rows := self._filtered(top, is_down=True)) and rows[0][1] >= top:
-            skipped = await self._judge(rows)
+            skipped = await self._count_skipped(rows)
             if not skipped:
                 return top, rows[0][0]
             top = rows[skipped - 1][0]
@@ -202,7 +202,7 @@ class Search(Scan):
             rows.append(name)
         return rows
 
-    async def _judge(self, rows: list[FilterName]) -> int:
+    async def _count_skipped(self, rows: list[FilterName]) -> int:
         """Return how many of the segments, from the first on, certainly have no match."""
         assert self._filter_term is not None
         content, points = self._filter_term.filters, self._filter_term.points

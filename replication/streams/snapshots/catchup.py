@@ -19,14 +19,14 @@ from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from ...state.sections import BadCheckpoint, StreamRow, decode_section, log_states
 from ...transport.fetcher import PIECE_BYTES, Asked, DiskJob, Fetcher, GiveUp, Pause, Steps
-from ..disk.held import Held
+from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
 from .neighbours import Neighbours
 from .staging import BadSnapshot, Piece, Staging, plan
 
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
 
-PIECES_UNDER_WAY = 8
+PIECES_IN_FLIGHT = 8
 UNSYNCED_BYTES_MAX = 1 << 20
 """The largest write of any version, and so the most that a process may have left unsynced."""
 PACE_SLACK_S = 0.02
@@ -52,7 +52,7 @@ Write: TypeAlias = Callable[[int, bytes], None]
 class Catchup:
     """Fetches the snapshot that the leader offers, and stages it for installation.
 
-    One fetch runs at a time, and a different offer replaces it. At most `PIECES_UNDER_WAY` requests
+    One fetch runs at a time, and a different offer replaces it. At most `PIECES_IN_FLIGHT` requests
     are in flight, and pieces are written in order. `on_fetched` is called only once the whole
     snapshot is verified and durable.
     """
@@ -117,17 +117,21 @@ class Catchup:
 
     def arrived(self, peer: str, message: SnapshotData) -> None:
         """Handle a piece. If the leader has no data, its snapshot is gone: wait for a new offer."""
-        if self._fetcher.answered(peer, message) and message.data is None and peer == self._leader:
+        if (
+            self._fetcher.on_response(peer, message)
+            and message.data is None
+            and peer == self._leader
+        ):
             self._fetcher.give_up()
 
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
         yield staging.begin
         for path in (yield staging.doubtful):
-            yield partial(staging.settle, path, UNSYNCED_BYTES_MAX)
+            yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
         checkpoint = _asks(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
-        pieces, held = yield from self._unless_bad(self._compare)
+        pieces, local = yield from self._unless_bad(self._compare)
         starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
@@ -136,24 +140,24 @@ class Catchup:
         )
         # A piece that continues a segment is copied when it is installed.
         yield from self._room_for(max((p.end - p.start for p in pieces if p.start), default=0))
-        yield from self._unless_bad(partial(staging.commit, pieces, held))
+        yield from self._unless_bad(partial(staging.commit, pieces, local))
         size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
 
     def _receive(self, wanted: Iterable[tuple[Write, Ask]]) -> Steps:
         """Request all ranges, a few at a time, and write them in order."""
-        under_way: deque[tuple[Write, Ask, Asked]] = deque()
+        in_flight: deque[tuple[Write, Ask, Asked]] = deque()
         for write, ask in wanted:
-            if len(under_way) == PIECES_UNDER_WAY:
-                yield from self._written(*under_way.popleft())
+            if len(in_flight) == PIECES_IN_FLIGHT:
+                yield from self._written(*in_flight.popleft())
             while (source := self._source_of(ask)) is None:
                 yield Pause(clock.now() + WAIT_S)
             if self._next_ask_at > clock.now():
                 yield Pause(self._next_ask_at)
-            under_way.append((write, ask, self._ask_for(ask, source)))
-        while under_way:
-            yield from self._written(*under_way.popleft())
+            in_flight.append((write, ask, self._ask_for(ask, source)))
+        while in_flight:
+            yield from self._written(*in_flight.popleft())
 
     def _room_for(self, size: int) -> Steps:
         """Wait until the disk has room for `size` more bytes."""
@@ -174,10 +178,10 @@ class Catchup:
         return source
 
     def _written(self, write: Write, ask: Ask, asked: Asked) -> Steps:
-        answer = yield asked
-        if answer is not None and answer.data is not None and len(answer.data) == ask.length:
+        response = yield asked
+        if response is not None and response.data is not None and len(response.data) == ask.length:
             yield from self._room_for(ask.length)
-            yield partial(write, ask.position, answer.data)
+            yield partial(write, ask.position, response.data)
             self.fetched_bytes += ask.length
         elif asked.peer != self._leader and self._neighbours is not None:
             self._neighbours.failed(asked.peer)
@@ -185,7 +189,7 @@ class Catchup:
         else:
             raise GiveUp
 
-    def _compare(self) -> tuple[list[Piece], dict[int, Held]]:
+    def _compare(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
         """Return the pieces to fetch, and this node's own logs, now durable. Raises BadSnapshot."""
         sections = self._staging.checkpoint_sections()
         try:
@@ -193,19 +197,19 @@ class Catchup:
         except BadCheckpoint as error:
             raise BadSnapshot(str(error)) from error
         rows = (row for row in map(decode_section, sections) if isinstance(row, StreamRow))
-        held = self._stream_files.held(wanted)
-        return plan(wanted, held, {row.id: row.chain for row in rows}), held
+        local = self._stream_files.local_extents(wanted)
+        return plan(wanted, local, {row.id: row.chain for row in rows}), local
 
     def _unless_bad(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
         """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""
 
-        def judged() -> Any:
+        def checked() -> Any:
             try:
                 return job()
             except BadSnapshot as error:
                 return error
 
-        result = yield judged
+        result = yield checked
         if isinstance(result, BadSnapshot):
             logger.error("fetched snapshot is invalid", extra={"reason": str(result)})
             self._neighbours = None  # one of them may be the cause

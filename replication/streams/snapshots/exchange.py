@@ -86,10 +86,10 @@ class SnapshotExchange:
             catchup.cancel()
 
     def on_read(self, peer: str, request: SnapshotRead) -> None:
-        def answer(data: bytes | None) -> None:
+        def callback(data: bytes | None) -> None:
             self._post(peer, SnapshotData(request.request, data))
 
-        self._source.serve(request, answer)
+        self._source.serve(request, callback)
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
         self._catchup.arrived(peer, message)

@@ -154,19 +154,19 @@ class SnapshotSource:
             file, self.pinned = self.pinned.file, None
             self._jobs.run(WorkerThread.STREAMS, file.close)
 
-    def serve(self, request: SnapshotRead, answer: Callable[[bytes | None], None]) -> None:
+    def serve(self, request: SnapshotRead, callback: Callable[[bytes | None], None]) -> None:
         """Respond with the bytes, or None if the snapshot is gone; on damage, do not respond."""
         if request.index == NO_SNAPSHOT and request.stream_id is not None:
             job = partial(self._read_segment, request.stream_id, request)
-            self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, False))
+            self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, callback, False))
             return
         pinned = self.pinned
         if pinned is None or request.index != pinned.index:
-            answer(None)
+            callback(None)
             return
         self._read_at = clock.now()
         job = partial(self._read, pinned.file, request)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, True))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, callback, True))
 
     def _read(self, file: File, request: SnapshotRead) -> SegmentBytes:
         if request.stream_id is None:
@@ -179,7 +179,7 @@ class SnapshotSource:
         return self._segments.read(stream_id, name, request.position, length)
 
     def _served(
-        self, answer: Callable[[bytes | None], None], is_pinned: bool, done: Future[SegmentBytes]
+        self, callback: Callable[[bytes | None], None], is_pinned: bool, done: Future[SegmentBytes]
     ) -> None:
         data = done.result()
         if isinstance(data, Outdated):
@@ -190,4 +190,4 @@ class SnapshotSource:
             return
         if data is None and is_pinned:
             self.release()
-        answer(data)
+        callback(data)

@@ -38,7 +38,7 @@ from cute_logger.storage.segments.names import (
 )
 from cute_logger.storage.segments.store import Store
 
-from ..disk.held import Held, segment_sizes
+from ..disk.local_extent import LocalExtent, segment_sizes
 
 FETCHING = ".fetching"
 FETCHED = ".fetched"
@@ -115,10 +115,10 @@ class Staging:
             return min(file.size(), piece.end - piece.start)
 
     def doubtful(self) -> list[str]:
-        """Return the pieces left by an earlier process; call `settle` on each before appending."""
+        """Return an earlier process's pieces; call `make_durable` on each before appending."""
         return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
 
-    def settle(self, path: str, length: int) -> None:
+    def make_durable(self, path: str, length: int) -> None:
         """Make durable a piece of an earlier process, which wrote up to `length` bytes at a time.
 
         The fsync of its last write may have failed, so that is written again. All before it was
@@ -155,13 +155,13 @@ class Staging:
         for path in _pieces(self._files, self._folder):
             self._files.remove(path)
 
-    def commit(self, pieces: Sequence[Piece], held: Mapping[int, Held]) -> None:
+    def commit(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
         """Verify every piece, make all of it durable, and let the next start install it.
 
         Raises BadSnapshot, with everything fetched discarded, or OSError.
         """
         try:
-            self._verify(pieces, held)
+            self._verify(pieces, local)
         except BadSnapshot:
             self.discard()
             raise
@@ -182,14 +182,14 @@ class Staging:
                 self._files.remove(path)
                 self._files.sync_folder(path.rpartition("/")[0])
 
-    def _verify(self, pieces: Sequence[Piece], held: Mapping[int, Held]) -> None:
+    def _verify(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
         """Walk the pieces of each stream in order: checksums, offsets, and the chain of digests."""
         stream_id, due = -1, -1
         chain: bytes | None = None
         for piece in pieces:
             if piece.stream_id != stream_id or piece.start or piece.base_offset != due:
                 stream_id = piece.stream_id
-                chain, due = _joint(piece, held.get(stream_id))
+                chain, due = _joint(piece, local.get(stream_id))
             chain, due = self._verify_piece(piece, chain, due)
 
     def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
@@ -230,7 +230,7 @@ class Staging:
 
 def plan(
     wanted: Mapping[int, LogState],
-    held: Mapping[int, Held],
+    local: Mapping[int, LocalExtent],
     digests: Mapping[int, bytes] | None = None,
 ) -> list[Piece]:
     """Return the pieces to fetch so that the streams' segments match `wanted`.
@@ -241,7 +241,7 @@ def plan(
     """
     pieces = []
     for stream_id, state in sorted(wanted.items()):
-        here = segment_sizes(held[stream_id].state) if stream_id in held else {}
+        here = segment_sizes(local[stream_id].state) if stream_id in local else {}
         newest = max(here, default=None)
         seams = {each.base_offset: each for each in state.compacted}
         sizes = segment_sizes(state)
@@ -258,14 +258,14 @@ def plan(
     return pieces
 
 
-def _joint(piece: Piece, held: Held | None) -> tuple[bytes | None, int]:
+def _joint(piece: Piece, local: LocalExtent | None) -> tuple[bytes | None, int]:
     """Return the chain digest and offset at which a piece that follows no other has to begin."""
-    if held is not None and piece.start:
-        return held.newest, held.state.log_end_offset
-    if held is not None and piece.base_offset in held.links:
-        return held.links[piece.base_offset], piece.base_offset
-    if held is not None and held.state.log_end_offset == piece.base_offset:
-        return held.newest, piece.base_offset
+    if local is not None and piece.start:
+        return local.newest, local.state.log_end_offset
+    if local is not None and piece.base_offset in local.chains:
+        return local.chains[piece.base_offset], piece.base_offset
+    if local is not None and local.state.log_end_offset == piece.base_offset:
+        return local.newest, piece.base_offset
     return CHAIN_START if piece.base_offset == 0 else None, piece.base_offset
 
 

@@ -20,7 +20,7 @@ from cute_logger.replication.raft import following, leading
 from cute_logger.replication.raft.upstream import Peer
 from cute_logger.replication.runtime import clock, descriptors, mapped, memory
 from cute_logger.replication.state import machine as machine_module
-from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.snapshots import catchup
 from cute_logger.replication.streams.snapshots import source as snapshot_source
 from cute_logger.storage.segments import store_pool
@@ -35,7 +35,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (catchup, "PIECE_BYTES", 3 << 10),
     (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
     (snapshot_source, "IDLE_S", 4.0),
-    (held, "MEMORY_BYTES", 1_000),
+    (open_transactions, "MEMORY_BYTES", 1_000),
     (descriptors, "STORES_MAX", 2),
     (descriptors, "TREES_MAX", 2),
     (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),

@@ -32,11 +32,11 @@ from .clients.remakers import Remaker
 from .clients.transactors import Transactor
 from .clients.workers import Worker
 from .cluster import Cluster
-from .complaints import heard
+from .error_log import heard
 from .faults.faults import Faults
 from .modes import MODES, Mode
 from .patching import no_collection, patched
-from .takeover import Takeover
+from .site_failover import SiteFailover
 from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
 
@@ -124,7 +124,7 @@ class Simulation:
         if world.mode.is_made_again and not world.checks.violations:
             self._make_again()
         if world.mode.has_second_site and not world.checks.violations:
-            Takeover(world).run()
+            SiteFailover(world).run()
 
     def close(self) -> None:
         """Close the secondary indexes, which are on the real disk."""
@@ -272,7 +272,10 @@ class Simulation:
         written = not any(
             machine.backlog.unwritten_bytes or machine.backlog.compactions for machine in machines
         )
-        written &= not any(machine.sides.keys() - machine.held.side_ids() for machine in machines)
+        written &= not any(
+            machine.staging_streams.keys() - machine.open_transactions.staging_ids()
+            for machine in machines
+        )
         written &= all(map(self._world.checks.ages.are_over, machines))
         is_raised = all(machine.feature_level == NEWEST_LEVEL for machine in machines)
         synced = all(process.core.synced for process in processes)
@@ -323,7 +326,7 @@ class Simulation:
                 stream.log_start_offset,
                 stream.next_offset,
                 stream.segments.rows(),
-                stream.links,
+                stream.references,
                 stream.cleaned_until,
                 stream.cleanings,
                 stream.chain,
@@ -338,10 +341,15 @@ class Simulation:
             groups,
             groups.jobs,
             machine.transactions,
-            machine.held,
+            machine.open_transactions,
             machine.removals,
         )
-        return streams, groups.meta(), machine.rosters.by_group, [each.dump() for each in tables]
+        return (
+            streams,
+            groups.meta(),
+            machine.group_metadata.by_group,
+            [each.dump() for each in tables],
+        )
 
     def _batches(self, node: SimNode) -> dict[str, list[Batch]]:
         """Read and check all batches of all streams from a node's files."""

@@ -15,7 +15,7 @@ from aiokafka.record.default_records import DefaultRecordBatch
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.node.kafka.broker import address_in
-from cute_logger.node.kafka.protocol.envelope import answer_of, bytes_of
+from cute_logger.node.kafka.protocol.envelope import bytes_of, parse_response
 from cute_logger.node.kafka.protocol.errors import FENCED_LEADER_EPOCH, OFFSET_OUT_OF_RANGE
 from cute_logger.node.kafka.protocol.fields import Values
 from cute_logger.node.kafka.protocol.messages import MESSAGES
@@ -123,7 +123,7 @@ async def _connected(ledger: Ledger) -> AsyncIterator[Ask]:
         writer.write(b"".join(bytes_of(_BY_NAME[name], version, "epochs", fields)))
         async with asyncio.timeout(ANSWER_S):
             data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
-        return answer_of(_BY_NAME[name], version, data)
+        return parse_response(_BY_NAME[name], version, data)
 
     async with asyncio.timeout(ANSWER_S):
         reader, writer = await asyncio.open_connection(*address_in(random.choice(ledger.urls)))
@@ -141,6 +141,6 @@ def _topics(**partition: int) -> list[Values]:
     return [{"name": EVENTS, "partitions": [{"index": 0, **partition}]}]
 
 
-def _only(answer: Values) -> Values:
-    partition: Values = answer["topics"][0]["partitions"][0]
+def _only(response: Values) -> Values:
+    partition: Values = response["topics"][0]["partitions"][0]
     return partition

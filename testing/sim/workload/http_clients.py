@@ -35,17 +35,19 @@ async def post(ledger: Ledger) -> None:
             for _ in range(10 if headers else 1):
                 try:
                     async with http.post(_records_url(ledger), json=body, headers=headers) as got:
-                        answer = await got.json()
+                        response = await got.json()
                 except (ClientError, TimeoutError):
                     is_refused = False
                 else:
-                    is_refused &= answer.get("side_effect") == "none"
+                    is_refused &= response.get("side_effect") == "none"
                     if got.ok:
-                        ledger.appended(answer["first_offset"], value, end)
-                        await _read(ledger, http, {"after": answer["index"]}, answer["last_offset"])
+                        ledger.appended(response["first_offset"], value, end)
+                        await _read(
+                            ledger, http, {"after": response["index"]}, response["last_offset"]
+                        )
                         break
-                    is_explained = answer["retryable"] or answer["side_effect"] == "maybe"
-                    assert is_explained or ledger.is_replaced, answer
+                    is_explained = response["retryable"] or response["side_effect"] == "maybe"
+                    assert is_explained or ledger.is_replaced, response
                 await asyncio.sleep(RETRY_S)
             if is_refused:
                 ledger.refused(value)

@@ -140,8 +140,8 @@ class KafkaGroup(_Members):
             await asyncio.sleep(STRAGGLE_S)
             if self._committed:
                 with suppress(KafkaError):
-                    answer = await client.send(client.get_random_node(), commit)
-                    ((_, ((_, error),)),) = answer.topics
+                    response = await client.send(client.get_random_node(), commit)
+                    ((_, ((_, error),)),) = response.topics
                     assert error, f"a former member has moved {self._name} back to offset 0"
 
 

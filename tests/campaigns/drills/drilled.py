@@ -13,7 +13,7 @@ from statistics import median
 from benchmarks.tools.trial import Trial
 from cute_logger.testing import CuteCluster
 from cute_logger.testing.drill.drill import Drill, Report
-from cute_logger.testing.drill.page import VIOLATIONS_SHOWN, found_in_words
+from cute_logger.testing.drill.page import VIOLATIONS_SHOWN, violations_text
 from cute_logger.testing.drill.workload import WorkloadFailed
 
 Figures = dict[str, float]
@@ -57,6 +57,6 @@ async def note_drill(trial: Trial, name: str, work: Work, faults: Iterable[str])
         gaps = [event.gap_s for event in report.events if event.fault == fault]
         figures = {"times": len(gaps), "median gap s": median(gaps), "longest": max(gaps)}
         trial.note(f"{name}, {fault}", figures)
-    trial.expect(report.verdict == "PASS", found_in_words(report))
+    trial.expect(report.verdict == "PASS", violations_text(report))
     for kind, text in report.violations[:VIOLATIONS_SHOWN]:
         trial.remark(f"{kind}: {text}")

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from cute_logger.replication.errors import BadEntry
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import (
     Command,
     CreateStream,
@@ -14,7 +15,6 @@ from cute_logger.replication.state.commands import (
     encode_commands,
 )
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.log.log import LogState
@@ -71,7 +71,7 @@ def target(data: bytes) -> None:
 
 
 def new_machine() -> StateMachine:
-    return StateMachine(Recent(1 << 20), 1 << 20)
+    return StateMachine(BatchCache(1 << 20), 1 << 20)
 
 
 def _entry(choices: Choices) -> bytes:

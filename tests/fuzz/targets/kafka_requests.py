@@ -8,10 +8,10 @@ from typing import Any
 from cute_logger.node.kafka.protocol.envelope import (
     SIZE,
     Request,
-    answer_of,
-    answer_to,
     bytes_of,
+    encode_response,
     parse_request,
+    parse_response,
 )
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, MalformedRequest, Structure
 from cute_logger.node.kafka.protocol.messages import API_VERSIONS, MESSAGES
@@ -42,16 +42,16 @@ def target(data: bytes) -> None:
         pass
     else:
         _check_request(request)
-    values = _some(message.answer, choices)
-    answer = b"".join(answer_to(Request(message, version, 7, "", {}), values))
+    values = _some(message.response, choices)
+    answer = b"".join(encode_response(Request(message, version, 7, "", {}), values))
     if message.key == API_VERSIONS:
         return
     assert int.from_bytes(answer[: SIZE.size], "big") == len(answer) - SIZE.size
-    again = answer_of(message, version, answer[SIZE.size :])
-    written = answer_to(Request(message, version, 7, "", {}), _as_written(again))
+    again = parse_response(message, version, answer[SIZE.size :])
+    written = encode_response(Request(message, version, 7, "", {}), _as_written(again))
     assert b"".join(written) == answer
     try:
-        answer_of(message, version, edited(answer, choices))
+        parse_response(message, version, edited(answer, choices))
     except MalformedRequest:
         return
 

@@ -75,7 +75,7 @@ def _grown() -> dict[str, bytes]:
         if index % 5 == 0:
             _flush(node.wal)
     _flush(node.wal)
-    node.machine.settle(1, members)
+    node.machine.apply_membership(1, members)
     node.machine.apply(1, 1, None)
     for index, payload in enumerate(entries[1:_COVERED], 2):
         node.machine.apply(index, 1, memoryview(payload)[1:])

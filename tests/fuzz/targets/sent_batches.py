@@ -93,7 +93,7 @@ def _check_taken(batch: Batch, contents: Contents) -> None:
     )
     machine = new_machine()
     machine.apply(1, 1, memoryview(encode_commands([CreateStream("s", {}, 1), command])))
-    found = machine.recent.read(1, 0, 1 << 20)
+    found = machine.cache.read(1, 0, 1 << 20)
     for stored in found or ():
         read, next_offset = records_in(bytes(stored.data), Cut(0, 1 << 62, None, 1 << 30))
         assert next_offset == stored.next_offset

@@ -64,5 +64,5 @@ async def test_arbitrary_request_fields_get_a_response_or_a_disconnect(
                 tasks.create_task(ask(node, message, version, 5))
     assert [each for each in caplog.records if each.levelname == "ERROR"] == []
     context = node.context
-    await node.until(lambda: not context.under_way)
-    assert (context.bodies.taken, context.answers.taken, context.polls) == (0, 0, {})
+    await node.until(lambda: not context.in_flight)
+    assert (context.bodies.taken, context.responses.taken, context.polls) == (0, 0, {})

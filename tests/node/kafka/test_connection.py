@@ -51,7 +51,7 @@ async def test_produced_records_are_fetched(node: Any) -> None:
         first = batch(b"a", b"b")
         assert bytes(came["records"][: len(first)])[16:] == first[16:]
     assert [r["value"] for r in (await node.read("orders"))["records"]] == ["a", "b", "c"]
-    assert (node.context.bodies.taken, node.context.answers.taken, node.context.under_way) == (
+    assert (node.context.bodies.taken, node.context.responses.taken, node.context.in_flight) == (
         0,
     ) * 3
 
@@ -136,7 +136,7 @@ async def test_malformed_request_closes_the_connection(node: Any, sent: bytes, c
         end.writer.write(sent)
         await end.until_closed()
     assert len([each for each in caplog.records if "Kafka" in each.message]) == 1
-    assert (node.context.bodies.taken, node.context.under_way) == (0, 0)
+    assert (node.context.bodies.taken, node.context.in_flight) == (0, 0)
 
 
 async def test_invalid_batches_are_refused_individually(node: Any) -> None:
@@ -259,10 +259,10 @@ async def test_many_small_requests_and_a_client_that_never_reads(node: Any) -> N
             await produce(end, b"x" * 1_000_000)
         for _ in range(40):
             end.send("Fetch", 12, **fetched())
-        await node.until(lambda: node.context.answers.taken)
+        await node.until(lambda: node.context.responses.taken)
         await asyncio.sleep(0.2)
-        assert node.context.answers.taken <= 3 * 1_000_200
-    await node.until(lambda: not (node.context.answers.taken or node.context.under_way))
+        assert node.context.responses.taken <= 3 * 1_000_200
+    await node.until(lambda: not (node.context.responses.taken or node.context.in_flight))
 
 
 async def test_starting_node_responds_to_find_coordinator(node: Any) -> None:

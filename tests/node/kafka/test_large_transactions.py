@@ -16,16 +16,16 @@ from cute_logger.client import AsyncClient
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.commands import TrimStream
-from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction import compactor, merging
+from cute_logger.replication.streams.compaction.materialization import Move
 from cute_logger.replication.streams.compaction.merging import (
-    LinkWork,
+    MaterializationWork,
     Outcome,
     PassWork,
     RunWork,
     Step,
 )
-from cute_logger.replication.streams.compaction.settling import Move
 from support.command import cute_here
 from support.data_folders import flip
 
@@ -62,7 +62,7 @@ class Shop:
             await self.add("meanwhile")
             assert await values_at(self.node) == ALL[:2]
         await self.add("behind", LONG_AGO_MS + COUNT)
-        assert len(self.machine.streams["orders"].links) > 1
+        assert len(self.machine.streams["orders"].references) > 1
 
     async def add(self, value: str, timestamp: int = 1) -> None:
         records = {"records": [{"value": value, "timestamp": timestamp}]}
@@ -70,12 +70,12 @@ class Shop:
 
     async def settle(self) -> None:
         self._settle()
-        await self.node.until(lambda: not self.machine.sides)
+        await self.node.until(lambda: not self.machine.staging_streams)
 
     async def side_file(self) -> Path:
         """Return the first segment of the only side stream."""
-        (side_id,) = self.machine.sides
-        path = Path(self.node.config.data, f"streams/{side_id:010}/{0:020}.log")
+        (staging_id,) = self.machine.staging_streams
+        path = Path(self.node.config.data, f"streams/{staging_id:010}/{0:020}.log")
         await self.node.until(path.exists)
         return path
 
@@ -87,17 +87,19 @@ class Shop:
 
 @pytest.fixture
 async def shop(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
-    monkeypatch.setattr(held, "MEMORY_BYTES", 5_000)
+    monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 5_000)
     monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 12_000)
     monkeypatch.setattr(compactor, "AGAIN_S", 0.02)
-    due_link = compactor.due_link
-    monkeypatch.setattr(compactor, "due_link", lambda *_: None)
+    due_reference = compactor.due_reference
+    monkeypatch.setattr(compactor, "due_reference", lambda *_: None)
     node = await start_node()
     await node.create("orders")
     at = ":".join(map(str, node.config.http))
     options = {"transactional_id": "till", "max_batch_size": 2_000}
     async with AIOKafkaProducer(bootstrap_servers=at, **options) as producer:
-        yield Shop(node, producer, lambda: monkeypatch.setattr(compactor, "due_link", due_link))
+        yield Shop(
+            node, producer, lambda: monkeypatch.setattr(compactor, "due_reference", due_reference)
+        )
 
 
 async def values_at(node: Any, stream: str = "orders") -> list[str]:
@@ -121,13 +123,13 @@ async def test_idle_node_removes_the_files_of_a_materialized_staging_stream(
 
     def step_behind_a_checkpoint(work: RunWork) -> tuple[int, Outcome]:
         is_covered = persistence.covered_index == shop.machine.applied_index
-        is_last = not shop.machine.streams["orders"].links
+        is_last = not shop.machine.streams["orders"].references
         return step(work) if is_covered or not is_last else (0, Outcome.WAITS)
 
     monkeypatch.setattr(RunWork, "step", step_behind_a_checkpoint)
     shop._settle()
-    await node.until(lambda: not shop.machine.streams["orders"].links)
-    while shop.machine.sides:
+    await node.until(lambda: not shop.machine.streams["orders"].references)
+    while shop.machine.staging_streams:
         if persistence.covered_index < shop.machine.applied_index:
             persistence.renew()
         await asyncio.sleep(0.02)
@@ -250,7 +252,7 @@ async def test_topic_is_compacted_once_its_links_are_materialized(shop: Shop) ->
 async def test_damage_in_a_staging_stream_is_detected_and_reported(shop: Shop) -> None:
     await shop.fill()
     await shop.node.restart()
-    (side,) = shop.machine.sides.values()
+    (side,) = shop.machine.staging_streams.values()
     flip(await shop.side_file(), 200)
     problem = await shop.node.refused("GET", "/v1/streams/orders/records?offset=2", "not_ready")
     assert "orders at offset 2 are damaged" in problem["detail"]
@@ -332,7 +334,7 @@ async def test_point_in_time_restore_creates_partitions_added_since_the_backup(
 
 
 HALFWAY: dict[str, Callable[[PassWork], Any]] = {
-    "judging": lambda work: work._planner and work._planner._judging,
+    "judging": lambda work: work._planner and work._planner._evaluating,
     "merging": lambda work: work._merge,
 }
 
@@ -363,7 +365,7 @@ async def test_links_are_materialized_during_a_long_compaction(
     await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == 2 * COUNT)
     await shop.node.until(lambda: not shop.machine.backlog.compactions)
     assert await values_at(shop.node, "states") == VALUES[-10:]
-    assert stuck[0]._planner._judged_until == stuck[0].plan.end_offset, "it was not begun anew"
+    assert stuck[0]._planner._evaluated_until == stuck[0].plan.end_offset, "it was not begun anew"
 
 
 @pytest.mark.parametrize("way", ["trim", "deletion"])
@@ -379,7 +381,9 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
         moves.add(self)
         return 0
 
-    monkeypatch.setattr(LinkWork, "hand_over", lambda self: self._move and abandon(self._move))
+    monkeypatch.setattr(
+        MaterializationWork, "hand_over", lambda self: self._move and abandon(self._move)
+    )
     monkeypatch.setattr(Move, "step", stuck)
     monkeypatch.setattr(Move, "abandon", lambda self: (abandon(self), moves.discard(self)))
     shop._settle()
@@ -420,7 +424,7 @@ async def test_incremental_backups_continue_while_a_link_is_materialized(
         place = ("--data", config.data, "--id", "n1", "--cluster", f"n1=127.0.0.1:{config.raft[1]}")
         await shop.cute("backup", "restore", url, *place, "--until", f"orders:{end}")
         async with leading(config) as restored:
-            await restored.until(lambda: not restored.replica.reads._machine.sides)
+            await restored.until(lambda: not restored.replica.reads._machine.staging_streams)
             assert await values_at(restored) == wanted[:end]
         await shop.cute("log", "verify", config.data)
 
@@ -439,6 +443,6 @@ async def test_forced_recovery_keeps_links_and_drops_open_transactions(shop: Sho
     await asyncio.to_thread(force, node.config.data, "n1", node.config.cluster, cluster_id)
     await node.recover()
     await node.lead()
-    assert (await values_at(node), len(shop.machine.sides)) == (ALL, 1)
+    assert (await values_at(node), len(shop.machine.staging_streams)) == (ALL, 1)
     await shop.settle()
     assert await values_at(node) == ALL

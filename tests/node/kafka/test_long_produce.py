@@ -100,7 +100,7 @@ async def test_produce_many_times_the_body_budget_is_accepted(start_node: Any) -
         small = of("orders", records=[batch(b"a")])
         answer = await end.ask("Produce", acks=-1, timeout_ms=30_000, topics=small)
         assert answer["topics"][0]["partitions"][0]["offset"] == 21
-    await node.until(lambda: not (node.context.bodies.taken or node.context.under_way))
+    await node.until(lambda: not (node.context.bodies.taken or node.context.in_flight))
 
 
 async def test_interrupted_produce_holds_no_memory(start_node: Any) -> None:
@@ -110,7 +110,7 @@ async def test_interrupted_produce_holds_no_memory(start_node: Any) -> None:
     async with kafka(node.config.http) as end:
         end.writer.write(SIZE.pack(len(sent)) + sent[: 190 * KiB])
         await node.until(lambda: node.replica.reads.stream("orders").high_watermark == 1)
-    await node.until(lambda: not (node.context.bodies.taken or node.context.under_way))
+    await node.until(lambda: not (node.context.bodies.taken or node.context.in_flight))
 
 
 async def test_a_client_sends_its_backlog_for_all_partitions_at_once(start_node: Any) -> None:

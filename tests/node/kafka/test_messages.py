@@ -64,7 +64,7 @@ def read(structure: Structure, message: Message, version: int, data: bytes) -> A
 @pytest.mark.parametrize(("message", "version"), SHARED_CASES)
 def test_encoding_matches_kafka_python(message: Message, version: int) -> None:
     chance = random.Random(version)
-    for structure, kind in ((message.request, "Request"), (message.answer, "Response")):
+    for structure, kind in ((message.request, "Request"), (message.response, "Response")):
         for _ in range(10):
             value = made(structure, chance)
             if message.key == API_VERSIONS:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine.guards import UnlessRepeat
+from cute_logger.replication.engine.guards import UnlessDuplicate
 from cute_logger.replication.errors import Throttled
 from cute_logger.replication.state.commands import AppendBatch
 from support.kafka import KafkaEnd, batch, kafka, of, one
@@ -44,13 +44,13 @@ async def producer_id(request: Any, node: Any) -> int:
     return made
 
 
-class ThrottlingGuard(UnlessRepeat):
+class ThrottlingGuard(UnlessDuplicate):
     """Refuses its command when that is about to be proposed."""
 
     def __init__(self) -> None:
         self.cleared = 0
 
-    def judge(self, *_: Any) -> Throttled:
+    def check(self, *_: Any) -> Throttled:
         return Throttled("no time")
 
 

@@ -16,7 +16,7 @@ from kafka.errors import KafkaError
 
 from cute_logger.replication.errors import DiskFull, Throttled
 from cute_logger.replication.state.commands import HoldBatch, HoldOffsets, RefuseParts
-from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.kafka import open_transactions
 from support.applied import lower
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
@@ -29,7 +29,7 @@ MiB = 1 << 20
 def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction may have 4 MiB, and has a side stream before it gets there."""
     lower(monkeypatch, "kafka_transaction", 4 * MiB)
-    monkeypatch.setattr(held, "MEMORY_BYTES", MiB)
+    monkeypatch.setattr(open_transactions, "MEMORY_BYTES", MiB)
 
 
 async def registered(end: KafkaEnd) -> dict[str, Any]:
@@ -113,7 +113,7 @@ async def test_refused_write_fails_the_commit(any_node: Any, way: str) -> None:
         await add(end, who)
         assert await send(end, who, 0, b"before") == 0
         assert await REFUSED[way](end, who) not in (0, [0])
-        if node.replica.held.are_kept:
+        if node.replica.open_transactions.are_kept:
             await node.restart()
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
         assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0

@@ -165,7 +165,7 @@ async def test_sessions_expire_on_a_leader_that_gets_no_requests(
     await node.create("orders")
     await gather(await connect(node, session_ms=700))
     await node.restart()
-    await node.until(lambda: not node.replica.rosters.all()["billing"].members)
+    await node.until(lambda: not node.replica.group_metadata.all()["billing"].members)
     assert node.server.broker.coordinator.room.taken == 0
 
 
@@ -190,9 +190,9 @@ async def test_existing_groups_are_persisted_when_the_feature_level_rises(
     await old_node.create("orders")
     reader = await connect(old_node)
     await gather(reader)
-    assert (await reader.commit(), old_node.replica.rosters.all()) == (0, {})
+    assert (await reader.commit(), old_node.replica.group_metadata.all()) == (0, {})
     await raise_level(old_node)
-    await old_node.until(lambda: "billing" in old_node.replica.rosters.all())
+    await old_node.until(lambda: "billing" in old_node.replica.group_metadata.all())
     await old_node.restart()
     assert (await reader.heartbeat(), await reader.commit()) == (0, 0)
 

@@ -110,7 +110,7 @@ async def test_timed_out_transaction_frees_its_offsets_without_a_request(node: A
     async with kafka(node.config.http) as end:
         who = await registered(end, transaction_ms=1)
         await end.ask("TxnOffsetCommit", **who, **OUTSIDER, topics=PLACE)
-        await node.until(lambda: node.replica.held.is_lost(holder_of(who)))
+        await node.until(lambda: node.replica.open_transactions.is_lost(holder_of(who)))
         assert await position(end, only_stable=True) == (-1, 0)
         for _ in range(2):  # without an end, the rest of it would be committed alone
             assert await numbers(end, who) == LOST

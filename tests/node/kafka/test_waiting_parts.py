@@ -12,7 +12,7 @@ import pytest
 from cute_logger.node.kafka import replicated_transactions
 from cute_logger.node.kafka.protocol.errors import refusal_of
 from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
-from cute_logger.replication.api.held import HeldTransactions
+from cute_logger.replication.api.open_transactions import OpenTransactions
 from cute_logger.replication.errors import DiskFull, Refused, Throttled, TransactionEnded
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.state.commands import (
@@ -38,11 +38,11 @@ class Leader:
         self._throttled: tuple[type, ...] = ()
         self.logged: list[str] = []
         log: Any = SimpleNamespace(call=self._call, wall_ms=lambda: feed.now)
-        held = HeldTransactions(log, None)
+        held = OpenTransactions(log, None)
         full = SimpleNamespace(room_bytes=-1, capacity=SimpleNamespace(free_bytes=0))
         held.attach(SimpleNamespace(machine=feed.machine, background=full))
         producers = SimpleNamespace(state=feed.machine.producers.transaction)
-        replica = SimpleNamespace(held=held, status=self.status, producers=producers)
+        replica = SimpleNamespace(open_transactions=held, status=self.status, producers=producers)
         context: Any = SimpleNamespace(live_replica=lambda: replica)
         self.transactions = ReplicatedTransactions(context, asyncio.ensure_future)
         self.producer = feed(RegisterProducer("p", 0, transaction_ms=TIMEOUT_MS))
@@ -101,7 +101,7 @@ async def test_no_batch_overtakes_a_throttled_one_after_an_abort(leader: Leader,
 
 
 async def test_transaction_waits_while_others_use_the_whole_budget(leader: Leader) -> None:
-    held = leader.feed.machine.held
+    held = leader.feed.machine.open_transactions
     others = (64 << 20) - 100 - held.size
     held.size += others
     assert await leader.send(1) == refusal_of(DiskFull("")).number, (
@@ -117,7 +117,7 @@ async def test_timed_out_empty_transaction_accepts_no_writes(leader: Leader) -> 
     await leader.commit()
     await leader.open()
     async with asyncio.timeout(60):
-        while not leader.feed.machine.held.by_producer:
+        while not leader.feed.machine.open_transactions.by_producer:
             await asyncio.sleep(0.005)
     leader.feed.now += TIMEOUT_MS + 1000
     leader.feed(Tick(leader.feed.now))
@@ -187,7 +187,7 @@ async def test_no_begin_is_logged_after_the_end(leader: Leader, monkeypatch) -> 
     await leader.open()
     await leader.transactions.abort(leader.producer, 1)
     await asyncio.sleep(0.01)
-    assert leader.feed.machine.held.by_producer == {}
+    assert leader.feed.machine.open_transactions.by_producer == {}
 
 
 @UNLOGGED

@@ -29,7 +29,7 @@ OPERATED = Mode(
 )
 
 
-@mutation("a repeat is refused for want of room", "UnlessRepeat.judge", SHORT_DISKS)
+@mutation("a repeat is refused for want of room", "UnlessDuplicate.check", SHORT_DISKS)
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(guards, "FirstReceipt", ())
 

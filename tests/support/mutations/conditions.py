@@ -30,14 +30,14 @@ CLAIMS = Mode(
 )
 
 
-@mutation("what is under way breaks no condition", "Guard.judge", CLAIMS)
+@mutation("what is under way breaks no condition", "Guard.check", CLAIMS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Guard.judge
+    original = Guard.check
 
-    def judge(self: Guard, ahead: Iterator[tuple[int, Command]]) -> Any:
+    def check(self: Guard, ahead: Iterator[tuple[int, Command]]) -> Any:
         return original(self, iter(()))
 
-    patch.setattr(Guard, "judge", judge)
+    patch.setattr(Guard, "check", check)
 
 
 @mutation("what was applied since a condition was judged breaks it not", "Guard._follow", CLAIMS)
@@ -57,30 +57,30 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation(
     "a new leader takes an offset that it has not applied for beyond the end",
-    "Writes._judged",
+    "Writes._check_conditions",
     CLAIMS,
     is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Writes._judged
+    original = Writes._check_conditions
 
     async def judged(self: Writes, command: Any, conditions: Any, deadline: float) -> Any:
         if (refusal := unreached(self._engine.machine, conditions)) is not None:
             raise refusal
         return await original(self, command, conditions, deadline)
 
-    patch.setattr(Writes, "_judged", judged)
+    patch.setattr(Writes, "_check_conditions", judged)
 
 
-@mutation("a repeat breaks its own condition", "Guard.judge", CLAIMS)
+@mutation("a repeat breaks its own condition", "Guard.check", CLAIMS)
 def _(patch: pytest.MonkeyPatch) -> None:
     """Only apply knows repeats."""
     patch.setattr(guards, "FirstReceipt", ())
-    original = Guard.judge
+    original = Guard.check
 
-    def judge(self: Guard, ahead: Iterator[tuple[int, Command]]) -> Any:
+    def check(self: Guard, ahead: Iterator[tuple[int, Command]]) -> Any:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(StateMachine, "repeat_of", lambda self, command: None)
+            inner.setattr(StateMachine, "duplicate_of", lambda self, command: None)
             return original(self, ahead)
 
-    patch.setattr(Guard, "judge", judge)
+    patch.setattr(Guard, "check", check)

@@ -50,7 +50,7 @@ BUGS = {
     ),
     "a forwarded append without an answer counts as not sent": Bug(
         "node.http.forward:_one_attempt",
-        "raise AnswerLost(",
+        "raise ResponseLost(",
         "raise NotConnected(",
         "http",
         "kill-leader",
@@ -112,7 +112,7 @@ BUGS = {
         "restore",
     ),
     "a new leader knows no members of Kafka's groups": Bug(
-        "replication.api.rosters:Rosters.are_kept.fget",
+        "replication.api.group_metadata:GroupMetadataStore.are_kept.fget",
         ">= levels.KAFKA_GROUPS",
         "< 0",
         "appender member",

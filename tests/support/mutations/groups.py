@@ -14,7 +14,7 @@ from cute_logger.replication.state.groups import GroupMeta, GroupTable, Lease
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.producers import ProducerTable, TransactionState
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.state.transactions import TransactionTable, Trial
+from cute_logger.replication.state.transactions import DryRun, TransactionTable
 from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
@@ -129,27 +129,30 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TransactionTable, "dump", lambda self: [])
 
 
-@mutation("a transaction's key is not looked at", "TransactionTable.repeat", CONSUMERS)
+@mutation("a transaction's key is not looked at", "TransactionTable.find_duplicate", CONSUMERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionTable, "repeat", lambda self, command, log_time: None)
+    patch.setattr(TransactionTable, "find_duplicate", lambda self, command, log_time: None)
 
 
 @mutation(
-    "a transaction's parts do not see those before them", "Trial._next_offset", "calm", is_rare=True
+    "a transaction's parts do not see those before them",
+    "DryRun._next_offset",
+    "calm",
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Trial, "_next_offset", lambda self, stream: stream.next_offset)
+    patch.setattr(DryRun, "_next_offset", lambda self, stream: stream.next_offset)
 
 
-@mutation("conditions in a transaction are ignored", "Trial._append", CONSUMERS)
+@mutation("conditions in a transaction are ignored", "DryRun._append", CONSUMERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Trial._append
+    original = DryRun._append
 
-    def append(self: Trial, command: Any) -> Refused | None:
+    def append(self: DryRun, command: Any) -> Refused | None:
         refusal = original(self, command)
         return None if isinstance(refusal, ConditionFailed) else refusal
 
-    patch.setattr(Trial, "_append", append)
+    patch.setattr(DryRun, "_append", append)
 
 
 @mutation(

@@ -65,6 +65,6 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Jobs, "_look_into", look_into)
 
 
-@mutation("what a worker took ahead counts as tried", "_judged", WORKERS)
+@mutation("what a worker took ahead counts as tried", "_attempts_of", WORKERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(queue, "_judged", lambda job: (job.attempts + 1, job.doubt))
+    patch.setattr(queue, "_attempts_of", lambda job: (job.attempts + 1, job.doubt))

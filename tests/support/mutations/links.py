@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cute_logger.replication.state import recent, sections
-from cute_logger.replication.state.kafka.held import HeldTable
+from cute_logger.replication.state import batch_cache, sections
+from cute_logger.replication.state.kafka.open_transactions import OpenTransactionTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
@@ -16,53 +16,63 @@ from cute_logger.replication.streams.disk import stream_files
 from support.mutations.registry import mutation
 
 
-@mutation("a commit links only the first segment of a side", "StateMachine._link", "calm")
+@mutation("a commit links only the first segment of a side", "StateMachine._add_references", "calm")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine._link
+    original = StateMachine._add_references
 
-    def link(self: StateMachine, side_id: int, *rest: Any) -> Any:
-        side = self.sides[side_id]
+    def reference(self: StateMachine, staging_id: int, *rest: Any) -> Any:
+        side = self.staging_streams[staging_id]
         whole, side.segments = side.segments, Segments(side.segments.rows()[:1])
         try:
-            return original(self, side_id, *rest)
+            return original(self, staging_id, *rest)
         finally:
             side.segments = whole
 
-    patch.setattr(StateMachine, "_link", link)
+    patch.setattr(StateMachine, "_add_references", reference)
 
 
-@mutation("a reader gets a link from memory", "Recent.newest", "calm")
+@mutation("a reader gets a link from memory", "BatchCache.newest", "calm")
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(recent, "is_link", lambda batch: False)
+    patch.setattr(batch_cache, "is_reference", lambda batch: False)
 
 
-@mutation("every link leads to the beginning of its side", "StreamFiles._read_linked", "calm")
+@mutation("every link leads to the beginning of its side", "StreamFiles._read_referenced", "calm")
 def _(patch: pytest.MonkeyPatch) -> None:
     original = stream_files.source_of
-    patch.setattr(stream_files, "source_of", lambda link: (original(link)[0], 0))
+    patch.setattr(stream_files, "source_of", lambda reference: (original(reference)[0], 0))
 
 
-@mutation("compaction goes beyond a link", "Stream.settled_until", "calm", is_rare=True)
+@mutation("compaction goes beyond a link", "Stream.materialized_until", "calm", is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Stream, "settled_until", property(lambda self: self.next_offset))
+    patch.setattr(Stream, "materialized_until", property(lambda self: self.next_offset))
 
 
-@mutation("a side goes before this node has settled it", "StateMachine.needed_sides", "crashes")
+@mutation(
+    "a side goes before this node has settled it", "StateMachine.needed_staging_ids", "crashes"
+)
 def _(patch: pytest.MonkeyPatch) -> None:
     def needed(self: StateMachine) -> set[int]:
-        linked = {link.side for stream in self.streams.values() for link in stream.links}
-        return self.held.side_ids() | linked
+        linked = {
+            reference.staging_id
+            for stream in self.streams.values()
+            for reference in stream.references
+        }
+        return self.open_transactions.staging_ids() | linked
 
-    patch.setattr(StateMachine, "needed_sides", needed)
+    patch.setattr(StateMachine, "needed_staging_ids", needed)
 
 
 @mutation("links are not in the checkpoint", "sections._stream_row", "crashes")
 def _(patch: pytest.MonkeyPatch) -> None:
     original = sections._stream_row
-    patch.setattr(sections, "_stream_row", lambda *a, **k: replace(original(*a, **k), links=[]))
+    patch.setattr(
+        sections, "_stream_row", lambda *a, **k: replace(original(*a, **k), references=[])
+    )
 
 
-@mutation("a checkpoint forgets a transaction's sides", "HeldTable.dump", "crashes")
+@mutation("a checkpoint forgets a transaction's sides", "OpenTransactionTable.dump", "crashes")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = HeldTable.dump
-    patch.setattr(HeldTable, "dump", lambda self: [replace(h, asides={}) for h in original(self)])
+    original = OpenTransactionTable.dump
+    patch.setattr(
+        OpenTransactionTable, "dump", lambda self: [replace(h, staged={}) for h in original(self)]
+    )

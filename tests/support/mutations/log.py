@@ -198,15 +198,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("conditions are judged before repeats", "StateMachine.apply", "crashes")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine.repeat_of
+    original = StateMachine.duplicate_of
 
-    def repeat_of(self: StateMachine, command: Command) -> Any:
+    def duplicate_of(self: StateMachine, command: Command) -> Any:
         stream = self.streams.get(command.stream) if isinstance(command, AppendBatch) else None
         if stream and command.if_offset not in (None, stream.next_offset):
             return None
         return original(self, command)
 
-    patch.setattr(StateMachine, "repeat_of", repeat_of)
+    patch.setattr(StateMachine, "duplicate_of", duplicate_of)
 
 
 # ---- what clients are told

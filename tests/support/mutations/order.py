@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.replication.state import machine
 from cute_logger.replication.state.global_order.removals import Removals
-from cute_logger.replication.streams.global_order import order, places
+from cute_logger.replication.streams.global_order import order, positions
 from cute_logger.replication.streams.global_order.merge import Merge
 from cute_logger.storage.compaction.batch_rewriter import BatchRewriter
 from cute_logger.testing.sim.engine.modes import Mode
@@ -37,7 +37,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 @mutation("compaction moves records in the order", "BatchRewriter._close", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = BatchRewriter.__init__
-    patch.setattr(BatchRewriter, "__init__", lambda *args, keeps_places: original(*args))
+    patch.setattr(BatchRewriter, "__init__", lambda *args, keeps_positions: original(*args))
 
 
 @mutation("a deleted stream is no gap", "Removals.note_deletion", ORDER)
@@ -71,7 +71,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a search for a place ends one entry late", "Order._seek", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    def late(stream: Any, place: places.Place, *rest: Any) -> places.Bracket:
-        return places.bracket_of(stream, places.Place(place.entry + 1), *rest)
+    def late(stream: Any, place: positions.GlobalPosition, *rest: Any) -> positions.Bracket:
+        return positions.bracket_of(stream, positions.GlobalPosition(place.entry + 1), *rest)
 
     patch.setattr(order, "bracket_of", late)

@@ -9,7 +9,7 @@ import pytest
 from cute_logger.replication.engine import recovery
 from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.streams.disk.checkpoints import Persistence
-from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.snapshots import staging as install
 from cute_logger.replication.streams.snapshots.staging import Piece, Staging
 from cute_logger.storage.filesystem import FileSystem
@@ -88,7 +88,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
     original = Staging._verify
 
-    def verify(self: Staging, pieces: Sequence[Piece], held: Mapping[int, Held]) -> None:
+    def verify(self: Staging, pieces: Sequence[Piece], held: Mapping[int, LocalExtent]) -> None:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(Store, "sync", lambda self: None)
             original(self, pieces, held)

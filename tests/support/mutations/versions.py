@@ -34,9 +34,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Engine, "_common_level", lambda self: self.level)
 
 
-@mutation("who went back counts as upgraded", "RaftCore.all_answered", RESTLESS, is_rare=True)
+@mutation("who went back counts as upgraded", "RaftCore.all_replied", RESTLESS, is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "all_answered", lambda self, sequence: True)
+    patch.setattr(RaftCore, "all_replied", lambda self, sequence: True)
 
 
 @mutation("the feature level is not in the checkpoint", "Snapshot.sections", "versions")

@@ -19,13 +19,13 @@ import msgspec
 from aiohttp import web
 
 from cute_logger.common.units import KiB
-from cute_logger.node.requests.admission.turns import PAGE_US
+from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.problems import Problem, invalid
 from cute_logger.node.requests.reads.log_pages import LogPage, Range, gaps_of, read_log_page
 from cute_logger.node.requests.reads.log_query import LogQuery
 
 from ...request import Request
-from ..events import PAGE_RECORDS, OpenRead, answer_open, weight_of
+from ..events import PAGE_RECORDS, OpenRead, serve_open_read, weight_of
 from .forms import LogGap, text_records
 
 _PAGE_BYTES: Final = 256 * KiB
@@ -57,8 +57,8 @@ def resumed(request: Request, query: LogQuery) -> LogQuery:
 async def follow_log(
     request: Request, query: LogQuery, wanted: Range, media_type: str
 ) -> web.StreamResponse:
-    """Respond with a stream of events; `wait_ms` is ignored. Raises as `answer_open` does."""
-    return await answer_open(request, LogEvents(request, query, wanted, media_type))
+    """Respond with a stream of events; `wait_ms` is ignored. Raises as `serve_open_read` does."""
+    return await serve_open_read(request, LogEvents(request, query, wanted, media_type))
 
 
 class LogEvents(OpenRead):
@@ -88,7 +88,7 @@ class LogEvents(OpenRead):
         context, caller = self._context, self.request.caller
         if self._beat_in_s and context.live_replica().reads.order.applied_index < self._end:
             await self.wait(self.position, self._beat_in_s)
-        await context.turns.take(self.request.slot.share, PAGE_US)
+        await context.time_slices.take(self.request.slot.share, PAGE_US)
         query = msgspec.structs.replace(self._query, limit=min(self._records_left, PAGE_RECORDS))
         wanted = Range(self.position, self._end, self._within)
         try:
@@ -101,7 +101,7 @@ class LogEvents(OpenRead):
                 await self._send_gaps(wanted)
                 await self._write_all(self._records(page), weight_of(page))
             finally:
-                context.answers.give_back(page.held_bytes)
+                context.responses.give_back(page.held_bytes)
             self.position, self._within = page.next, page.within
             self._records_left -= page.count
             if page.within is not None:
@@ -146,7 +146,7 @@ class LogEvents(OpenRead):
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
         page = await read_log_page(context, caller, self._query, wanted)
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
         events = await self._joined(self._records(page), page) if page.within is None else None
         if events is None or await gaps_of(context, caller, self._query, wanted):
             return None

@@ -10,7 +10,7 @@ from typing import Any
 from aiohttp import web
 from msgspec import UNSET
 
-from cute_logger.node.requests.admission.turns import PAGE_US
+from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.node.requests.reads.freshness import (
     LEVEL_TIMEOUT_S,
@@ -29,9 +29,9 @@ from cute_logger.node.requests.reads.log_query import LogQuery
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
 
-from ...answers import accepted, deliver, deliver_records, prefers_msgpack
 from ...bodies import JSON, MSGPACK
 from ...request import Request, reach_level, waiting
+from ...responses import accepted, deliver, deliver_records, prefers_msgpack
 from ..events import stream_type
 from ..records import SLICE_RECORDS
 from .events import follow_log, resumed
@@ -51,7 +51,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     if media_type is not None:
         query = resumed(request, query)
     await _catch_up(request, query)
-    await context.turns.take(request.slot.share, PAGE_US)
+    await context.time_slices.take(request.slot.share, PAGE_US)
     wanted = await range_of(context, request.caller, query)
     if media_type is not None:
         return await follow_log(request, query, wanted, media_type)
@@ -71,7 +71,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
                 described.records = await _records(request, query, page)
             response = await deliver_records(request, described, page.held_bytes)
     finally:
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
     return response
 
 
@@ -79,7 +79,7 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
     """Return once this node has every entry that the query names, if the cluster has it."""
     context = request.context
     await reach_level(request, query)
-    reads, within = context.live_replica().reads, query.place_within
+    reads, within = context.live_replica().reads, query.position_within
     seen = max(query.min_index, 0 if within is None else within.entry)
     if reads.order.applied_index < seen:
         with waiting(request):
@@ -106,12 +106,12 @@ async def _page_or_wait(
         try:
             page.gaps = [] if is_new else await gaps_of(context, caller, query, wanted)
         except BaseException:
-            context.answers.give_back(page.held_bytes)
+            context.responses.give_back(page.held_bytes)
             raise
         left_s = deadline - loop.time()
         if page.count or page.gaps or page.has_more or page.next >= wanted.until or left_s <= 0:
             return page
-        context.answers.give_back(page.held_bytes)
+        context.responses.give_back(page.held_bytes)
         wanted, is_new = Range(page.next, wanted.until), False
         with waiting(request):
             await context.live_replica().reads.order.wait(query.patterns, page.next, left_s)

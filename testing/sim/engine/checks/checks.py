@@ -29,6 +29,7 @@ from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.members import Config
 from cute_logger.replication.state import sections as snapshot
+from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import (
     AppendBatch,
     Transact,
@@ -36,7 +37,6 @@ from cute_logger.replication.state.commands import (
     decode_commands,
 )
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.recent import Recent
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch
 from cute_logger.storage.batches.codec import unpack
 from cute_logger.storage.errors import StorageError
@@ -182,10 +182,12 @@ class Checks:
         if machine.feature_level > self._nodes[node_id].level:
             text = f"{node_id} applies {index} at level {machine.feature_level}"
             self.violate("an older build is left behind", text)
-        self.groups.kafka.check_sides(node_id, machine)
-        links = [stream.links for stream in machine.streams.values() if stream.links]
-        sides = sorted(machine.held.side_ids()) if machine.sides else []
-        outcome = repr((machine.feature_level, results, links, sides)).encode()
+        self.groups.kafka.check_staging_streams(node_id, machine)
+        references = [stream.references for stream in machine.streams.values() if stream.references]
+        staging_ids = (
+            sorted(machine.open_transactions.staging_ids()) if machine.staging_streams else []
+        )
+        outcome = repr((machine.feature_level, results, references, staging_ids)).encode()
         digest = xxhash.xxh3_128_digest(bytes(command or b"") + outcome)
         if index <= len(self._applied):
             if self._applied[index - 1] != (term, digest):
@@ -202,7 +204,7 @@ class Checks:
         if command is not None:
             self._note(index, command, results, machine)
 
-    def settled(self, node_id: str, index: int, config: Config) -> None:
+    def membership_applied(self, node_id: str, index: int, config: Config) -> None:
         """Check that a committed list of members is the same on all nodes."""
         if self._configs.setdefault(index, config) != config:
             self.violate("members differ", f"{node_id} has another list at {index}")
@@ -275,7 +277,7 @@ class Checks:
         disk = node.disk.synced_only(without="streams")
         if not disk.exists(f"{DATA}/wal"):
             return False
-        machine = StateMachine(Recent(0), 0)
+        machine = StateMachine(BatchCache(0), 0)
         try:
             sections = checkpoint.load(disk, DATA)
             if sections is not None:

@@ -68,7 +68,7 @@ Verdict = type[Refused] | None
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class ModelPosition:
     """A group's committed offset and lease in one stream."""
 
     offset: int | None = None
@@ -77,7 +77,7 @@ class Held:
     expires_at: int = 0
 
 
-_NOTHING = Held()
+_NOTHING = ModelPosition()
 
 
 class GroupModel:
@@ -93,8 +93,10 @@ class GroupModel:
         self.jobs = JobModel(violate)
         self.kafka = KafkaModel(violate)
         self._violate = violate
-        self._held: dict[GroupAndStream, Held] = {}
-        self._past: defaultdict[GroupAndStream, list[tuple[int, Held | None]]] = defaultdict(list)
+        self._held: dict[GroupAndStream, ModelPosition] = {}
+        self._past: defaultdict[GroupAndStream, list[tuple[int, ModelPosition | None]]] = (
+            defaultdict(list)
+        )
         """The history of each group and stream, as (Raft index, state)."""
         self._ends: dict[str, int] = {}
         """The next offset of each existing stream."""
@@ -137,7 +139,7 @@ class GroupModel:
         if shown != due:
             self._violate("groups differ", f"{where} at {index}: {shown} instead of {due}")
 
-    def _at(self, place: GroupAndStream, index: int) -> Held | None:
+    def _at(self, place: GroupAndStream, index: int) -> ModelPosition | None:
         past = self._past[place]
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
@@ -147,10 +149,10 @@ class GroupModel:
         self._index = index
         if isinstance(command, KafkaCommand):
             command = self.kafka.applied(command, result, self._log_ms or 0) or command
-        self._judge(command, result)
+        self._check_result(command, result)
         return command
 
-    def _judge(self, command: Command, result: Any) -> None:
+    def _check_result(self, command: Command, result: Any) -> None:
         if isinstance(command, Tick):
             self._log_ms = max(command.timestamp, self._log_ms or 0)
         elif isinstance(command, RaiseLevel):
@@ -199,10 +201,10 @@ class GroupModel:
             self._release(command, result)
         elif isinstance(command, OfferJobs):
             self.jobs.offered(self._index, command, result, self._time_ms)
-            self._put((GROUP, STREAM), Held(self.jobs.offset))
+            self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
         else:
             self.jobs.worked(self._index, command, result, self._time_ms)
-            self._put((GROUP, STREAM), Held(self.jobs.offset))
+            self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
 
     def _expect(self, verdict: Verdict, result: Any, kind: str) -> None:
         """Report a result that is not the `verdict`; `kind` names a missing or wrong refusal."""
@@ -218,7 +220,7 @@ class GroupModel:
             self._time_ms += max(0, timestamp - self._told_ms)
         self._told_ms = timestamp
 
-    def _put(self, place: GroupAndStream, held: Held | None) -> None:
+    def _put(self, place: GroupAndStream, held: ModelPosition | None) -> None:
         if held is None or held == _NOTHING:
             self._held.pop(place, None)
             held = None
@@ -226,7 +228,7 @@ class GroupModel:
             self._held[place] = held
         self._past[place].append((self._index, held))
 
-    def _is_leased(self, held: Held) -> bool:
+    def _is_leased(self, held: ModelPosition) -> bool:
         return held.lease is not None and held.expires_at > self._time_ms
 
     def _of_commit(self, commit: CommitOffset, ends: dict[str, int]) -> Verdict:
@@ -268,7 +270,7 @@ class GroupModel:
             self._violate("committed but lost", text)
         self._lease = max(self._lease, result.lease)
         ends_at = self._time_ms + command.ttl_ms
-        self._put(place, Held(held.offset, result.lease, command.member, ends_at))
+        self._put(place, ModelPosition(held.offset, result.lease, command.member, ends_at))
 
     def _release(self, command: ReleaseLease, result: Any) -> None:
         place = (command.group, command.stream)
@@ -280,7 +282,7 @@ class GroupModel:
         is_others = is_others or command.member not in (None, held.member)
         self._expect(LeaseLost if is_others else None, result, "a lease is taken away")
         if not isinstance(result, Refused):
-            self._put(place, Held(held.offset))
+            self._put(place, ModelPosition(held.offset))
 
     def _delete(self, command: DeleteGroup, result: Any) -> None:
         places = [place for place in self._held if place[0] == command.name]
@@ -302,7 +304,7 @@ class GroupModel:
     def _transact(self, command: Transact, result: Any) -> None:
         known = self._done.get(command.key) if command.key is not None else None
         if known is not None:
-            self._repeat(command, known, result)
+            self._check_duplicate(command, known, result)
             return
         self._tick(command.timestamp)
         ends = dict(self._ends)
@@ -316,7 +318,7 @@ class GroupModel:
                 self._commit(commit)
             for part in command.jobs:
                 self.jobs.finish(LeasedJobs(part.lease, part.offsets))
-                self._put((GROUP, STREAM), Held(self.jobs.offset))
+                self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
             if command.key is not None:
                 self._done[command.key] = (self._index, command.digest)
             if command.producer is not None:
@@ -343,7 +345,7 @@ class GroupModel:
             return ProducerFenced
         return None if is_possible else TransactionEnded
 
-    def _repeat(self, command: Transact, known: tuple[int, bytes], result: Any) -> None:
+    def _check_duplicate(self, command: Transact, known: tuple[int, bytes], result: Any) -> None:
         index, digest = known
         self._expect(
             None if command.digest == digest else IdempotencyConflict, result, "done twice"

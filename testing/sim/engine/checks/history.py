@@ -42,7 +42,7 @@ class Operation:
     attempts: int = 0
 
     @property
-    def is_repeatable(self) -> bool:
+    def is_retryable(self) -> bool:
         """True if a retry gets the first receipt, so that an unknown outcome can be retried."""
         return self.key is not None or self.producer is not None
 

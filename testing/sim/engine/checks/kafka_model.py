@@ -24,10 +24,10 @@ from cute_logger.replication.state.commands import (
     EndTransaction,
     HoldBatch,
     HoldOffsets,
-    Part,
     PutGroup,
     RefuseParts,
     Transact,
+    WriteId,
 )
 from cute_logger.replication.state.machine import StateMachine
 
@@ -39,9 +39,9 @@ TRANSACTION_MS = 3_000
 @dataclass(slots=True)
 class Open:
     ends_at: int
-    appends: dict[Part, AppendBatch] = field(default_factory=dict)
+    appends: dict[WriteId, AppendBatch] = field(default_factory=dict)
     commits: list[CommitOffset] = field(default_factory=list)
-    refused: set[Part] = field(default_factory=set)
+    refused: set[WriteId] = field(default_factory=set)
 
 
 def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> TransactionReceipt:
@@ -71,23 +71,30 @@ def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> Tra
 class KafkaModel:
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
-        self._rosters: dict[str, tuple[int, set[str]]] = {}
+        self._group_metadata: dict[str, tuple[int, set[str]]] = {}
         """Generation and members by group."""
         self._open: dict[tuple[int, int], Open] = {}
 
     def restored(self) -> None:
-        self._rosters.clear()
+        self._group_metadata.clear()
         self._open.clear()
 
     def _is_stale(self, commit: CommitOffset) -> bool:
-        by, (generation, members) = commit.committer, self._rosters.get(commit.group, (0, set()))
+        by, (generation, members) = (
+            commit.committer,
+            self._group_metadata.get(commit.group, (0, set())),
+        )
         return by is not None and (by.member not in members or by.generation != generation)
 
-    def check_sides(self, node_id: str, machine: StateMachine) -> None:
-        linked = {link.side for stream in machine.streams.values() for link in stream.links}
-        linked |= {run.side for _, run in machine.backlog.compactions if run.side}
-        if not linked <= machine.sides.keys():
-            self._violate("a link leads nowhere", f"{node_id} lacks one of the sides {linked}")
+    def check_staging_streams(self, node_id: str, machine: StateMachine) -> None:
+        referenced = {
+            reference.staging_id
+            for stream in machine.streams.values()
+            for reference in stream.references
+        }
+        referenced |= {run.staging_id for _, run in machine.backlog.compactions if run.staging_id}
+        if not referenced <= machine.staging_streams.keys():
+            self._violate("a link leads nowhere", f"{node_id} lacks one of the sides {referenced}")
 
     def split(self, command: Command, result: Any) -> Any:
         """Return the result of a command that is to be `applied`; a commit's `by_batch`."""
@@ -99,7 +106,10 @@ class KafkaModel:
     def applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
         """Note a command; return the transaction that it wrote, if any."""
         if isinstance(command, PutGroup):
-            self._rosters[command.name] = command.roster.generation, {*command.roster.members}
+            self._group_metadata[command.name] = (
+                command.metadata.generation,
+                {*command.metadata.members},
+            )
         elif isinstance(command, EndTransaction):
             return self._ended(command, result, log_ms)
         elif isinstance(command, HoldOffsets) and isinstance(result, StaleMember | None):

@@ -12,7 +12,7 @@ from cute_logger.replication.model.types import Receipt, TransactionReceipt
 from cute_logger.replication.state.commands import Command, CompactStream, RaiseLevel
 
 
-class Placed(NamedTuple):
+class OrderedRecord(NamedTuple):
     """A record in the order."""
 
     entry: int
@@ -28,7 +28,7 @@ class OrderModel:
         self.early: set[int] = set()
         """Ids of streams with records from below that level, whose gaps may be reported too long.
         """
-        self._records: list[Placed] = []
+        self._records: list[OrderedRecord] = []
         self._is_numbered = False
 
     def applied(self, command: Command, result: Any) -> None:
@@ -36,7 +36,7 @@ class OrderModel:
             self._is_numbered = result >= 6
         elif isinstance(command, CompactStream) and not self._is_numbered:
             self.moved.add(command.stream_id)
-        elif isinstance(command, CompactStream) and command.run and not command.run.keeps_places:
+        elif isinstance(command, CompactStream) and command.run and not command.run.keeps_positions:
             self.moved.add(command.stream_id)  # it was planned before the level rose
         # A large Kafka transaction has one receipt for each linked partition, after the others.
         for receipt in result.appends if isinstance(result, TransactionReceipt) else [result]:
@@ -46,14 +46,14 @@ class OrderModel:
     def _appended(self, receipt: Receipt) -> None:
         stream_id = int((receipt.id or "").rpartition("-")[2])
         for offset in range(receipt.first_offset, receipt.last_offset + 1):
-            record = Placed(receipt.index, stream_id, offset, receipt.stream)
+            record = OrderedRecord(receipt.index, stream_id, offset, receipt.stream)
             if self._is_numbered:
                 self._records.append(record)
             else:  # within an entry these are ordered by stream
                 insort(self._records, record)
                 self.early.add(stream_id)
 
-    def between(self, patterns: Patterns, after: int, until: int) -> Iterator[Placed]:
+    def between(self, patterns: Patterns, after: int, until: int) -> Iterator[OrderedRecord]:
         """Yield the records of the entries `(after, until]` in their order, removed ones too."""
         first, end = (bisect_right(self._records, at, key=_entry_of) for at in (after, until))
         for each in self._records[first:end]:

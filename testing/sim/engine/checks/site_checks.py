@@ -65,7 +65,7 @@ class SiteChecks(Checks):
         if self._entries.setdefault((machine.cluster_id, index), entry) != entry:
             self.violate("states differ", f"{node_id} applies another entry {index}")
 
-    def settled(self, node_id: str, index: int, config: Config) -> None:
+    def membership_applied(self, node_id: str, index: int, config: Config) -> None:
         """Check nothing: the clusters differ in their members."""
 
     def appended(self, node: SimNode, value: bytes, outcome: Any) -> None:

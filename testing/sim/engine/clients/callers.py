@@ -96,15 +96,15 @@ class Caller:
     def call(self, make: Callable[[SimNode], Command], then: Then) -> None:
         """Make one attempt; `then` gets a result, a refusal or OutcomeUnknown, exactly once."""
         node = self.world.nodes[self._guess]
-        answered: list[bool] = []
+        completed: list[bool] = []
 
-        def answer(outcome: Any) -> None:
-            if not answered:
-                answered.append(True)
+        def callback(outcome: Any) -> None:
+            if not completed:
+                completed.append(True)
                 self._learn(outcome)
                 then(outcome)
 
-        self.later(self.delay(), partial(self._arrive, node, node.life, make, answer))
+        self.later(self.delay(), partial(self._arrive, node, node.life, make, callback))
 
     def create(self, name: str, config: dict[str, int | str | bool], then: Step) -> None:
         """Create a stream, trying again until that is acknowledged, and go on with `then`."""
@@ -118,17 +118,17 @@ class Caller:
         self.call(lambda node: CreateStream(name, config, node.wall_ms()), created)
 
     def _arrive(
-        self, node: SimNode, life: int, make: Callable[[SimNode], Command], answer: Then
+        self, node: SimNode, life: int, make: Callable[[SimNode], Command], callback: Then
     ) -> None:
         if not node.is_up or node.life != life:
-            answer(Refused("the connection was refused"))
+            callback(Refused("the connection was refused"))
             return
         unknown = OutcomeUnknown("no answer")
-        self.later(TIMEOUT_S, partial(answer, unknown))
-        node.enter(partial(self._submit, node, make, answer), life)
+        self.later(TIMEOUT_S, partial(callback, unknown))
+        node.enter(partial(self._submit, node, make, callback), life)
 
-    def _submit(self, node: SimNode, make: Callable[[SimNode], Command], answer: Then) -> None:
-        node.submit(make(node), answer)
+    def _submit(self, node: SimNode, make: Callable[[SimNode], Command], callback: Then) -> None:
+        node.submit(make(node), callback)
 
     def _learn(self, outcome: Any) -> None:
         if isinstance(outcome, NotLeader):
@@ -223,10 +223,10 @@ class Appender(Caller):
             self.world.checks.violate("a repeat was refused", text)
         if isinstance(outcome, Receipt):
             self._acked(operation, outcome)
-            if operation.is_repeatable and self.rng.random() < AGAIN_SHARE:
+            if operation.is_retryable and self.rng.random() < AGAIN_SHARE:
                 self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, operation, then))
                 return
-        elif isinstance(outcome, OutcomeUnknown) and not operation.is_repeatable:
+        elif isinstance(outcome, OutcomeUnknown) and not operation.is_retryable:
             self._end(operation, Outcome.UNKNOWN)
         elif self.world.is_set_back and isinstance(outcome, STALE):
             self._end(operation, Outcome.REFUSED)
@@ -234,8 +234,8 @@ class Appender(Caller):
             self.begin()
             return
         elif self._is_final(outcome):
-            is_repeat = operation.outcome == Outcome.ACKED
-            if is_repeat or not isinstance(outcome, ConditionFailed):
+            is_retry = operation.outcome == Outcome.ACKED
+            if is_retry or not isinstance(outcome, ConditionFailed):
                 text = f"append {operation.number}: {outcome!r}"
                 self.world.checks.violate("refused for no reason", text)
             self._end(operation, Outcome.REFUSED)

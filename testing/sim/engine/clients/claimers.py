@@ -73,18 +73,18 @@ class Claimer(Caller):
         return append_of(STREAM, body, 10, node, key=claim.once)
 
     def _submit(
-        self, node: SimNode, make: Callable[[SimNode], Command], answer: Callable[[Any], None]
+        self, node: SimNode, make: Callable[[SimNode], Command], callback: Callable[[Any], None]
     ) -> None:
         command = make(node)
         if not isinstance(command, AppendBatch):
-            super()._submit(node, make, answer)
+            super()._submit(node, make, callback)
             return
         ((_, value, _, _),) = decode_rows(command.body)
         (claim,) = (each for each in self._claims if each.value == value)
-        node.run(self._submit_claim(node, command, claim, answer))
+        node.run(self._submit_claim(node, command, claim, callback))
 
     async def _submit_claim(
-        self, node: SimNode, command: AppendBatch, claim: Claim, answer: Callable[[Any], None]
+        self, node: SimNode, command: AppendBatch, claim: Claim, callback: Callable[[Any], None]
     ) -> None:
         assert node.process is not None
         conditions = []
@@ -93,9 +93,9 @@ class Claimer(Caller):
             conditions = [AppendCondition(STREAM, unchanged, None)]
         try:
             size = len(command.body)
-            answer(await node.process.writes.call_if(command, size, conditions, TIMEOUT_S))
+            callback(await node.process.writes.call_if(command, size, conditions, TIMEOUT_S))
         except ReplicationError as error:
-            answer(error)
+            callback(error)
 
     def _ended(self, claim: Claim, outcome: Any) -> None:
         if isinstance(outcome, Receipt):

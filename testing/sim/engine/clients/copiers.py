@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 from cute_logger.replication import levels
 from cute_logger.replication.errors import TransactionEnded
-from cute_logger.replication.model.rosters import Committer, MemberRow, Roster
+from cute_logger.replication.model.group_metadata import Committer, GroupMetadata, MemberRow
 from cute_logger.replication.model.types import TransactionReceipt
 from cute_logger.replication.state.commands import (
     Command,
@@ -91,7 +91,7 @@ class Copier(Caller):
         def command(node: SimNode) -> Command:
             return make(node.wall_ms())
 
-        def answered(outcome: Any) -> None:
+        def completed(outcome: Any) -> None:
             is_unsure = isinstance(outcome, Exception) and not is_decided(outcome)
             if is_unsure or (outcome is None and self.rng.random() < AGAIN_SHARE):
                 self.later(self.rng.uniform(0.01, 0.1), partial(self._send, make, then))
@@ -99,13 +99,13 @@ class Copier(Caller):
                 then(outcome)
 
         if not self.world.is_healing:
-            self.call(command, answered)
+            self.call(command, completed)
 
     def _rebalance(self) -> Make:
         self._generation += 1
         member = f"member-{self._generation // 2}"
         rows = {member: MemberRow(member, None, "", "", 1, 1, {"range": b""})}
-        return partial(PutGroup, GROUP, Roster(self._generation, members=rows), None)
+        return partial(PutGroup, GROUP, GroupMetadata(self._generation, members=rows), None)
 
     def _next(self) -> None:
         rng, holder = self.rng, self._holder

@@ -160,25 +160,25 @@ class Decider(Caller):
         return append_of(STREAM, body, 50, node, count=len(headers), key=decision.once)
 
     def _submit(
-        self, node: SimNode, make: Callable[[SimNode], Command], answer: Callable[[Any], None]
+        self, node: SimNode, make: Callable[[SimNode], Command], callback: Callable[[Any], None]
     ) -> None:
         command = make(node)
         if isinstance(command, AppendBatch):
-            node.run(self._submit_decision(node, command, answer))
+            node.run(self._submit_decision(node, command, callback))
         else:
-            super()._submit(node, make, answer)
+            super()._submit(node, make, callback)
 
     async def _submit_decision(
-        self, node: SimNode, command: AppendBatch, answer: Callable[[Any], None]
+        self, node: SimNode, command: AppendBatch, callback: Callable[[Any], None]
     ) -> None:
         assert node.process is not None
         decision = self._decisions[decode_rows(command.body)[0][1] or b""]
         condition = AppendCondition(STREAM, NoRecord(_asked(decision.items), decision.after), None)
         try:
             size = len(command.body)
-            answer(await node.process.writes.call_if(command, size, [condition], TIMEOUT_S))
+            callback(await node.process.writes.call_if(command, size, [condition], TIMEOUT_S))
         except ReplicationError as error:
-            answer(error)
+            callback(error)
 
     def _ended(self, decision: Decision, outcome: Any) -> None:
         violate = self.world.checks.violate

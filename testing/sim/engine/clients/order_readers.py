@@ -15,9 +15,9 @@ from cute_logger.replication.errors import NotReady, OffsetTrimmed, Unreadable
 from cute_logger.replication.model.patterns import Patterns
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
-from cute_logger.replication.streams.global_order.places import Place
+from cute_logger.replication.streams.global_order.positions import GlobalPosition
 
-from ..checks.order_model import Placed
+from ..checks.order_model import OrderedRecord
 from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.process import Process
@@ -64,21 +64,25 @@ class OrderReader:
 
     async def _page(
         self, process: Process, after: int, until: int, *, is_down: bool
-    ) -> tuple[list[Placed], int, int]:
+    ) -> tuple[list[OrderedRecord], int, int]:
         """Return some whole entries from one end of `(after, until]`, and the range they cover."""
         order, limit = process.reads.order, self._rng.randint(1, RECORDS_MAX)
-        place, last = (Place(until + 1), after + 1) if is_down else (Place(after + 1), until)
+        position, last = (
+            (GlobalPosition(until + 1), after + 1)
+            if is_down
+            else (GlobalPosition(after + 1), until)
+        )
         size = self._rng.choice((1, 2_000, 50_000))
         streams = order.streams(self._patterns)
-        merge = await order.merge(streams, place, last, bytes_max=size, is_down=is_down)
-        found: list[Placed] = []
+        merge = await order.merge(streams, position, last, bytes_max=size, is_down=is_down)
+        found: list[OrderedRecord] = []
         while (part := await merge.take()) is not None:
             if len(found) >= limit and part.index != found[-1].entry:
                 last = found[-1].entry
                 break
             offsets = [each for each in part.batch.rows()[0] if part.start <= each < part.end]
             found += [
-                Placed(part.index, part.stream.id, offset, part.stream.name)
+                OrderedRecord(part.index, part.stream.id, offset, part.stream.name)
                 for offset in (offsets[::-1] if is_down else offsets)
             ]
         if after < until:
@@ -89,7 +93,7 @@ class OrderReader:
         self,
         node: SimNode,
         process: Process,
-        found: list[Placed],
+        found: list[OrderedRecord],
         gaps: list[LogGap],
         after: int,
         until: int,
@@ -126,12 +130,12 @@ def _number_of(gap: LogGap) -> int:
     return int((gap.id or "0").rpartition("-")[2])
 
 
-def _is_removed(streams: dict[int, Stream], record: Placed) -> bool:
+def _is_removed(streams: dict[int, Stream], record: OrderedRecord) -> bool:
     stream = streams.get(record.stream_id)
     return stream is None or record.offset < stream.log_start_offset
 
 
-async def _is_there(process: Process, streams: dict[int, Stream], record: Placed) -> bool:
+async def _is_there(process: Process, streams: dict[int, Stream], record: OrderedRecord) -> bool:
     """Return whether a read of its stream finds the record, so that compaction has kept it."""
     if _is_removed(streams, record):
         return False

@@ -101,9 +101,9 @@ class Reader:
         stream = process.recovered.machine.streams.get(self._rng.choice(names))
         if stream is not None and stream.next_offset > stream.log_start_offset:
             offset = self._rng.randrange(stream.log_start_offset, stream.next_offset)
-            if stream.links:  # they do not last long
-                link = self._rng.choice(stream.links)
-                offset = max(stream.log_start_offset, self._rng.randrange(*link[:2]))
+            if stream.references:  # they do not last long
+                reference = self._rng.choice(stream.references)
+                offset = max(stream.log_start_offset, self._rng.randrange(*reference[:2]))
             with suppress(OffsetTrimmed, Unreadable):
                 batches = await process.reads.batches(stream, offset, READ_BYTES)
                 self._got(node, stream, offset, batches)

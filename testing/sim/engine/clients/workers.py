@@ -133,16 +133,16 @@ class Worker(Caller):
         self.call(make, ended)
 
     def _submit(
-        self, node: SimNode, make: Callable[[SimNode], Command], answer: Callable[[Any], None]
+        self, node: SimNode, make: Callable[[SimNode], Command], callback: Callable[[Any], None]
     ) -> None:
         command = make(node)
         if isinstance(command, WorkJobs):
-            node.run(self._call_jobs(node, command, answer))
+            node.run(self._call_jobs(node, command, callback))
         else:
-            node.submit(command, answer)
+            node.submit(command, callback)
 
     async def _call_jobs(
-        self, node: SimNode, command: WorkJobs, answer: Callable[[Any], None]
+        self, node: SimNode, command: WorkJobs, callback: Callable[[Any], None]
     ) -> None:
         """Call the node's `Jobs`, which reads and offers the records as in a real node."""
         assert node.process is not None
@@ -161,9 +161,9 @@ class Worker(Caller):
         wait_s = self.rng.choice((0.0, 0.0, 0.6)) if command.take else 0.0
         node.process.jobs.take_removed(GROUP, STREAM)  # otherwise no request would wait
         try:
-            answer(await node.process.jobs.work(work, wait_s=wait_s, timeout_s=TIMEOUT_S))
+            callback(await node.process.jobs.work(work, wait_s=wait_s, timeout_s=TIMEOUT_S))
         except ReplicationError as error:
-            answer(error)
+            callback(error)
 
 
 def _same(command: WorkJobs, node: SimNode) -> Command:

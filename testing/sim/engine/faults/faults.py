@@ -27,7 +27,7 @@ FIRST_FAULT_S = 1.5
 DAY_MS = 86_400_000
 WALL_JUMPS_MS = (-5_000, 5_000, *(days * DAY_MS for days in (-400, -30, -2, 2, 30, 400)))
 ALL_JUMP_SHARE = 0.2
-CLOCKS_TOLD_S = 7.0
+CLOCKS_REPORTED_S = 7.0
 """The seconds after which all nodes know of a clock that jumped."""
 
 
@@ -316,7 +316,9 @@ class Faults:
         leader = self._leader_or(node)
         if leader.process is not None:
             engine, target = leader.process.engine, self._rng.choice((None, self._other(leader)))
-            leader.enter(lambda: None if engine.stopped else ignore(engine.hand_over(target)))
+            leader.enter(
+                lambda: None if engine.stopped else ignore(engine.hand_off_leadership(target))
+            )
 
     def _wall_jump(self, node: SimNode) -> None:
         """Make one node's wall clock wrong, at most one at a time; or make all jump together."""
@@ -330,7 +332,7 @@ class Faults:
                 each.wall_offset_ms = 0
             node.wall_offset_ms = 0 if node in wrong else jump_ms
         if wrong or jump_together:
-            world.clocks_unsure_until = world.scheduler.now + CLOCKS_TOLD_S
+            world.clocks_unsure_until = world.scheduler.now + CLOCKS_REPORTED_S
 
 
 def _ask(engine: Engine, plan: Callable[[Config], Config]) -> None:

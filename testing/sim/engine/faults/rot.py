@@ -71,7 +71,7 @@ class Rot:
     def strike_segment(self, node: SimNode) -> None:
         """Garble some durable bytes of a segment."""
         processes = (each.process for each in self._world.nodes.values() if each.process)
-        self._sides.update(*(process.recovered.machine.sides for process in processes))
+        self._sides.update(*(process.recovered.machine.staging_streams for process in processes))
         place = self._place(node, ".log")
         if place is None:
             return
@@ -86,13 +86,13 @@ class Rot:
         self.watch(node, path, position)
         self._world.trace.add(f"{count} bytes rot at {position} of {node.id}{path}")
 
-    def _is_side(self, path: str) -> bool:
+    def _is_staging(self, path: str) -> bool:
         return int(path.split("/")[-2]) in self._sides
 
     def _is_near(self, struck: Struck, path: str, position: int) -> bool:
         """Like `Struck.is_near`, but materializing a link also moves bytes between streams."""
         is_moved = any(
-            self._is_side(source) and generation_of(target)
+            self._is_staging(source) and generation_of(target)
             for source, target in ((path, struck.path), (struck.path, path))
         )
         return is_moved or struck.is_near(path, position)
@@ -126,7 +126,7 @@ class Rot:
         found = [(path, file) for path, file in files if path.endswith(suffix) and file.still_size]
         if not found:
             return None
-        sides = [each for each in found if self._is_side(each[0])]  # they are few, and go soon
+        sides = [each for each in found if self._is_staging(each[0])]  # they are few, and go soon
         path, file = self._rng.choice(sides if sides and self._rng.random() < 0.7 else found)
         return path, file, self._rng.randrange(file.still_size)
 

@@ -71,7 +71,7 @@ class Connection:
         self.arrives_at = 0.0
         self.sending = f"{source.id}→{target.id}"
         self.taking = f"{target.id}←{source.id}"
-        self.under_way: deque[tuple[bytes, bytes]] = deque()
+        self.in_flight: deque[tuple[bytes, bytes]] = deque()
 
 
 class Network:
@@ -218,7 +218,7 @@ class Network:
     def _close(self, connection: Connection, *, loses: bool) -> None:
         connection.is_open = False
         if loses:
-            connection.under_way.clear()
+            connection.in_flight.clear()
         self._outbound.pop((connection.source.id, connection.target.id), None)
 
     def _break(self, connection: Connection) -> None:
@@ -246,7 +246,7 @@ class Network:
 
     def _send(self, connection: Connection, message: Message) -> None:
         frame = encode_frame(message)
-        connection.under_way.append(frame)
+        connection.in_flight.append(frame)
         self._trace.add_digest(connection.sending, frame[0], partial(_brief, message))
         arrives_at = self._scheduler.now + self._delay_on(connection)
         connection.arrives_at = max(arrives_at, connection.arrives_at + 1e-6)
@@ -254,13 +254,13 @@ class Network:
 
     def _arrive(self, connection: Connection) -> None:
         source, target = connection.source, connection.target
-        if not connection.under_way:
+        if not connection.in_flight:
             return
         if self._is_cut(source.id, target.id):
             until = self._cut_until[source.id, target.id]
             self._scheduler.at(until + 1e-6, partial(self._arrive, connection))
             return
-        head, body = connection.under_way.popleft()
+        head, body = connection.in_flight.popleft()
         if target.inbox is None or target.life != connection.target_life:
             if target.inbox is not None:
                 self._break(connection)

@@ -103,7 +103,7 @@ class SimNode(Machine):
             self._world.clock = previous
             self.disk.is_usable = False
         self.disk_id = self.process.recovered.folder.disk_id
-        for _, damage in self.process.recovered.stream_files.found_damaged:
+        for _, damage in self.process.recovered.stream_files.detected_damage:
             self._check_damage(damage)
         self._world.checks.started(self.id)
         self._world.network.dial_all(self)
@@ -211,7 +211,7 @@ class SimNode(Machine):
         process.is_stopping = True
         process.writes.close()
         life = self.life
-        self.enter(lambda: ignore(process.engine.hand_over(None)))
+        self.enter(lambda: ignore(process.engine.hand_off_leadership(None)))
 
         def checkpoint() -> None:
             if not process.engine.stopped:
@@ -320,8 +320,8 @@ class SimNode(Machine):
             self._world.checks.promised_terms[self.disk_id] = message.term
         self._world.network.emit(self, peer, message)
 
-    def submit(self, command: Command, settle: Callable[[Any], None]) -> None:
-        """Propose `command`; `settle` gets its outcome."""
+    def submit(self, command: Command, on_outcome: Callable[[Any], None]) -> None:
+        """Propose `command`; `on_outcome` gets its outcome."""
         process, life = self.process, self.life
         assert process is not None
 
@@ -329,17 +329,17 @@ class SimNode(Machine):
         bodies = [command.append] if isinstance(command, HoldBatch) else bodies
         size = sum(len(each.body) for each in bodies if isinstance(each, AppendBatch))
 
-        def settled(outcome: Any) -> None:
+        def resolved(outcome: Any) -> None:
             if self.process is None or life != self.life:
                 self._world.checks.violate("answers after its end", f"{self.id}: {outcome!r}")
             if isinstance(outcome, DiskFull) and not size:
                 self._world.checks.violate("what makes room was refused", f"{self.id}: {command}")
-            settle(outcome)
+            on_outcome(outcome)
 
         try:
-            process.writes.submit(command, size, settled)
+            process.writes.submit(command, size, resolved)
         except Refused as refusal:
-            settled(refusal)
+            resolved(refusal)
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the running process, which may end before it is done."""

@@ -25,7 +25,7 @@ class Watcher(Protocol):
     def stamped(self, leader: str, wall_ms: int) -> None:
         """Check the timestamp that a leader is about to give a command."""
 
-    def settled(self, node_id: str, index: int, config: Config) -> None: ...
+    def membership_applied(self, node_id: str, index: int, config: Config) -> None: ...
     def applied(
         self,
         node_id: str,
@@ -52,9 +52,9 @@ class WatchedMachine:
     def ready(self) -> bool:
         return self._machine.ready()
 
-    def settle(self, index: int, config: Config) -> None:
-        self._machine.settle(index, config)
-        self._checks.settled(self._node_id, index, config)
+    def apply_membership(self, index: int, config: Config) -> None:
+        self._machine.apply_membership(index, config)
+        self._checks.membership_applied(self._node_id, index, config)
 
     def apply(self, index: int, term: int, command: memoryview | None) -> Any:
         results = self._machine.apply(index, term, command)

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from cute_logger.replication.engine.recovery import recover
-from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan
 from cute_logger.storage.log.log import LogState
 from cute_logger.testing.sim.engine.world.disk import Stopped
@@ -130,12 +130,12 @@ def test_a_flipped_bit_is_noticed_and_nothing_is_kept() -> None:
 def test_bytes_that_break_the_digest_chain_are_detected() -> None:
     """Another log's bytes, right by themselves: the chain of digests does not fit."""
     _, staging, pieces, held = fetched(0)
-    strange = {1: Held(held[1].state, bytes(15) + b"\1")}
+    strange = {1: LocalExtent(held[1].state, bytes(15) + b"\1")}
     with pytest.raises(BadSnapshot, match="does not follow"):
         staging.commit(pieces, strange)
 
 
 def test_a_log_that_disagrees_is_fetched_whole() -> None:
     wanted = {1: LogState(0, 100, ((0, 500), (40, 300)))}
-    longer = {1: Held(LogState(0, 60, ((0, 900),)), b"")}
+    longer = {1: LocalExtent(LogState(0, 60, ((0, 900),)), b"")}
     assert plan(wanted, longer) == [Piece(1, 0, 0, 500), Piece(1, 40, 0, 300)]

@@ -72,7 +72,7 @@ class Applied:
     def ready(self) -> bool:
         return True
 
-    def settle(self, index: int, config: Config) -> None: ...
+    def apply_membership(self, index: int, config: Config) -> None: ...
 
     def apply(self, index: int, term: int, command: memoryview | None) -> None:
         self.applied_index = index
@@ -613,7 +613,7 @@ def a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) ->
     members.is_leaderless = True
     hello = Hello(PROTOCOL, "n1", None, None, "", ("n1", 0), 0, "n0")
     is_heard = why_refused(hello, members) is None
-    members.settle(7)
+    members.mark_applied(7)
     assert why_refused(hello, members) is not None
     return is_heard
 
@@ -709,7 +709,7 @@ def _notices_believed(patch: pytest.MonkeyPatch) -> None:
 
 
 def _no_notice_given(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_tell_commit", lambda self: None)
+    patch.setattr(RaftCore, "_notify_commit", lambda self: None)
 
 
 def _log_not_compared(patch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, S
 from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.replication.state.commands import DeleteStream, TrimStream, encode_commands
 from cute_logger.replication.streams.disk.checkpoints import Persistence
-from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.disk.work_context import WorkContext
 from cute_logger.replication.streams.snapshots import staging as install
 from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, Staging
@@ -87,7 +87,7 @@ def a_flipped_bit_is_noticed() -> bool:
 def a_log_that_does_not_follow_is_noticed() -> bool:
     _, staging, pieces, held = fetched(0)
     try:
-        staging.commit(pieces, {1: Held(held[1].state, bytes(15) + b"\1")})
+        staging.commit(pieces, {1: LocalExtent(held[1].state, bytes(15) + b"\1")})
     except BadSnapshot:
         return True
     return False
@@ -141,7 +141,7 @@ def trimmed_files_stay_until_a_checkpoint_forgets_them() -> bool:
             persistence.checkpoint(lambda: None)
         except Stopped:
             disk.end_process()
-            if recover(CONFIG, disk).stream_files.found_damaged:
+            if recover(CONFIG, disk).stream_files.detected_damage:
                 return False
         else:
             disk.stop_after = None

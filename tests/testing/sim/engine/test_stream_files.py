@@ -36,7 +36,7 @@ def test_a_new_stream_is_durable_also_in_a_folder_that_an_earlier_process_made(
     after = disk.synced_only(without="")
     with StreamFiles(folder, after) as streams:
         streams.open(states, keeps_others=False)
-        assert streams.found_damaged == []
+        assert streams.detected_damage == []
         assert [batch.data for batch in streams.read(7, 0, 1000)] == [BATCH.data]
 
 

@@ -11,10 +11,17 @@ from ..engine.background import Background
 from ..engine.engine import Engine
 from ..errors import DiskFull, LimitReached, Refused, Throttled
 from ..levels import NEWEST_LEVEL
+from ..model.group_metadata import Committer
 from ..model.limits import LIMITS, refusal
-from ..model.rosters import Committer
 from ..model.types import Append, OffsetCommit
-from ..state.commands import AppendBatch, EndTransaction, HoldBatch, HoldOffsets, Part, RefuseParts
+from ..state.commands import (
+    AppendBatch,
+    EndTransaction,
+    HoldBatch,
+    HoldOffsets,
+    RefuseParts,
+    WriteId,
+)
 from ..state.machine import StateMachine
 from .groups import Groups
 from .writes import Writes, batch_of
@@ -22,7 +29,7 @@ from .writes import Writes, batch_of
 _DETAIL_CHARS_MAX = 500
 
 
-class HeldTransactions:
+class OpenTransactions:
     """The leader's API for open Kafka transactions; their state is in the state machine.
 
     Writes raise the errors of `Producers`. Adding to a transaction also raises ProducerExpired if
@@ -46,27 +53,27 @@ class HeldTransactions:
 
     def is_lost(self, producer: tuple[int, int]) -> bool:
         """Return whether the producer has to abort, because its transaction's writes are lost."""
-        return self._machine.held.is_lost(producer)
+        return self._machine.open_transactions.is_lost(producer)
 
     def failure(self, producer: tuple[int, int]) -> tuple[int, str] | None:
         """Return Kafka's error code and text with which the open transaction has failed, if any."""
-        held = self._machine.held.by_producer.get(producer[0])
-        return held.failure if held is not None else None
+        transaction = self._machine.open_transactions.by_producer.get(producer[0])
+        return transaction.failure if transaction is not None else None
 
     def knows(self, producer: tuple[int, int]) -> bool:
         """Return whether the producer is neither forgotten nor fenced."""
         return not isinstance(self._machine.producers.transaction(producer), Refused)
 
-    def had_parts(self, producer: tuple[int, int]) -> bool | None:
+    def had_writes(self, producer: tuple[int, int]) -> bool | None:
         """Return whether a known producer wrote since its last commit or abort.
 
         Returns None after a restore.
         """
-        return self._machine.producers[producer[0]].has_parts
+        return self._machine.producers[producer[0]].has_writes
 
     def offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""
-        return self._machine.held.offsets()
+        return self._machine.open_transactions.offsets()
 
     async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
         """Open an empty transaction, unless one is open."""
@@ -85,20 +92,23 @@ class HeldTransactions:
 
     def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
         """Check a batch against the staging streams. Apply cannot: they differ between nodes."""
-        held, sides = self._machine.held, self._machine.sides
-        if not held.goes_aside(producer_id, batch):
+        table, staging_streams = self._machine.open_transactions, self._machine.staging_streams
+        if not table.must_stage(producer_id, batch):
             return None
-        own, most = held.asides_of(producer_id), LIMITS["kafka_sides"].most
-        if batch.stream not in own and len(sides) >= most:
+        own, most = table.staged_of(producer_id), LIMITS["kafka_sides"].most
+        if batch.stream not in own and len(staging_streams) >= most:
             if len(own) >= most:
                 return refusal("kafka_sides", NEWEST_LEVEL, {}, LimitReached)
             # If open transactions hold them all, they could deadlock: the one with the most
             # continues.
-            widths = {number: len(each.asides) for number, each in held.by_producer.items()}
+            widths = {number: len(each.staged) for number, each in table.by_producer.items()}
             if sum(widths.values()) < most or max(widths, key=widths.__getitem__) != producer_id:
                 return refusal("kafka_sides", NEWEST_LEVEL, {}, Throttled)
         # Copying into the partition writes the bytes again before the staging stream is removed.
-        if sum(side.size_bytes for side in sides.values()) > self._background.room_bytes:
+        if (
+            sum(staging.size_bytes for staging in staging_streams.values())
+            > self._background.room_bytes
+        ):
             detail = "not enough disk space to copy large transactions into their partitions"
             return DiskFull(detail, free_bytes=self._background.capacity.free_bytes)
         return None
@@ -112,15 +122,15 @@ class HeldTransactions:
         timeout_s: float,
     ) -> None:
         """Add all of the offsets or none. Raises StaleMember, LimitReached."""
-        parts = [replace(self._groups.command_of(each), committer=committer) for each in commits]
+        writes = [replace(self._groups.command_of(each), committer=committer) for each in commits]
         size = sum(len(each.metadata) for each in commits)
-        command = HoldOffsets(producer, parts, self._writes.wall_ms())
+        command = HoldOffsets(producer, writes, self._writes.wall_ms())
         await self._writes.call(command, timeout_s, body_bytes=size)
 
     async def refuse(
         self,
         producer: tuple[int, int],
-        parts: list[Part],
+        writes: list[WriteId],
         error: tuple[int, str],
         *,
         is_final: bool,
@@ -128,7 +138,7 @@ class HeldTransactions:
     ) -> None:
         """Record refused writes with Kafka's error code and text; `is_final`: none is retried."""
         error = error[0], error[1][:_DETAIL_CHARS_MAX]
-        command = RefuseParts(producer, parts, error, is_final, self._writes.wall_ms())
+        command = RefuseParts(producer, writes, error, is_final, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)
 
     async def end(

@@ -35,7 +35,7 @@ class MemberRow(msgspec.Struct, frozen=True, array_like=True):
         return MEMBER_BYTES + instance + said + len(self.assignment)
 
 
-class Roster(msgspec.Struct, frozen=True, array_like=True):
+class GroupMetadata(msgspec.Struct, frozen=True, array_like=True):
     """A group after its last completed rebalance, without the members that have left since."""
 
     generation: int = 0

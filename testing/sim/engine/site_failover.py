@@ -38,7 +38,7 @@ class Failed(Exception):
     """A check has failed, and the run is over."""
 
 
-class Takeover:
+class SiteFailover:
     """Runs a site failover at the end of a simulation, under its own `SiteChecks`.
 
     Each step must finish within `DEADLINE_S`; the first failed check ends the run.
@@ -171,8 +171,8 @@ class Takeover:
     def _submit(self, node: SimNode) -> None:
         value = b"site %9d" % next(self._numbers) * 20
         append = Append(STREAM, encode_records([Record(value)]), 1, len(value))
-        settle = partial(self._checks.appended, node, value)
-        node.submit(batch_of(append, node.wall_ms(), None), settle)
+        on_outcome = partial(self._checks.appended, node, value)
+        node.submit(batch_of(append, node.wall_ms(), None), on_outcome)
 
     def _add(self, cluster_id: str | None, nodes: list[SimNode], *, as_voter: bool) -> None:
         """Add the nodes one after the other, and wait until all have caught up."""

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from .. import levels
 from ..engine.engine import Engine
-from ..model.rosters import Roster
+from ..model.group_metadata import GroupMetadata
 from ..state.commands import PutGroup
 from ..state.machine import StateMachine
 from .writes import Writes
 
 
-class Rosters:
+class GroupMetadataStore:
     def __init__(self, writes: Writes) -> None:
         self._writes = writes
         self._machine: StateMachine
@@ -27,12 +27,12 @@ class Rosters:
         """True once all members of the cluster support replicated group metadata (level 6)."""
         return self._machine.feature_level >= levels.KAFKA_GROUPS
 
-    def all(self) -> Mapping[str, Roster]:
+    def all(self) -> Mapping[str, GroupMetadata]:
         """Return the applied group metadata, by group."""
-        return self._machine.rosters.by_group
+        return self._machine.group_metadata.by_group
 
     async def put(
-        self, group: str, roster: Roster, *, after: Roster | None, timeout_s: float
+        self, group: str, metadata: GroupMetadata, *, after: GroupMetadata | None, timeout_s: float
     ) -> None:
         """Replace a group's metadata. Raises LimitReached, and the errors of `Writes`.
 
@@ -42,11 +42,11 @@ class Rosters:
         assert self.are_kept
         removed = None
         if after is not None:
-            removed = [key for key in after.members if key not in roster.members]
+            removed = [key for key in after.members if key not in metadata.members]
             changed = {
-                key: row for key, row in roster.members.items() if row != after.members.get(key)
+                key: row for key, row in metadata.members.items() if row != after.members.get(key)
             }
-            roster = replace(roster, members=changed)
-        command = PutGroup(group, roster, removed, self._writes.wall_ms())
-        size = sum(row.size for row in roster.members.values())
+            metadata = replace(metadata, members=changed)
+        command = PutGroup(group, metadata, removed, self._writes.wall_ms())
+        size = sum(row.size for row in metadata.members.values())
         await self._writes.call(command, timeout_s, body_bytes=size)

@@ -1,7 +1,7 @@
 """Materializes links: copies staged batches into a segment that replaces the link.
 
-It works like a compaction that keeps every record and decodes none. Everything except `due_link`
-blocks and runs on the streams thread, one short step at a time.
+It works like a compaction that keeps every record and decodes none. Everything except
+`due_reference` blocks and runs on the streams thread, one short step at a time.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from cute_logger.storage.batches.link import in_place_of, source_of
+from cute_logger.storage.batches.segment_reference import rebased_to, source_of
 from cute_logger.storage.compaction.merge import Made
 from cute_logger.storage.errors import OffsetOutOfRange
 from cute_logger.storage.log.log import Log
@@ -17,8 +17,8 @@ from cute_logger.storage.log.verify import VerifyCursor, read_verified
 from cute_logger.storage.segments.names import SegmentName
 
 from ...state.compacted_run import CompactedRun
-from ...state.stream import Link, Stream
-from ..disk.stream_files import StreamFiles, blaming_side
+from ...state.stream import SegmentReference, Stream
+from ..disk.stream_files import StreamFiles, attributed_to_staging
 
 STEP_BYTES = 1 << 20
 PACE_FACTOR = 8
@@ -37,19 +37,23 @@ class NoRoom(NamedTuple):
     """True if so many runs are queued after it that apply is paused on this node."""
 
 
-class DueLink(NamedTuple):
+class DueReference(NamedTuple):
     name: str
     stream_id: int
-    link: Link
+    reference: SegmentReference
 
 
-def due_link(streams: Iterable[Stream], last_id: int) -> DueLink | None:
+def due_reference(streams: Iterable[Stream], last_id: int) -> DueReference | None:
     """Return the oldest link, preferring a stream other than the one tried last.
 
     That way a link that cannot be materialized does not block those of other streams.
     """
-    due = (DueLink(each.name, each.id, each.links[0]) for each in streams if each.links)
-    return min(due, key=lambda each: (each.stream_id == last_id, each.link.side), default=None)
+    due = (
+        DueReference(each.name, each.id, each.references[0]) for each in streams if each.references
+    )
+    return min(
+        due, key=lambda each: (each.stream_id == last_id, each.reference.staging_id), default=None
+    )
 
 
 class Move:
@@ -57,14 +61,14 @@ class Move:
 
     def __init__(self, files: StreamFiles, log: Log, base_offset: int) -> None:
         """Create the segment's temporary files. Raises DamagedBatch, OffsetOutOfRange, OSError."""
-        (self._link,) = log.read(base_offset, 0, below_start=True)
+        (self._reference,) = log.read(base_offset, 0, below_start=True)
         self.made: Made | None = None
         """The result, once everything is written and durable."""
-        self.records_before = self._link.span
+        self.records_before = self._reference.span
         self._files = files
-        self._side, start = source_of(self._link)
-        self._cursor, self._end = VerifyCursor(start), start + self._link.span
-        self._chain = self._link.chain
+        self._staging_id, start = source_of(self._reference)
+        self._cursor, self._end = VerifyCursor(start), start + self._reference.span
+        self._chain = self._reference.chain
         self._writer = log.new_segment(SegmentName(base_offset, 1))
 
     def step(self) -> int:
@@ -73,26 +77,37 @@ class Move:
         The last step sets `made`. Raises DamagedBatch; OffsetOutOfRange if the staging stream is
         gone.
         """
-        side = self._files.log(self._side)
-        if side is None:
+        staging_log = self._files.log(self._staging_id)
+        if staging_log is None:
             raise OffsetOutOfRange(self._cursor.offset, 0, 0)
-        with blaming_side(self._side):
-            self._cursor, batches = read_verified(side, self._cursor, STEP_BYTES, end=self._end)
-        placed = []
+        with attributed_to_staging(self._staging_id):
+            self._cursor, batches = read_verified(
+                staging_log, self._cursor, STEP_BYTES, end=self._end
+            )
+        rebased = []
         for batch in batches:
-            placed.append(in_place_of(self._link, batch, self._chain))
-            self._chain = placed[-1].digest()
-        self._writer.append(placed)
+            rebased.append(rebased_to(self._reference, batch, self._chain))
+            self._chain = rebased[-1].digest()
+        self._writer.append(rebased)
         if self._cursor.offset == self._end:
             self._writer.finish(self._chain)
-            self.made = Made(self._writer.size, self._link.span, self._chain, self._link.digest())
+            self.made = Made(
+                self._writer.size, self._reference.span, self._chain, self._reference.digest()
+            )
         return sum(batch.size for batch in batches) // PACE_FACTOR
 
     def abandon(self) -> None:
         self._writer.abandon()
 
 
-def run_for(link: Link, made: Made) -> CompactedRun:
+def run_for(reference: SegmentReference, made: Made) -> CompactedRun:
     """Return the run that replaces the link with the leader's segment."""
-    inputs = [SegmentName(link.base_offset, 0)]
-    return CompactedRun(inputs, link.end_offset, b"", *made, link.base_offset, side=link.side)
+    inputs = [SegmentName(reference.base_offset, 0)]
+    return CompactedRun(
+        inputs,
+        reference.end_offset,
+        b"",
+        *made,
+        reference.base_offset,
+        staging_id=reference.staging_id,
+    )

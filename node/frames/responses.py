@@ -26,8 +26,8 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
 
 
 def receipt_frame(context: Context, request_id: int, receipt: Receipt) -> bytes:
-    answer = frames.ReceiptAnswer(receipt, *_seen(context), _partitions(context, receipt.stream))
-    return frames.frame(frames.RECEIPT, request_id, answer)
+    response = frames.ReceiptAnswer(receipt, *_seen(context), _partitions(context, receipt.stream))
+    return frames.frame(frames.RECEIPT, request_id, response)
 
 
 def problem_frame(
@@ -44,8 +44,8 @@ def problem_frame(
         retry_after_s = int(problem.headers.get("Retry-After", RETRY_AFTER_S))
     is_known = request_id and problem.code != "unauthenticated"
     seen = _seen(context) if is_known else (context.config.id, None, 0, 0)
-    answer = frames.ProblemAnswer(described, retry_after_s, *seen)
-    return frames.frame(frames.PROBLEM, request_id, answer)
+    response = frames.ProblemAnswer(described, retry_after_s, *seen)
+    return frames.frame(frames.PROBLEM, request_id, response)
 
 
 def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes:

@@ -23,7 +23,7 @@ from .transactions import Transacted, TransactionTable
 FirstReceipt: TypeAlias = Receipt | TransactionReceipt
 
 
-def repeat_of(
+def duplicate_of(
     command: Command,
     streams: Mapping[str, Stream],
     producers: ProducerTable,
@@ -39,24 +39,24 @@ def repeat_of(
             return None
         appended: Appended | Refused | None = None
         if command.key is not None:
-            appended = stream.keys.repeat(command.key, command.digest, log_time)
+            appended = stream.keys.find_duplicate(command.key, command.digest, log_time)
         if appended is None and command.producer is not None:
             if command.codec == CODEC_KAFKA:
-                appended = producers.kafka_repeat(command.producer, stream.id, command.count)
+                appended = producers.kafka_duplicate(command.producer, stream.id, command.count)
             else:
-                appended = producers.repeat(command.producer, stream.id, command.digest)
+                appended = producers.find_duplicate(command.producer, stream.id, command.digest)
         if isinstance(appended, Appended):
             return receipt(stream.name, stream.identity, appended, duplicate=True)
         return appended
     if isinstance(command, Transact):
-        done = transactions.repeat(command, log_time)
+        done = transactions.find_duplicate(command, log_time)
         if isinstance(done, Transacted):
             return transaction_receipt(command, done, cluster_id, duplicate=True)
         return done
     return None
 
 
-def may_be_repeat(command: Command) -> bool:
+def may_be_duplicate(command: Command) -> bool:
     """Return whether the command has a key or sequence that can identify a duplicate."""
     if isinstance(command, AppendBatch):
         return command.key is not None or command.producer is not None

@@ -14,22 +14,22 @@ from msgspec.structs import replace
 
 from ...errors import Refused, StaleMember
 from ...levels import NEWEST_LEVEL
+from ...model.group_metadata import Committer, GroupMetadata
 from ...model.limits import LIMITS, refusal
-from ...model.rosters import Committer, Roster
 from ..commands import PutGroup
 
 _BYTES_PER_SECTION = 1 << 20
 
 
-class RosterRows(msgspec.Struct, frozen=True, array_like=True, tag=30):
+class GroupMetadataRows(msgspec.Struct, frozen=True, array_like=True, tag=30):
     """Checkpoint section of group metadata; omitted if empty, as builds below level 6 reject it."""
 
-    rows: list[tuple[str, Roster]]
+    rows: list[tuple[str, GroupMetadata]]
 
 
-class RosterTable:
+class GroupMetadataTable:
     def __init__(self) -> None:
-        self.by_group: dict[str, Roster] = {}
+        self.by_group: dict[str, GroupMetadata] = {}
         self._empty: dict[str, None] = {}
         """Names of the groups without members, in the order in which they became empty."""
         self.size = 0
@@ -47,78 +47,80 @@ class RosterTable:
         """Return a refusal if the partition may have been reassigned to another member."""
         if committer is None or (committer.generation < 0 and not self.has_members(group)):
             return None
-        roster, instance = self.by_group.get(group, Roster()), committer.instance
-        if committer.member not in roster.members:
+        metadata, instance = self.by_group.get(group, GroupMetadata()), committer.instance
+        if committer.member not in metadata.members:
             if instance is not None and any(
-                each.instance == instance for each in roster.members.values()
+                each.instance == instance for each in metadata.members.values()
             ):
                 return StaleMember(
                     f"instance {instance} has rejoined as a new member", reason="replaced"
                 )
             return StaleMember(f"{committer.member} is not a member of {group}", reason="unknown")
-        if committer.generation != roster.generation:
-            detail = f"the generation of {group} is {roster.generation}"
+        if committer.generation != metadata.generation:
+            detail = f"the generation of {group} is {metadata.generation}"
             return StaleMember(detail, reason="generation")
         return None
 
     def put(self, command: PutGroup) -> Refused | None:
         """Replace a group's metadata. At the limit of groups, the oldest empty group is evicted."""
-        name, roster = command.name, command.roster
-        known = self.by_group.get(name, Roster())
-        growth = _size_of(roster)
+        name, metadata = command.name, command.metadata
+        known = self.by_group.get(name, GroupMetadata())
+        growth = _size_of(metadata)
         if command.removed is None:
             growth -= _size_of(known)
         else:  # a group may have thousands of members: size only those that change
             kept = dict(known.members)
             gone = [kept.pop(key) for key in command.removed if key in kept]
-            gone += (kept[key] for key in roster.members if key in kept)
+            gone += (kept[key] for key in metadata.members if key in kept)
             growth -= sum(row.size for row in gone)
-            kept.update(roster.members)
-            roster = replace(roster, members=kept)
+            kept.update(metadata.members)
+            metadata = replace(metadata, members=kept)
         if growth > 0 and self.size + growth > LIMITS["kafka_members"].most:
             return refusal("kafka_members", NEWEST_LEVEL, {})
         if name not in self.by_group and len(self.by_group) >= LIMITS["kafka_groups"].most:
             if not self._empty:
                 return refusal("kafka_groups", NEWEST_LEVEL, {})
             self.forget(next(iter(self._empty)))
-        self._set(name, roster, growth)
+        self._set(name, metadata, growth)
         return None
 
     def forget(self, group: str) -> bool:
         """Forget a group; return whether there was one."""
-        roster = self.by_group.pop(group, None)
+        metadata = self.by_group.pop(group, None)
         self._empty.pop(group, None)
-        self.size -= _size_of(roster) if roster is not None else 0
-        return roster is not None
+        self.size -= _size_of(metadata) if metadata is not None else 0
+        return metadata is not None
 
-    def load(self, rows: list[tuple[str, Roster]]) -> None:
-        for name, roster in rows:
+    def load(self, rows: list[tuple[str, GroupMetadata]]) -> None:
+        for name, metadata in rows:
             self.forget(name)
-            self._set(name, roster, _size_of(roster))
+            self._set(name, metadata, _size_of(metadata))
 
-    def _set(self, name: str, roster: Roster, growth: int) -> None:
+    def _set(self, name: str, metadata: GroupMetadata, growth: int) -> None:
         # Move it to the end of both dicts, so that a checkpoint keeps the order of empty groups.
         self.by_group.pop(name, None)
         self._empty.pop(name, None)
-        self.by_group[name] = roster
+        self.by_group[name] = metadata
         self.size += growth
-        if not roster.members:
+        if not metadata.members:
             self._empty[name] = None
 
 
-def roster_sections(rosters: Mapping[str, Roster]) -> Iterator[RosterRows]:
+def group_metadata_sections(
+    group_metadata: Mapping[str, GroupMetadata],
+) -> Iterator[GroupMetadataRows]:
     """Yield the checkpoint's sections, small enough to encode without blocking the event loop."""
-    rows: list[tuple[str, Roster]] = []
+    rows: list[tuple[str, GroupMetadata]] = []
     size = 0
-    for name, roster in rosters.items():
-        rows.append((name, roster))
-        size += len(name) + _size_of(roster)
+    for name, metadata in group_metadata.items():
+        rows.append((name, metadata))
+        size += len(name) + _size_of(metadata)
         if size >= _BYTES_PER_SECTION:
-            yield RosterRows(rows)
+            yield GroupMetadataRows(rows)
             rows, size = [], 0
     if rows:
-        yield RosterRows(rows)
+        yield GroupMetadataRows(rows)
 
 
-def _size_of(roster: Roster) -> int:
-    return sum(row.size for row in roster.members.values())
+def _size_of(metadata: GroupMetadata) -> int:
+    return sum(row.size for row in metadata.members.values())

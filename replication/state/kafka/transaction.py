@@ -1,4 +1,4 @@
-"""One open Kafka transaction, and its parts; `held.py` has the table of them."""
+"""One open Kafka transaction, and its parts; `open_transactions.py` has the table of them."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ import msgspec
 from msgspec.structs import replace
 
 from ...model.kafka_ids import is_later
-from ..commands import AppendBatch, CommitOffset, Part, Transact
+from ..commands import AppendBatch, CommitOffset, Transact, WriteId
 
-PART_BYTES = 256
+WRITE_BYTES = 256
 """Overhead counted for each part, so that many small ones are bounded too."""
 
 
-class Aside(NamedTuple):
+class StagedWrites(NamedTuple):
     """An open transaction's batches for one partition, spilled to a staging stream."""
 
-    side: int
+    staging_id: int
     summary: AppendBatch
     """The batches' totals as an append without a body, which the commit validates again."""
 
 
 class Commit(NamedTuple):
     command: Transact
-    sides: dict[str, int]
+    staging_ids: dict[str, int]
     """Staging stream ids by stream name, for those of the command's appends that are summaries."""
 
 
-class Held(msgspec.Struct, array_like=True, tag=31):
+class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
     """An open transaction; also a section of the checkpoint, from feature level 6 on."""
 
     producer_id: int
@@ -39,23 +39,23 @@ class Held(msgspec.Struct, array_like=True, tag=31):
     """Bytes in memory."""
     appends: list[AppendBatch] = []
     commits: list[CommitOffset] = []
-    refused: list[Part] = []
+    refused: list[WriteId] = []
     """Parts that were refused and not yet sent again; it cannot commit without them."""
     failure: tuple[int, str] | None = None
     """Kafka's error code and text for a permanently refused part; later parts get it too."""
-    asides: dict[str, Aside] = {}
+    staged: dict[str, StagedWrites] = msgspec.field(default_factory=dict, name="asides")
     """The partitions whose batches are in staging streams, by name."""
-    aside_bytes: int = 0
+    staged_bytes: int = msgspec.field(default=0, name="aside_bytes")
 
 
-def overtakes(refused: Iterable[Part], stream: str, sequence: int) -> bool:
+def overtakes(refused: Iterable[WriteId], stream: str, sequence: int) -> bool:
     """Return whether an earlier batch of the stream is among the refused parts."""
     firsts = (at for name, at in refused if name == stream and isinstance(at, int))
     return any(is_later(sequence, at) for at in firsts)
 
 
 def size_of(append: AppendBatch) -> int:
-    return PART_BYTES + len(append.body)
+    return WRITE_BYTES + len(append.body)
 
 
 def joined(summary: AppendBatch, append: AppendBatch) -> AppendBatch:

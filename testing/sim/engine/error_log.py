@@ -21,7 +21,7 @@ MAY_COMPLAIN_OF_ROT = (
 )
 
 
-class Complaints(logging.Handler):
+class ErrorLog(logging.Handler):
     """A log handler for unexplained errors: damage without rot is a bug, even if repaired."""
 
     def __init__(self, world: Cluster) -> None:
@@ -38,8 +38,8 @@ class Complaints(logging.Handler):
 
 @contextmanager
 def heard(world: Cluster) -> Iterator[None]:
-    """Route the nodes' logged errors to `Complaints`, and silence the rest: there is a trace."""
-    logger, handler = logging.getLogger(PACKAGE), Complaints(world)
+    """Route the nodes' logged errors to `ErrorLog`, and silence the rest: there is a trace."""
+    logger, handler = logging.getLogger(PACKAGE), ErrorLog(world)
     level, propagate = logger.level, logger.propagate
     logger.addHandler(handler)
     logger.setLevel(logging.ERROR)

@@ -18,7 +18,7 @@ import itertools
 from heapq import heappop, heappush
 from typing import Final
 
-TURN_US: Final = 1_000
+SLICE_US: Final = 1_000
 _CREDIT_US: Final = 2_000
 """Credit with which a client that was idle comes before all others."""
 REQUEST_US: Final = 100
@@ -49,13 +49,12 @@ class Share:
 
     def __init__(self) -> None:
         self.until_us = 0.0
-        """Virtual finish time of its requests, on the clock of `Turns`, if all have equal shares.
-        """
+        """Virtual finish time of its requests, by `TimeSlices`' clock, given equal shares."""
 
 
-class Turns:
+class TimeSlices:
     def __init__(self) -> None:
-        self._left_us = TURN_US
+        self._left_us = SLICE_US
         """Time left in this turn; negative if a request has borrowed from the following turns."""
         self._clock_us = 0.0
         """The virtual clock: the time that each always-busy client has had."""
@@ -81,9 +80,9 @@ class Turns:
             self._clock_us = max(self._clock_us, until_us - cost_us)
             self.spend(cost_us)
             return
-        turn = asyncio.get_running_loop().create_future()
-        heappush(self._waiting, (until_us, next(self._numbers), cost_us, turn))
-        await turn
+        granted = asyncio.get_running_loop().create_future()
+        heappush(self._waiting, (until_us, next(self._numbers), cost_us, granted))
+        await granted
 
     def spend(self, cost_us: int) -> None:
         """Count a cost that was not known in advance."""
@@ -94,15 +93,15 @@ class Turns:
 
     def _next(self) -> None:
         """Begin a new turn, now that the loop has run what else was due."""
-        self._left_us = min(self._left_us + TURN_US, TURN_US)
+        self._left_us = min(self._left_us + SLICE_US, SLICE_US)
         while self._waiting and self._left_us > 0:
-            until_us, _, cost_us, turn = heappop(self._waiting)
-            if not turn.done():
+            until_us, _, cost_us, granted = heappop(self._waiting)
+            if not granted.done():
                 # Clients with credit advance the clock too, or the others would starve.
                 slowly_us = self._clock_us + cost_us / (2 * len(self._waiting) + 2)
                 self._clock_us = max(slowly_us, until_us - cost_us)
                 self._left_us = max(self._left_us - cost_us, -DEBT_US_MAX)
-                turn.set_result(None)
-        self._is_running = self._left_us < TURN_US
+                granted.set_result(None)
+        self._is_running = self._left_us < SLICE_US
         if self._is_running:
             asyncio.get_running_loop().call_soon(self._next)

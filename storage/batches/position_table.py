@@ -1,7 +1,7 @@
 """Positions in the global order: the Raft entry, and the batch within it, that appended a record.
 
-A batch's header has one position (`place` in the code). A batch that compaction merged from several
-has a table of their positions in front of its body, and `CODEC_PLACED` added to its codec:
+A batch's header has one position. A batch that compaction merged from several
+has a table of their positions in front of its body, and `CODEC_POSITIONS` added to its codec:
 
     u32 size of the table │ msgpack [span, index minus the previous one, number, …] │ body
 
@@ -19,16 +19,16 @@ import msgspec
 from ..errors import CorruptBatch
 from ..filesystem import Buffer
 
-CODEC_PLACED: Final = 16
+CODEC_POSITIONS: Final = 16
 _SIZE_BYTES: Final = 4
 
-PlacedRun: TypeAlias = tuple[int, int, int]
+PositionRun: TypeAlias = tuple[int, int, int]
 """The offset before which a run of records ends, their Raft index, and their batch's number."""
 
 _decoder = msgspec.msgpack.Decoder(list[int])
 
 
-def with_places(runs: Iterable[PlacedRun], base_offset: int, body: bytes) -> bytes:
+def with_positions(runs: Iterable[PositionRun], base_offset: int, body: bytes) -> bytes:
     """Return `body` with the table of `runs` in front of it."""
     numbers: list[int] = []
     start, before = base_offset, 0
@@ -39,12 +39,12 @@ def with_places(runs: Iterable[PlacedRun], base_offset: int, body: bytes) -> byt
     return b"".join((len(table).to_bytes(_SIZE_BYTES, "little"), table, body))
 
 
-def without_places(body: Buffer) -> memoryview:
+def without_positions(body: Buffer) -> memoryview:
     """Return the records of a body that begins with a position table."""
     return memoryview(body)[_table_end(body) :]
 
 
-def decode_places(body: Buffer, base_offset: int, span: int) -> list[PlacedRun]:
+def decode_positions(body: Buffer, base_offset: int, span: int) -> list[PositionRun]:
     """Return the runs in a body's position table. Raises CorruptBatch."""
     try:
         numbers = _decoder.decode(memoryview(body)[_SIZE_BYTES : _table_end(body)])
@@ -52,7 +52,7 @@ def decode_places(body: Buffer, base_offset: int, span: int) -> list[PlacedRun]:
         raise CorruptBatch(None, 0, f"invalid position table: {error}") from error
     if len(numbers) % 3 or sum(numbers[::3]) != span or min(numbers[::3]) < 1:
         raise CorruptBatch(None, 0, f"position table does not cover the batch's {span} offsets")
-    runs: list[PlacedRun] = []
+    runs: list[PositionRun] = []
     end, index = base_offset, 0
     for at in range(0, len(numbers), 3):
         end, index = end + numbers[at], index + numbers[at + 1]

@@ -41,7 +41,7 @@ def in_words(error: BaseException) -> str:
     return str(error) or (places[-1].line if places else None) or "AssertionError"
 
 
-class Judge:
+class Checker:
     def __init__(
         self,
         cluster: Cluster,

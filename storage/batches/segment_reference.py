@@ -1,4 +1,4 @@
-"""A link: a batch that references one segment of a staging stream (`side` in the code).
+"""A segment reference: a batch that stands for one segment of a staging stream.
 
 It has no records, a `span` of as many offsets as that segment has, and codec 9. Its body is two
 little-endian u64: the staging stream's id, and the segment's base offset there. A link is alone in
@@ -13,52 +13,52 @@ from typing import Final
 
 from ..errors import CorruptBatch
 from .batch import Batch, build_batch
-from .codec import CODEC_LINK
+from .codec import CODEC_REFERENCE
 
 _BODY: Final = struct.Struct("<QQ")
 
 
-def link_body(side: int, start: int) -> bytes:
-    return _BODY.pack(side, start)
+def reference_body(staging_id: int, start: int) -> bytes:
+    return _BODY.pack(staging_id, start)
 
 
-def is_link(batch: Batch) -> bool:
-    return batch.codec == CODEC_LINK and not batch.count
+def is_reference(batch: Batch) -> bool:
+    return batch.codec == CODEC_REFERENCE and not batch.count
 
 
-def source_of(link: Batch) -> tuple[int, int]:
+def source_of(reference: Batch) -> tuple[int, int]:
     """Return the id of the link's staging stream, and the offset of its first record there."""
-    side, start = _BODY.unpack(link.body)
-    return side, start
+    staging_id, start = _BODY.unpack(reference.body)
+    return staging_id, start
 
 
-def in_place_of(link: Batch, batch: Batch, chain: bytes) -> Batch:
+def rebased_to(reference: Batch, batch: Batch, chain: bytes) -> Batch:
     """Return a staged batch as if the link's entry had appended it."""
     return build_batch(
         batch.body,
         count=batch.count,
-        base_offset=link.base_offset + batch.base_offset - source_of(link)[1],
-        timestamp=link.timestamp,
-        max_timestamp=max(link.timestamp, batch.max_timestamp),
-        term=link.term,
-        index=link.index,
+        base_offset=reference.base_offset + batch.base_offset - source_of(reference)[1],
+        timestamp=reference.timestamp,
+        max_timestamp=max(reference.timestamp, batch.max_timestamp),
+        term=reference.term,
+        index=reference.index,
         chain=chain,
         codec=batch.codec,
-        number=link.number,
+        number=reference.number,
     )
 
 
-def resolved(link: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
+def resolved(reference: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
     """Yield the staged segment's `batches` at the link's offsets, each with the link's chain.
 
     Raises CorruptBatch if they do not fill its span.
     """
-    due = link.base_offset
+    due = reference.base_offset
     for batch in batches:
-        placed = in_place_of(link, batch, link.chain)
+        placed = rebased_to(reference, batch, reference.chain)
         if placed.base_offset != due:
             break
         due = placed.next_offset
         yield placed
-    if due != link.next_offset:
+    if due != reference.next_offset:
         raise CorruptBatch(None, 0, f"staging stream is missing the record for offset {due}")

@@ -6,12 +6,12 @@ import time
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ..requests.admission.audit import DONE, Act, bounded, log
+from ..requests.admission.audit import DONE, AuditEvent, bounded, log
 from .calls import Call, address_of
 from .protocol.fields import Values
 from .protocol.messages import Message
 
-_ACTS: Final = (
+_AUDITED: Final = (
     "CreateTopics",
     "DeleteTopics",
     "DeleteRecords",
@@ -23,17 +23,17 @@ _ACTS: Final = (
 )
 
 
-async def note_act(call: Call, message: Message, answer: Values) -> None:
+async def audit_request(call: Call, message: Message, response: Values) -> None:
     """Record an administrative request in `_audit`; if all of it failed, with its first error."""
     context = call.broker.context
     if (
-        message.name not in _ACTS
+        message.name not in _AUDITED
         or context.access.is_open
         or call.fields.get("only_check")
         or not call.broker.is_leading  # then nothing was done
     ):
         return
-    errors = list(_errors(answer))
+    errors = list(_errors(response))
     outcome = DONE if not all(errors) else f"Kafka's error {errors[0]}"
     who, request = call.caller.name, f"Kafka {message.name}"
     if outcome == DONE or context.audit.is_news(who, f"{request} {outcome}"):
@@ -48,7 +48,7 @@ async def note_creation(call: Call, topics: list[str]) -> None:
 
 async def _note(call: Call, request: str, body: Values, outcome: str) -> None:
     context = call.broker.context
-    act = Act(
+    event = AuditEvent(
         time.time_ns() // 1_000_000,
         call.caller.name,
         address_of(call.transport),
@@ -58,18 +58,18 @@ async def _note(call: Call, request: str, body: Values, outcome: str) -> None:
         context.request_id(None),
         context.config.id,
     )
-    log(act)
-    await context.audit.note(context.live_replica(), act)
+    log(event)
+    await context.audit.note(context.live_replica(), event)
 
 
-def _errors(answer: Any) -> Iterator[int]:
+def _errors(response: Any) -> Iterator[int]:
     """Yield Kafka's error code for each item of a response; 0 means success."""
-    if isinstance(answer, list):
-        for each in answer:
+    if isinstance(response, list):
+        for each in response:
             yield from _errors(each)
-    elif isinstance(answer, dict):
-        inner = [each for each in answer.values() if isinstance(each, list)]
-        if answer.get("error") or not inner:
-            yield answer.get("error", 0)
+    elif isinstance(response, dict):
+        inner = [each for each in response.values() if isinstance(each, list)]
+        if response.get("error") or not inner:
+            yield response.get("error", 0)
         else:
             yield from _errors(inner)

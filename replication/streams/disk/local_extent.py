@@ -11,13 +11,13 @@ from cute_logger.storage.segments.names import SegmentName
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class LocalExtent:
     """The extent of this node's own log of a stream."""
 
     state: LogState
     digest: bytes
     """Digest of the log's newest batch."""
-    links: Mapping[int, bytes] = field(default_factory=dict)
+    chains: Mapping[int, bytes] = field(default_factory=dict)
     """Chain digest that the next batch has to carry, by the end offset of a kept segment."""
 
     @property
@@ -27,9 +27,9 @@ class Held:
         return self.digest if is_known else None
 
 
-def kept_ends(wanted: LogState, held: LogState) -> list[int]:
+def kept_ends(wanted: LogState, local: LogState) -> list[int]:
     """Return the offsets at which a kept segment is followed by one that has to be fetched."""
-    here, ends, is_kept = segment_sizes(held), list[int](), False
+    here, ends, is_kept = segment_sizes(local), list[int](), False
     for name, size in segment_sizes(wanted).items():
         is_next_kept = here.get(name) == size
         if is_kept and not is_next_kept:

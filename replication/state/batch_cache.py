@@ -16,13 +16,13 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ...storage.batches.batch import Batch
-from ...storage.batches.link import is_link
+from ...storage.batches.segment_reference import is_reference
 
 OBJECTS_BYTES = 450
 """Memory overhead of a batch's Python objects; a stretch has the same overhead once more."""
 
 
-class Recent:
+class BatchCache:
     """The batch cache: each stream's newest batches, and batches recently read from files.
 
     A batch is never evicted before it is in its stream's file, even if that exceeds the budget, so
@@ -159,7 +159,9 @@ class Recent:
         found: list[Batch] = []
         size = 0
         for batch in from_offset(batches, offset):
-            if not batch.count and is_link(batch):  # checking `count` first saves a call per batch
+            if not batch.count and is_reference(
+                batch
+            ):  # checking `count` first saves a call per batch
                 return found or None
             size += batch.size
             if found and size > bytes_max:

@@ -26,7 +26,7 @@ ByNode: TypeAlias = Mapping[str, Served]
 """The part of a stream that each node serves, by the node's name."""
 
 
-def judge(seen: Observations, contents: Mapping[str, ByNode], own: str) -> list[Violation]:
+def check_history(seen: Observations, contents: Mapping[str, ByNode], own: str) -> list[Violation]:
     """Compare with the records of those streams whose contents are given.
 
     The stream `own` is written by these clients alone: it has nothing that they did not send.

@@ -39,23 +39,31 @@ from ..commands import (
     EndTransaction,
     HoldBatch,
     HoldOffsets,
-    Part,
     RefuseParts,
     Transact,
+    WriteId,
 )
 from ..dedupe import Appended
 from ..producers import ProducerTable, TransactionState
 from ..stream import Stream
-from .parts import PART_BYTES, Aside, Commit, Held, joined, overtakes, size_of
-from .rosters import RosterTable
+from .group_metadata import GroupMetadataTable
+from .transaction import (
+    WRITE_BYTES,
+    Commit,
+    OpenTransaction,
+    StagedWrites,
+    joined,
+    overtakes,
+    size_of,
+)
 
 MEMORY_BYTES = 4 << 20
 """Size of a transaction beyond which batches spill to staging streams."""
 BATCHES_SHARE = 0.75
 """Share of all transactions' memory beyond which batches spill; offsets cannot spill."""
-HELD_BYTES_MAX = 8 << 20
+TRANSACTION_BYTES_MAX = 8 << 20
 """Maximum size of a transaction in memory, where its offsets must stay."""
-SIDE_RECORDS_MAX = 2**31
+STAGING_RECORDS_MAX = 2**31
 """Maximum number of records in a staging stream; a batch counts them in 32 bits."""
 REFUSED_MAX = 1_000
 """Maximum number of refused parts that a transaction may retry; with more it fails."""
@@ -63,11 +71,11 @@ TIMEOUT_MS = 60_000
 """Transaction timeout of a producer that registered below feature level 6."""
 
 
-WriteAside: TypeAlias = Callable[[int | None, AppendBatch, int, int], int]
+WriteStaged: TypeAlias = Callable[[int | None, AppendBatch, int, int], int]
 """Appends to the given staging stream, or a new one, at a Raft index and term; returns its id."""
 
 
-class HeldTable:
+class OpenTransactionTable:
     """The uncommitted writes and offsets of all open Kafka transactions, by producer id.
 
     A producer has at most one open transaction, and `size` is the sum of their sizes in memory.
@@ -79,16 +87,16 @@ class HeldTable:
         self,
         streams: Mapping[str, Stream],
         producers: ProducerTable,
-        rosters: RosterTable,
-        write_aside: WriteAside,
-        on_sides_dropped: Callable[[], None],
+        group_metadata: GroupMetadataTable,
+        write_staged: WriteStaged,
+        on_staging_dropped: Callable[[], None],
     ) -> None:
         self._streams = streams
         self._producers = producers
-        self._rosters = rosters
-        self._write_aside = write_aside
-        self._on_sides_dropped = on_sides_dropped
-        self.by_producer: dict[int, Held] = {}
+        self._group_metadata = group_metadata
+        self._write_staged = write_staged
+        self._on_staging_dropped = on_staging_dropped
+        self.by_producer: dict[int, OpenTransaction] = {}
         self.size = 0
         """Bytes of all open transactions in memory."""
         self.due_at = math.inf
@@ -101,31 +109,39 @@ class HeldTable:
         return is_open and holder[0] not in self.by_producer
 
     def appends_of(self, producer_id: int) -> list[AppendBatch]:
-        held = self.by_producer.get(producer_id)
-        return held.appends if held is not None else []
+        transaction = self.by_producer.get(producer_id)
+        return transaction.appends if transaction is not None else []
 
-    def asides_of(self, producer_id: int) -> Mapping[str, Aside]:
-        held = self.by_producer.get(producer_id)
-        return held.asides if held is not None else {}
+    def staged_of(self, producer_id: int) -> Mapping[str, StagedWrites]:
+        transaction = self.by_producer.get(producer_id)
+        return transaction.staged if transaction is not None else {}
 
-    def side_ids(self) -> set[int]:
-        return {each.side for held in self.by_producer.values() for each in held.asides.values()}
+    def staging_ids(self) -> set[int]:
+        return {
+            each.staging_id
+            for transaction in self.by_producer.values()
+            for each in transaction.staged.values()
+        }
 
-    def goes_aside(self, producer_id: int, append: AppendBatch) -> bool:
+    def must_stage(self, producer_id: int, append: AppendBatch) -> bool:
         """Return whether the batch would be written to a staging stream, and so take no memory."""
-        held = self.by_producer.get(producer_id)
-        if held is not None and append.stream in held.asides:
+        transaction = self.by_producer.get(producer_id)
+        if transaction is not None and append.stream in transaction.staged:
             return True
-        return self._is_crowded(held, size_of(append))
+        return self._is_crowded(transaction, size_of(append))
 
-    def _is_crowded(self, held: Held | None, more: int = 0) -> bool:
+    def _is_crowded(self, transaction: OpenTransaction | None, more: int = 0) -> bool:
         # Waiting for memory instead could deadlock: no transaction commits without its batch.
         is_shared_out = self.size + more > BATCHES_SHARE * LIMITS["kafka_transactions"].most
-        return is_shared_out or (held.size if held else 0) + more > MEMORY_BYTES
+        return is_shared_out or (transaction.size if transaction else 0) + more > MEMORY_BYTES
 
     def offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""
-        return {(c.group, c.stream) for held in self.by_producer.values() for c in held.commits}
+        return {
+            (c.group, c.stream)
+            for transaction in self.by_producer.values()
+            for c in transaction.commits
+        }
 
     def _refusal_of_room(self, size: int) -> Refused | None:
         """Refuse `size` more bytes if they do not fit in memory until other transactions end."""
@@ -139,19 +155,19 @@ class HeldTable:
         """Hold a batch, unless it is a duplicate. `now` is the log time."""
         holder, append = command.producer, command.append
         stream = self._streams.get(append.stream)
-        if (refused := self._refusal_of_part(holder)) is not None:
+        if (refused := self._refusal_of_write(holder)) is not None:
             return refused
         if stream is None:
             return unknown_stream(append.stream)
         producer, stamp = self._producers[holder[0]], (*holder, command.sequence)
         if not producer.timeout_ms:  # its sequences so far were in a leader's memory
             producer.gaps_before = max(producer.gaps_before, 1)
-        repeat = self._producers.kafka_repeat(stamp, stream.id, append.count)
-        if isinstance(repeat, Refused):
-            return repeat
-        if repeat is not None and repeat.index <= producer.gaps_before:
+        duplicate = self._producers.kafka_duplicate(stamp, stream.id, append.count)
+        if isinstance(duplicate, Refused):
+            return duplicate
+        if duplicate is not None and duplicate.index <= producer.gaps_before:
             return OutOfOrderSequence(f"sequence {command.sequence} was aborted")
-        if repeat is None:
+        if duplicate is None:
             known = self.by_producer.get(holder[0])
             if known and overtakes(known.refused, append.stream, command.sequence):
                 return OutOfOrderSequence("a batch before it has to come again")
@@ -161,42 +177,51 @@ class HeldTable:
                 return refused
             sent = Appended(-1, append.count, 0, term, index, append.digest, now, holder[1])
             self._producers.remember(stamp, stream.id, sent, now)
-        self._redeem(holder[0], {(append.stream, command.sequence)})
+        self._clear_refused(holder[0], {(append.stream, command.sequence)})
         return None
 
     def _keep(
         self, holder: tuple[int, int], append: AppendBatch, index: int, term: int, now: int
     ) -> Refused | None:
         """Add a batch to its transaction, in memory or in a staging stream."""
-        aside = self.asides_of(holder[0]).get(append.stream)
-        if append.count + (aside.summary.count if aside else 0) > SIDE_RECORDS_MAX:
-            return _too_large("records in one partition", SIDE_RECORDS_MAX)
-        goes_aside = self.goes_aside(holder[0], append)
-        held = self._take(holder, size_of(append), now, goes_aside=goes_aside)
-        if isinstance(held, Refused):
-            return held
-        if aside is not None:
-            self._put_aside(held, append, index, term)
+        staged_writes = self.staged_of(holder[0]).get(append.stream)
+        if (
+            append.count + (staged_writes.summary.count if staged_writes else 0)
+            > STAGING_RECORDS_MAX
+        ):
+            return _too_large("records in one partition", STAGING_RECORDS_MAX)
+        must_stage = self.must_stage(holder[0], append)
+        transaction = self._take(holder, size_of(append), now, must_stage=must_stage)
+        if isinstance(transaction, Refused):
+            return transaction
+        if staged_writes is not None:
+            self._stage(transaction, append, index, term)
             return None
-        held.appends.append(append)
-        while held.appends and self._is_crowded(held):
+        transaction.appends.append(append)
+        while transaction.appends and self._is_crowded(transaction):
             sizes = Counter[str]()
-            for each in held.appends:
+            for each in transaction.appends:
                 sizes[each.stream] += size_of(each)
             ((largest, _),) = sizes.most_common(1)
-            for each in held.appends:
+            for each in transaction.appends:
                 if each.stream == largest:
-                    self._put_aside(held, each, index, term)
-            held.appends = [each for each in held.appends if each.stream != largest]
+                    self._stage(transaction, each, index, term)
+            transaction.appends = [each for each in transaction.appends if each.stream != largest]
         return None
 
-    def _put_aside(self, held: Held, append: AppendBatch, index: int, term: int) -> None:
-        aside = held.asides.get(append.stream)
-        side = self._write_aside(aside.side if aside else None, append, index, term)
-        summary = joined(aside.summary, append) if aside else replace(append, body=b"")
-        held.asides[append.stream] = Aside(side, summary)
-        held.aside_bytes += size_of(append)
-        held.size -= size_of(append)
+    def _stage(
+        self, transaction: OpenTransaction, append: AppendBatch, index: int, term: int
+    ) -> None:
+        staged_writes = transaction.staged.get(append.stream)
+        staging_id = self._write_staged(
+            staged_writes.staging_id if staged_writes else None, append, index, term
+        )
+        summary = (
+            joined(staged_writes.summary, append) if staged_writes else replace(append, body=b"")
+        )
+        transaction.staged[append.stream] = StagedWrites(staging_id, summary)
+        transaction.staged_bytes += size_of(append)
+        transaction.size -= size_of(append)
         self.size -= size_of(append)
 
     def hold_offsets(self, command: HoldOffsets, now: int) -> Refused | None:
@@ -205,15 +230,17 @@ class HeldTable:
         The committing member is validated now, and not again at the commit: a member that takes
         over its partitions meanwhile waits for the transaction to end (KIP-447).
         """
-        refused, size = self._refusal_of_part(command.producer), 0
+        refused, size = self._refusal_of_write(command.producer), 0
         for commit in command.commits:
-            refused = refused or self._rosters.refusal_of(commit.group, commit.committer)
-            size += PART_BYTES + len(commit.group) + len(commit.stream) + len(commit.metadata)
-        held = refused or self._take(command.producer, size, now)
-        if isinstance(held, Refused):
-            return held
-        held.commits += (replace(commit, committer=None) for commit in command.commits)
-        self._redeem(held.producer_id, {(each.group, each.stream) for each in command.commits})
+            refused = refused or self._group_metadata.refusal_of(commit.group, commit.committer)
+            size += WRITE_BYTES + len(commit.group) + len(commit.stream) + len(commit.metadata)
+        transaction = refused or self._take(command.producer, size, now)
+        if isinstance(transaction, Refused):
+            return transaction
+        transaction.commits += (replace(commit, committer=None) for commit in command.commits)
+        self._clear_refused(
+            transaction.producer_id, {(each.group, each.stream) for each in command.commits}
+        )
         return None
 
     def refuse(self, command: RefuseParts, now: int) -> None:
@@ -221,45 +248,49 @@ class HeldTable:
         holder = command.producer
         state = self._producers.transaction(holder)
         if state is TransactionState.COMMITTED and all(
-            self._was_held(holder[0], part) for part in command.parts
+            self._was_accepted(holder[0], write) for write in command.parts
         ):
             return  # late duplicates from the committed transaction
         if state is TransactionState.OPEN:
-            self._producers[holder[0]].has_parts = True
-        if self._refusal_of_part(holder) is not None:
+            self._producers[holder[0]].has_writes = True
+        if self._refusal_of_write(holder) is not None:
             return
         known = self.by_producer.get(holder[0])
         fresh = set(command.parts).difference(known.refused if known else ())  # retries are free
-        size = sum(PART_BYTES + len(name) + len(str(place)) for name, place in fresh)
-        held = self._take(holder, size, now, spare=1 << 20)
-        if not (isinstance(held, Refused) or command.is_final):
-            held.refused = list(dict.fromkeys((*held.refused, *command.parts)))
-            if len(held.refused) <= REFUSED_MAX:
+        size = sum(WRITE_BYTES + len(name) + len(str(place)) for name, place in fresh)
+        transaction = self._take(holder, size, now, spare=1 << 20)
+        if not (isinstance(transaction, Refused) or command.is_final):
+            transaction.refused = list(dict.fromkeys((*transaction.refused, *command.parts)))
+            if len(transaction.refused) <= REFUSED_MAX:
                 return
         # It cannot commit, so free its parts. If the error does not fit in memory, it is lost.
         self._producers.mark(holder, TransactionState.OPEN, now)
         self.drop(holder[0])
-        size = PART_BYTES + len(command.error[1])
+        size = WRITE_BYTES + len(command.error[1])
         if self._refusal_of_room(size) is None:
-            self.load(Held(holder[0], self._end_of(holder, now), size, failure=command.error))
+            self.load(
+                OpenTransaction(holder[0], self._end_of(holder, now), size, failure=command.error)
+            )
 
-    def _was_held(self, producer_id: int, part: Part) -> bool:
+    def _was_accepted(self, producer_id: int, write: WriteId) -> bool:
         """Return whether the part is a batch whose sequence has already been accepted."""
-        stream, sequence = self._streams.get(part[0]), part[1]
+        stream, sequence = self._streams.get(write[0]), write[1]
         if stream is None or not isinstance(sequence, int):
             return False
         sent = self._producers[producer_id].streams.get(stream.id)
         return sent is not None and not is_later(sequence, sent[-1][0])
 
-    def _refusal_of_part(self, holder: tuple[int, int]) -> Refused | None:
+    def _refusal_of_write(self, holder: tuple[int, int]) -> Refused | None:
         state = self._producers.transaction(holder)
         if state is not TransactionState.OPEN:
             return state if isinstance(state, Refused) else None
-        held = self.by_producer.get(holder[0])
-        if held is None:
+        transaction = self.by_producer.get(holder[0])
+        if transaction is None:
             return ProducerExpired("its transaction is lost: begin it again")
-        if held.failure is not None:
-            return TransactionEnded(held.failure[1], state=state.name, error=held.failure[0])
+        if transaction.failure is not None:
+            return TransactionEnded(
+                transaction.failure[1], state=state.name, error=transaction.failure[0]
+            )
         return None
 
     def _take(
@@ -269,43 +300,46 @@ class HeldTable:
         now: int,
         *,
         spare: int = 0,
-        goes_aside: bool = False,
-    ) -> Held | Refused:
+        must_stage: bool = False,
+    ) -> OpenTransaction | Refused:
         """Add `size` bytes to the transaction, opening it if necessary, and return it.
 
         `spare` is the number of bytes by which all transactions may exceed their limit. With
-        `goes_aside` the caller spills batches next, so the memory limits do not apply.
+        `must_stage` the caller spills batches next, so the memory limits do not apply.
         """
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
-        held = self.by_producer[holder[0]] if is_open else None
-        in_memory, most = size + (held.size if held else 0), LIMITS["kafka_transaction"].most
-        if in_memory + (held.aside_bytes if held else 0) > most:
+        transaction = self.by_producer[holder[0]] if is_open else None
+        in_memory, most = (
+            size + (transaction.size if transaction else 0),
+            LIMITS["kafka_transaction"].most,
+        )
+        if in_memory + (transaction.staged_bytes if transaction else 0) > most:
             return _too_large("bytes", most)
-        if not goes_aside:
-            if in_memory > HELD_BYTES_MAX:
-                return _too_large("bytes with its offsets in memory", HELD_BYTES_MAX)
+        if not must_stage:
+            if in_memory > TRANSACTION_BYTES_MAX:
+                return _too_large("bytes with its offsets in memory", TRANSACTION_BYTES_MAX)
             if (refused := self._refusal_of_room(size - spare)) is not None:
                 return refused
-        held = held or self._open(holder, now)
+        transaction = transaction or self._open(holder, now)
         if size:
-            self._producers[holder[0]].has_parts = True
-        held.size += size
+            self._producers[holder[0]].has_writes = True
+        transaction.size += size
         self.size += size
-        return held
+        return transaction
 
-    def _open(self, holder: tuple[int, int], now: int) -> Held:
+    def _open(self, holder: tuple[int, int], now: int) -> OpenTransaction:
         self._producers.mark(holder, TransactionState.OPEN, now)
-        self.load(Held(holder[0], self._end_of(holder, now)))
+        self.load(OpenTransaction(holder[0], self._end_of(holder, now)))
         return self.by_producer[holder[0]]
 
     def _end_of(self, holder: tuple[int, int], now: int) -> int:
         return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
 
-    def _redeem(self, producer_id: int, parts: set[Part]) -> None:
+    def _clear_refused(self, producer_id: int, writes: set[WriteId]) -> None:
         """Note that these parts are held now, in case they were refused before."""
-        held = self.by_producer.get(producer_id)
-        if held is not None and held.refused:
-            held.refused = [part for part in held.refused if part not in parts]
+        transaction = self.by_producer.get(producer_id)
+        if transaction is not None and transaction.refused:
+            transaction.refused = [write for write in transaction.refused if write not in writes]
 
     # ---- commit and abort
 
@@ -319,8 +353,8 @@ class HeldTable:
             self._open(holder, now)  # it has no parts
         elif command.commits and state is TransactionState.COMMITTED:
             return None  # a retry after a lost response
-        held = self.drop(holder[0])
-        self._producers[holder[0]].has_parts = False
+        transaction = self.drop(holder[0])
+        self._producers[holder[0]].has_writes = False
         if not command.commits:
             # Some clients advance their sequence for batches that were refused or never sent.
             refused = self._producers.mark(holder, TransactionState.ABORTED, now)
@@ -328,56 +362,58 @@ class HeldTable:
                 self._producers[holder[0]].gaps_before = index
             return refused
         # If it is empty and began under an earlier leader, its parts may never have been logged.
-        if held is None or not (held.size or held.asides or command.is_begun):
+        if transaction is None or not (transaction.size or transaction.staged or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
-        if held.failure is not None or held.refused:
+        if transaction.failure is not None or transaction.refused:
             detail = "a part of it was refused, and did not come again"
             return TransactionEnded(detail, state=state.name)
         at = command.timestamp
-        summaries = [each.summary for each in held.asides.values()]
-        appends = [replace(each, timestamp=at) for each in (*held.appends, *summaries)]
-        commits = [replace(each, timestamp=at) for each in held.commits]
-        sides = {name: each.side for name, each in held.asides.items()}
-        return Commit(Transact(appends, commits, None, b"", at, producer=holder), sides)
+        summaries = [each.summary for each in transaction.staged.values()]
+        appends = [replace(each, timestamp=at) for each in (*transaction.appends, *summaries)]
+        commits = [replace(each, timestamp=at) for each in transaction.commits]
+        staging_ids = {name: each.staging_id for name, each in transaction.staged.items()}
+        return Commit(Transact(appends, commits, None, b"", at, producer=holder), staging_ids)
 
     def expire(self, now: int) -> None:
         """Drop the transactions that have timed out at log time `now`."""
-        for held in [each for each in self.by_producer.values() if each.ends_at <= now]:
-            self.drop(held.producer_id)
+        for transaction in [each for each in self.by_producer.values() if each.ends_at <= now]:
+            self.drop(transaction.producer_id)
         self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
 
     def lose_without_stream(self) -> None:
         """Drop the transactions that use a deleted stream, whose sequences were deleted with it."""
-        for held in list(self.by_producer.values()):
-            named = {each.stream for each in held.appends} | {each.stream for each in held.commits}
-            if not all(name in self._streams for name in (*named, *held.asides)):
-                self.drop(held.producer_id)
+        for transaction in list(self.by_producer.values()):
+            named = {each.stream for each in transaction.appends} | {
+                each.stream for each in transaction.commits
+            }
+            if not all(name in self._streams for name in (*named, *transaction.staged)):
+                self.drop(transaction.producer_id)
 
     def lose_all(self) -> None:
         """Drop every open transaction, since this data may lack some of its parts."""
         for producer_id in list(self.by_producer):
             self.drop(producer_id)
 
-    def drop(self, producer_id: int) -> Held | None:
-        held = self.by_producer.pop(producer_id, None)
-        self.size -= held.size if held is not None else 0
-        if held is not None and held.asides:
-            self._on_sides_dropped()
-        return held
+    def drop(self, producer_id: int) -> OpenTransaction | None:
+        transaction = self.by_producer.pop(producer_id, None)
+        self.size -= transaction.size if transaction is not None else 0
+        if transaction is not None and transaction.staged:
+            self._on_staging_dropped()
+        return transaction
 
     # ---- the checkpoint
 
-    def dump(self) -> list[Held]:
+    def dump(self) -> list[OpenTransaction]:
         return [
-            replace(each, appends=[*each.appends], commits=[*each.commits], asides={**each.asides})
+            replace(each, appends=[*each.appends], commits=[*each.commits], staged={**each.staged})
             for each in self.by_producer.values()
         ]
 
-    def load(self, held: Held) -> None:
-        self.drop(held.producer_id)
-        self.by_producer[held.producer_id] = held
-        self.size += held.size
-        self.due_at = min(self.due_at, held.ends_at)
+    def load(self, transaction: OpenTransaction) -> None:
+        self.drop(transaction.producer_id)
+        self.by_producer[transaction.producer_id] = transaction
+        self.size += transaction.size
+        self.due_at = min(self.due_at, transaction.ends_at)
 
 
 def _too_large(things: str, most: int) -> LimitReached:

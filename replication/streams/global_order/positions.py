@@ -11,7 +11,7 @@ from cute_logger.storage.batches.batch import Batch
 from ...state.stream import Stream
 
 
-class Place(NamedTuple):
+class GlobalPosition(NamedTuple):
     """A position in the global order: just before the record that has these numbers.
 
     Batches from below feature level 6 all have the number 0, and so are ordered by stream id.
@@ -51,24 +51,26 @@ class Bracket(NamedTuple):
         return Spot(self.low, self.index_below, self.index_above)
 
 
-def bracket_of(stream: Stream, place: Place, newest: Sequence[Batch], applied: int) -> Bracket:
+def bracket_of(
+    stream: Stream, position: GlobalPosition, newest: Sequence[Batch], applied: int
+) -> Bracket:
     """Bracket the position using only memory: the segment table and the `newest` batches.
 
     `applied` is the Raft index that the stream's state reflects.
     """
     start, end, last = stream.log_start_offset, stream.next_offset, stream.segments.last_index
-    if last < place.entry:
+    if last < position.entry:
         return Bracket(end, end, last, applied + 1)
-    if place <= Place(stream.first_index):
+    if position <= GlobalPosition(stream.first_index):
         return Bracket(start, start, 0, stream.first_index)
     bracket = Bracket(start, end, 0, last)
-    at = bisect_left(newest, place[:3], key=lambda batch: (batch.index, batch.number, stream.id))
+    at = bisect_left(newest, position[:3], key=lambda batch: (batch.index, batch.number, stream.id))
     for batch in newest[at - 1] if at else None, newest[at] if at < len(newest) else None:
         if batch is not None:
-            bracket = _narrowed(bracket, batch, stream.id, place)
+            bracket = _narrowed(bracket, batch, stream.id, position)
     if bracket.low < bracket.high:
         for row in stream.segments:
-            if row.last_index >= place.entry:
+            if row.last_index >= position.entry:
                 break
             if row.end_offset > bracket.low:
                 bracket = bracket._replace(low=row.end_offset, index_below=row.last_index)
@@ -76,7 +78,7 @@ def bracket_of(stream: Stream, place: Place, newest: Sequence[Batch], applied: i
 
 
 def closed(
-    bracket: Bracket, stream_id: int, place: Place, batch_at: Callable[[int], Batch]
+    bracket: Bracket, stream_id: int, position: GlobalPosition, batch_at: Callable[[int], Batch]
 ) -> Bracket:
     """Narrow the bracket down to one offset. Raises what `batch_at` raises.
 
@@ -91,22 +93,22 @@ def closed(
         elif misses >= 2:
             guess = width // 2
         else:
-            guess = width * (place.entry - below) // max(1, above - below + 1)
+            guess = width * (position.entry - below) // max(1, above - below + 1)
         batch = batch_at(low + max(0, min(guess, width - 1)))
-        bracket = _narrowed(bracket, batch, stream_id, place)
+        bracket = _narrowed(bracket, batch, stream_id, position)
         misses = misses + 1 if 2 * (bracket.high - bracket.low) > width else 0
     return bracket
 
 
-def _narrowed(bracket: Bracket, batch: Batch, stream_id: int, place: Place) -> Bracket:
+def _narrowed(bracket: Bracket, batch: Batch, stream_id: int, position: GlobalPosition) -> Bracket:
     low, high, below, above = bracket
     start = batch.base_offset
     for end, index, number in batch.places():
         own = index, number, stream_id
-        if own < place[:3]:
+        if own < position[:3]:
             split = end
         else:
-            split = max(start, min(place.offset, end)) if own == place[:3] else start
+            split = max(start, min(position.offset, end)) if own == position[:3] else start
         if split > max(start, low):
             low, below = split, index
         if split < min(end, high):

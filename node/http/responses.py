@@ -33,7 +33,7 @@ _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
 
 
-def answer(request: Request, body: object, status: int = 200) -> web.Response:
+def respond(request: Request, body: object, status: int = 200) -> web.Response:
     """Return `body` as JSON or msgpack, whichever the client prefers."""
     if prefers_msgpack(request):
         return web.Response(body=_to_msgpack(body), status=status, content_type=MSGPACK)
@@ -161,7 +161,7 @@ async def deliver_records(
     more = max(0, min(len(data), BATCH_BYTES_MAX) - held_bytes)
     try:
         if more:
-            context.answers.take(more, more)
+            context.responses.take(more, more)
     except Problem:
         if may_refuse:
             raise
@@ -172,7 +172,7 @@ async def deliver_records(
         )
         await deliver(request, response)
     finally:
-        context.answers.give_back(more)
+        context.responses.give_back(more)
     return response
 
 
