@@ -72,7 +72,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
 
     def __init__(
         self,
-        urls: Sequence[str] | str,
+        urls: Sequence[str] | str | None = None,
         *,
         token: str | None = None,
         ca: str | PathLike[str] | None = None,
@@ -82,6 +82,9 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         CUTE_SERVER; one reachable node is enough. `token` is the access token, by default the
         variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that use TLS, needed if the
         system does not trust it; with `ca`, HOST:PORT means https.
+
+        Without `urls` the client finds the cluster as `cute` does: the nodes in the variable
+        CUTE_SERVER, or else those of `cute up`, and `ca` defaults to the variable CUTE_CA.
         """
         super().__init__(urls, token=token, ca=ca, timeout=timeout)
         self._pool = ProducerPool(self._register)

@@ -12,6 +12,7 @@ from os import PathLike
 from threading import get_ident
 from time import monotonic
 
+from .arguments import checked_stream
 from .errors import ClientUnusable
 from .producer.sent_future import SentFuture
 from .record import Record
@@ -20,7 +21,7 @@ from .sync_client import Client
 KEPT_S = 3600.0
 """Longest time that buffered records wait for an unreachable cluster."""
 LINGER_MS = 100
-TELL_EVERY_S = 60.0
+REPORT_EVERY_S = 60.0
 
 
 class _Outcome(SentFuture[int]):
@@ -45,20 +46,20 @@ class LogHandler(logging.Handler):
 
     def __init__(
         self,
-        urls: Sequence[str] | str,
-        stream: str,
+        urls: Sequence[str] | str | None = None,
+        stream: str | None = None,
         *,
         token: str | None = None,
         ca: str | PathLike[str] | None = None,
         buffer_bytes: int = 8 * 1024 * 1024,
     ) -> None:
-        """`urls`, `token` and `ca` are as in `Client`."""
-        super().__init__()
-        self._stream = stream
+        """`stream` is required. `urls`, `token` and `ca` are as in `Client`."""
+        self._stream = stream = checked_stream(stream)
         self._client = client = Client(urls, token=token, ca=ca)
         self._producer = client.producer(
             stream, linger_ms=LINGER_MS, buffer_bytes=buffer_bytes, timeout=KEPT_S
         )
+        super().__init__()  # last: `logging` closes every handler at exit, even a half-made one
         # Drop what the client's own thread logs: it would cause more logging, and could deadlock.
         self.addFilter(lambda record: not client._thread.is_current)
         self._entries: deque[logging.LogRecord] = deque()
@@ -66,7 +67,7 @@ class LogHandler(logging.Handler):
         """Id of the thread that is sending `_entries`."""
         self._lost: deque[int] = deque()
         """Counts of lost records not yet reported to the stream; any thread may add one."""
-        self._told_at = -TELL_EVERY_S
+        self._reported_at = -REPORT_EVERY_S
 
     def emit(self, record: logging.LogRecord) -> None:
         self._entries.append(record)
@@ -83,12 +84,12 @@ class LogHandler(logging.Handler):
         try:
             text = self.format(entry).encode(errors="backslashreplace")
             headers = {"level": entry.levelname, "logger": entry.name}
-            self._tell_stream()
+            self._report_to_stream()
             self._send(Record(text, None, headers, int(entry.created * 1000)))
         except Exception:
             self.handleError(entry)
 
-    def _tell_stream(self) -> None:
+    def _report_to_stream(self) -> None:
         count = self._take_lost()
         if count:
             headers = {"level": "WARNING", "logger": __name__, "lost": str(count)}
@@ -112,11 +113,11 @@ class LogHandler(logging.Handler):
 
     def _lose(self, count: int, reason: object) -> None:
         self._lost.append(count)
-        if monotonic() >= self._told_at + TELL_EVERY_S:
-            self._told_at = monotonic()
-            self._tell_stderr(f"dropping log records for stream {self._stream}: {reason}")
+        if monotonic() >= self._reported_at + REPORT_EVERY_S:
+            self._reported_at = monotonic()
+            self._report_to_stderr(f"dropping log records for stream {self._stream}: {reason}")
 
-    def _tell_stderr(self, text: str) -> None:
+    def _report_to_stderr(self, text: str) -> None:
         if sys.stderr is not None:  # as in a program without a console
             with suppress(OSError, ValueError):  # it is closed
                 sys.stderr.write(f"{text}\n")
@@ -125,9 +126,9 @@ class LogHandler(logging.Handler):
         """Send the buffered records, for 10 s at most, and report on stderr the number of lost
         records that could not be reported in the stream.
         """
-        self._tell_stream()
+        self._report_to_stream()
         self._client.close()
         count = self._take_lost()
         if count:
-            self._tell_stderr(f"log records dropped for stream {self._stream}: {count}")
+            self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
         super().close()

@@ -6,16 +6,16 @@ import atexit
 import concurrent.futures
 import os
 import sys
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, MutableSet, Sequence
 from functools import partial, wraps
 from multiprocessing import util
 from os import PathLike
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 from weakref import WeakSet
 
-from .api.base import DEFAULT_TIMEOUT_S
-from .arguments import checked_items
+from .api.base import DEFAULT_TIMEOUT_S, nodes_and_trust
+from .arguments import checked_token
 from .async_client import CLOSING_S, AsyncClient
 from .loop_thread import LoopThread, SyncIterator, each_page, each_record
 from .models.indexes import SearchPage
@@ -46,35 +46,43 @@ def _waits_for(
 class Client:
     """A blocking client with the methods of `AsyncClient`; several threads may use it at once.
 
-    `urls` are base URLs or HOST:PORT of nodes; one reachable node is enough. `token` defaults to
-    the variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that use TLS. Every call is
-    retried at all known nodes for `timeout` seconds; a call's own `timeout=` overrides that.
+    `urls` are base URLs or HOST:PORT of nodes; one reachable node is enough. `ca` is a PEM file
+    with the CA of nodes that use TLS. Without `urls` the client reads the variables CUTE_SERVER and
+    CUTE_CA, as `cute` does. `token` defaults to the variable CUTE_TOKEN. Every call is retried at
+    all known nodes for `timeout` seconds; a call's own `timeout=` overrides that.
+
+    It works under gevent and in the child of a fork. A client that is no longer referenced closes
+    itself.
     """
 
     def __init__(
         self,
-        urls: Sequence[str] | str,
+        urls: Sequence[str] | str | None = None,
         *,
         token: str | None = None,
         ca: str | PathLike[str] | None = None,
         timeout: float = DEFAULT_TIMEOUT_S,
     ) -> None:
         """Take the arguments of `AsyncClient`."""
-        urls = checked_items("urls", urls, str)  # they are needed again in the child of a fork
-        self._make = partial(AsyncClient, urls, token=token, ca=ca, timeout=timeout)
-        self._client = self._make()
-        self._thread = LoopThread(self._client)
+        # Resolved once: the child of a fork may have another directory, user or environment.
+        urls, trust = nodes_and_trust(urls, ca)
+        self._make = partial(
+            AsyncClient, urls, token=checked_token(token), ca=cast("Any", trust), timeout=timeout
+        )
         self._producers: WeakSet[SyncProducer] = WeakSet()
+        self._open()
         _clients.add(self)
 
-    def _begin_in_child(self) -> None:
+    def _open(self) -> None:
+        self._client = self._make()
+        self._thread = LoopThread(partial(_close, self._client, self._producers))
+
+    def _reopen_in_child(self) -> None:
         """Start afresh after a fork: connections, producers and the lease name are the parent's."""
-        if not self._thread.is_closed:
+        if self._thread.is_inherited:
             parent = self._client._caller
-            self._thread.leave_to_parent()
-            self._client = self._make()
+            self._open()
             self._client._caller.go_on_for(parent)
-            self._thread = LoopThread(self._client)
             for producer in self._producers:
                 producer.begin()
 
@@ -96,17 +104,8 @@ class Client:
         applied. Open producers first send their buffered records, for 10 s at most; failures
         are logged.
         """
-        self._thread.stop(self._end)
+        self._thread.stop()
         _producing.discard(self)
-
-    async def _end(self) -> None:
-        await self._end_producers()
-        await self._client.close()
-
-    async def _end_producers(self) -> None:
-        for producer in self._producers:
-            producer.take_over()
-        await self._client._end_producers()
 
     @property
     def session_token(self) -> int:
@@ -129,8 +128,8 @@ class Client:
         self._producers.add(producer)
         if self not in _producing:
             _producing.add(self)
-            _finish_worker(self)
-            util.register_after_fork(self, _finish_worker)
+            _flush_at_worker_exit(self)
+            util.register_after_fork(self, _flush_at_worker_exit)
         return producer
 
     # --- reads
@@ -246,31 +245,42 @@ class Client:
     revoke_token = _waits_for(AsyncClient.revoke_token)
 
 
+async def _close(client: AsyncClient, producers: Iterable[SyncProducer]) -> None:
+    await _end_producers(client, producers)
+    await client.close()
+
+
+async def _end_producers(client: AsyncClient, producers: Iterable[SyncProducer]) -> None:
+    for producer in [*producers]:
+        producer.take_over()
+    await client._end_producers()
+
+
 _clients: WeakSet[Client] = WeakSet()
-_producing: set[Client] = set()
-"""Open clients that have had a producer; held strongly, so that their records are sent at exit."""
+_producing: MutableSet[Client] = WeakSet()
+"""Open clients that have had a producer. Records that are not sent yet keep their client alive."""
 
 
 @atexit.register
 def _send_the_rest() -> None:
     """Send the records that are still buffered when a script ends."""
     ends = [
-        client._thread.submit(client._end_producers())
-        for client in _producing
+        client._thread.submit(_end_producers(client._client, client._producers))
+        for client in [*_producing]
         if client._thread.is_running
     ]
     concurrent.futures.wait(ends, timeout=CLOSING_S + 5)
 
 
-def _finish_worker(_: Client) -> None:
+def _flush_at_worker_exit(_: Client) -> None:
     """Send the rest also at the end of a `multiprocessing` worker, which ends without `atexit`."""
     util.Finalize(None, _send_the_rest, exitpriority=0)
 
 
-def _begin_in_child() -> None:
+def _reopen_in_child() -> None:
     for client in _clients:
-        client._begin_in_child()
+        client._reopen_in_child()
 
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_begin_in_child)
+    os.register_at_fork(after_in_child=_reopen_in_child)

@@ -38,7 +38,8 @@ class _SyncLoop(Generic[T]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._thread.run(self._source.__aexit__(kind, error, trace))
+        if not self._thread.is_inherited:  # the child of a fork leaves the lease to its parent
+            self._thread.run(self._source.__aexit__(kind, error, trace))
 
     def __iter__(self) -> Self:
         return self
@@ -56,7 +57,8 @@ class _SyncLoop(Generic[T]):
         Safe to call from any thread, and from a signal handler.
         """
         self._source.is_stopped = True
-        self._thread.call_later(0, self._source.stop)
+        if not self._thread.is_inherited:
+            self._thread.call_later(0, self._source.stop)
 
 
 class SyncConsumer(_SyncLoop[Record]):

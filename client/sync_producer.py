@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -14,6 +14,7 @@ from msgspec import UNSET, UnsetType
 
 from .errors import ClientUnusable, CuteError
 from .loop_thread import LoopThread
+from .native import thread_rlock
 from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, add_failure
 from .producer.sent_future import SentFuture
@@ -36,12 +37,13 @@ class SyncProducer:
     def __init__(self, make: Callable[[], tuple[LoopThread, BatchingProducer]]) -> None:
         """`make` is called again in the child of a fork; the parent sends what is buffered."""
         self._make = make
+        self._is_closed = False
         self.begin()
 
     def begin(self) -> None:
         """Start with an empty buffer; the client calls this in the child of a fork."""
         self._thread, self._producer = self._make()
-        self._lock = threading.RLock()  # reentrant: a signal handler may send or close
+        self._lock = thread_rlock()  # reentrant: a signal handler may send or close
         """The senders' lock. The event loop never takes it: a holder may be waiting for the loop.
         """
         self._handed: deque[tuple[RecordRow | bytes, int, SentFuture[int]]] = deque()
@@ -54,7 +56,9 @@ class SyncProducer:
         """True if the event loop is scheduled to empty `_handed`."""
         self._batch_bytes = self._producer.config.batch_bytes
         self._linger_s = self._producer.config.linger_ms / 1000
-        self._is_closed = False
+        weakref.finalize(
+            self, _flush_dropped, self._thread, self._producer, self._make
+        ).atexit = False
 
     def send(
         self,
@@ -199,3 +203,14 @@ class SyncProducer:
             if error is None:
                 raise
             add_failure(error, failure)
+
+
+def _flush_dropped(thread: LoopThread, producer: BatchingProducer, owner: object) -> None:
+    """Keep `owner`, which refers to the client, until a dropped producer's records are sent."""
+
+    async def flush(*_kept: object) -> None:
+        await producer.flush()
+
+    if thread.is_running:
+        with suppress(ClientUnusable):
+            thread.submit(flush(thread, owner))

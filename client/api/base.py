@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, suppress
 from operator import itemgetter
-from os import PathLike
+from os import PathLike, environ
+from ssl import SSLContext
 from time import monotonic
 from types import TracebackType
 from typing import Self
 
-from ..arguments import checked_count, checked_timeout, checked_token
+from ...common.defaults import DEFAULT_SERVERS
+from ..arguments import checked_count, checked_items, checked_timeout, checked_token
 from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
 from ..models.cluster import ClusterInfo, cluster_from
 from ..models.indexes import SearchPage
@@ -27,6 +29,21 @@ from ..transport.trust import trust_in
 DEFAULT_TIMEOUT_S = 30.0
 
 
+def nodes_and_trust(
+    urls: Sequence[str] | str | None, ca: str | PathLike[str] | SSLContext | None
+) -> tuple[list[str], SSLContext | None]:
+    """Return the nodes' addresses and the TLS context for a client's arguments.
+
+    CUTE_CA belongs to the cluster in CUTE_SERVER, so it does not apply to explicit `urls`.
+    """
+    if urls is None:
+        urls = environ.get("CUTE_SERVER") or DEFAULT_SERVERS
+        if ca is None:
+            ca = environ.get("CUTE_CA") or None
+    trust = ca if ca is None or isinstance(ca, SSLContext) else trust_in(ca)
+    return checked_items("urls", urls, str), trust
+
+
 class Calls:
     """A client's connections and session. Each subclass is one part of `AsyncClient`, and can be
     used alone as a client that imports faster.
@@ -34,7 +51,7 @@ class Calls:
 
     def __init__(
         self,
-        urls: Sequence[str] | str,
+        urls: Sequence[str] | str | None = None,
         *,
         token: str | None = None,
         ca: str | PathLike[str] | None = None,
@@ -43,7 +60,7 @@ class Calls:
         """Take the arguments of `AsyncClient`."""
         self._timeout = checked_timeout(timeout)
         """Default time limit of a call, in seconds."""
-        trust = None if ca is None else trust_in(ca)
+        urls, trust = nodes_and_trust(urls, ca)
         scheme = "http" if trust is None else "https"
         self._caller = ClusterCaller(Endpoints(urls, scheme), trust, checked_token(token))
 

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import concurrent.futures
+import logging
 import os
 import sys
-import threading
 from typing import Any, Final, TypeVar
 
 from ..errors import CuteError
+from ..native import Deliver, deliver_directly, deliver_here, original
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 _OPEN: Final = object()
-_lock = threading.Lock()
+_lock = original("threading", "Lock")()
 """A lock held briefly where setting an outcome can race with the future's first reader."""
 
 
@@ -25,7 +28,8 @@ class SentFuture(concurrent.futures.Future[T]):
     """
 
     _outcome: Any = _OPEN
-    _is_whole = False
+    _deliver: Deliver | None = None
+    """Set by the deferred `Future.__init__`: the way to reach the thread that ran it."""
     _log_traceback = True
     """True until the outcome is inspected, like the attribute of asyncio's futures."""
 
@@ -35,26 +39,28 @@ class SentFuture(concurrent.futures.Future[T]):
     def __getattr__(self, name: str) -> Any:
         """Run the deferred `Future.__init__`: `name` is an attribute that it sets."""
         with _lock:
-            is_new = not self._is_whole
+            is_new, is_done = self._deliver is None, self._outcome is not _OPEN
             if is_new:
                 super().__init__()
-                self._is_whole = True
-            is_settled = self._outcome is not _OPEN
-        if is_new and is_settled:
-            self._tell()
+                self._deliver = deliver_directly if is_done else deliver_here()
+        if is_new and is_done:
+            self._notify()
         return self.__getattribute__(name)
 
     def set_result(self, result: Any) -> None:
         with _lock:
             self._outcome = result
-            is_whole = self._is_whole
-        if is_whole:
-            self._tell()
+            deliver = self._deliver
+        if deliver is not None:
+            try:
+                deliver(self._notify)
+            except (SystemExit, KeyboardInterrupt):  # they would end the client's thread
+                _log.exception("a future's callback tried to exit; only the main thread can")
 
     def set_exception(self, exception: BaseException | None) -> None:
         self.set_result(exception)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         """Wake the waiting threads, and call the callbacks."""
         if isinstance(self._outcome, CuteError):
             super().set_exception(self._outcome)

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from typing import Final, TypeVar
+from weakref import WeakSet
 
-from aiohappyeyeballs import start_connection
+from aiohappyeyeballs import AddrInfoType, start_connection
+
+from ..native import original
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
 """Head start of a name's first address, before its next one is tried too."""
-_PROBES: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
 """TCP keepalive options: a machine that vanishes is noticed within 3 s, even while a request waits
 there. The peer's kernel answers the probes, however busy its programs are.
 """
@@ -32,17 +37,46 @@ async def connected(
     # Outside the time limit: resolvers wait 5 s for a dead name server before they ask the next.
     addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
-        connection = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
-        _have_probed(connection)
+        connection = await start_connection(
+            addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
+        )
+        _enable_keepalive(connection)
         _, made = await loop.create_connection(
             protocol, sock=connection, ssl=trust, server_hostname=None if trust is None else host
         )
     return made
 
 
-def _have_probed(connection: socket.socket) -> None:
-    """Turn TCP keepalive on."""
+def _enable_keepalive(connection: socket.socket) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _PROBES.items():
+    for name, value in _KEEPALIVE.items():
         if (option := getattr(socket, name, None)) is not None:  # not every system has all
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+_sockets: Final[WeakSet[socket.socket]] = WeakSet()
+
+
+def _new_socket(address: AddrInfoType) -> socket.socket:
+    family, kind, protocol, _, _ = address
+    made: socket.socket = original("socket", "socket")(family, kind, protocol)
+    _sockets.add(made)
+    return made
+
+
+def _release_in_child() -> None:
+    """Give up a forked child's copies of the connections.
+
+    A node notices a process's death when its connections close, which a copy would prevent. The
+    descriptors stay allocated, because the inherited socket objects may still close them.
+    """
+    descriptors = [each.fileno() for each in _sockets if each.fileno() >= 0]
+    _sockets.clear()
+    if descriptors:
+        with open(os.devnull, "rb") as null:
+            for descriptor in descriptors:
+                os.dup2(null.fileno(), descriptor, inheritable=False)
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_release_in_child)

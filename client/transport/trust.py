@@ -24,7 +24,7 @@ def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
         with plain_file(named) as path:
             trust = ssl.create_default_context(cafile=path)
         if os.path.isfile(named):  # a pipe cannot be read again
-            _files[trust] = named, os.stat(named).st_mtime_ns
+            _files[trust] = os.path.abspath(named), os.stat(named).st_mtime_ns
         return trust
     except (ssl.SSLError, NoPlainText) as error:
         raise ValueError(f"ca: {os.fspath(ca)} has no certificate in PEM format") from error

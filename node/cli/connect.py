@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import click
 
+from ...common.defaults import DEFAULT_SERVERS
+
 if TYPE_CHECKING:
     from ...client.api.base import Calls
     from ...client.async_client import AsyncClient
-
-DEFAULT_SERVERS = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103"
-"""The nodes that `cute up` starts."""
 
 FIRST_CONTACT_S = 5.0
 """Longest search for a first node; later calls wait longer, because nodes come back."""

@@ -1,0 +1,108 @@
+"""The event loop of a `Client`: it keeps working under gevent, and while Python exits."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import selectors
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar, TypeVarTuple
+
+from .native import original, start_thread, threads_are_greenlets
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+HELPER_THREADS_MAX = 8
+"""Maximum number of threads that resolve names and compress at once under gevent."""
+
+
+class ClientLoop(asyncio.SelectorEventLoop):
+    _selector: selectors.BaseSelector
+    _ssock: socket.socket
+    _csock: socket.socket
+
+    def __init__(self) -> None:
+        super().__init__(_new_selector())
+        self._helper_threads = asyncio.Semaphore(HELPER_THREADS_MAX)
+
+    def _make_self_pipe(self) -> None:
+        """Make the loop's wake-up sockets; gevent's would belong to the creating thread's hub."""
+        super()._make_self_pipe()  # type: ignore[misc]
+        kind = original("socket", "socket")
+        if kind is not socket.socket:
+            self._ssock = kind(fileno=self._ssock.detach())
+            self._csock = kind(fileno=self._csock.detach())
+            self._ssock.setblocking(False)
+            self._csock.setblocking(False)
+
+    def renew_selector(self) -> None:
+        """Move the open sockets to a new selector, in case the old one is broken."""
+        old, self._selector = self._selector, _new_selector()
+        for key in (old.get_map() or {}).values():
+            with suppress(OSError, ValueError):
+                self._selector.register(key.fileobj, key.events, key.data)
+        with suppress(OSError):
+            old.close()
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
+        resolve = original("socket", "getaddrinfo")
+        return await self.run_in_executor(None, lambda: resolve(host, port, **options))
+
+    def run_in_executor(
+        self,
+        executor: concurrent.futures.Executor | None,
+        func: Callable[[*Ts], T],
+        *args: *Ts,
+    ) -> asyncio.Future[T]:
+        if threads_are_greenlets():
+            return self.create_task(self._run_in_thread(lambda: func(*args)))
+        try:
+            return super().run_in_executor(executor, func, *args)
+        except RuntimeError:
+            if threading.main_thread().is_alive():
+                raise
+        # Executors take no work while Python exits.
+        done: asyncio.Future[T] = self.create_future()
+        _resolve(done, *_outcome_of(lambda: func(*args)))
+        return done
+
+    async def _run_in_thread(self, func: Callable[[], T]) -> T:
+        """Run `func` on a new real thread: an executor's threads would be greenlets."""
+        done: asyncio.Future[T] = self.create_future()
+
+        def run() -> None:
+            outcome = _outcome_of(func)
+            with suppress(RuntimeError):  # the loop is closed
+                self.call_soon_threadsafe(_resolve, done, *outcome)
+
+        async with self._helper_threads:
+            try:
+                start_thread(run)
+            except RuntimeError:  # no thread is available, as while Python exits
+                run()
+            return await done
+
+
+def _new_selector() -> selectors.BaseSelector:
+    selector: selectors.BaseSelector = original("selectors", "DefaultSelector")()
+    return selector
+
+
+def _outcome_of(func: Callable[[], T]) -> tuple[T | None, Exception | None]:
+    try:
+        return func(), None
+    except Exception as error:
+        return None, error
+
+
+def _resolve(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
+    if future.cancelled():
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)

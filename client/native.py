@@ -1,0 +1,79 @@
+"""The operating system's threads, locks and sockets, also where gevent has replaced them.
+
+gevent turns threads into greenlets, but asyncio allows one running loop per real thread, and a
+greenlet cannot renew a lease while a job computes. So a client's event loop always runs on a real
+thread and uses nothing of gevent. Results return to a waiting greenlet through its hub.
+
+gevent may patch before or after this package is imported, so each function checks when called.
+"""
+
+from __future__ import annotations
+
+import _thread
+import sys
+import threading
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, TypeAlias
+
+Deliver: TypeAlias = Callable[[Callable[[], object]], object]
+"""A function that has a callback run where the waiter of a result can be woken."""
+
+_HOUR_S = 3600.0
+
+
+def threads_are_greenlets() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
+
+
+def original(module: str, name: str) -> Any:
+    """Return an attribute of a standard module as it was before gevent patched it."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None:
+        return getattr(import_module(module), name)
+    return monkey.get_original(module, name)
+
+
+def thread_rlock() -> threading.RLock:
+    """Return a reentrant lock between real threads. Its holder must not switch greenlets."""
+    return _thread.RLock() if threads_are_greenlets() else threading.RLock()
+
+
+def start_thread(target: Callable[[], object]) -> None:
+    """Run `target` on a real daemon thread that the module `threading` does not know."""
+    original("_thread", "start_new_thread")(target, ())
+
+
+def wait_until_released(lock: threading.Lock) -> None:
+    """Wait for another real thread to release `lock`, while other greenlets keep running."""
+    gevent = sys.modules["gevent"]
+    if gevent.getcurrent() is not gevent.get_hub():  # a signal handler in the hub cannot switch
+        while lock.locked():
+            gevent.sleep(0.002)
+    with lock:
+        pass
+
+
+def deliver_directly(callback: Callable[[], object]) -> None:
+    callback()
+
+
+def deliver_here() -> Deliver:
+    """Return a function by which another thread, once, resolves a future that this one waits for.
+
+    Under gevent the callback runs in a new greenlet of this thread, in the order of delivery.
+    """
+    if not threads_are_greenlets():
+        return deliver_directly
+    gevent = sys.modules["gevent"]
+    loop = gevent.get_hub().loop
+    # Without an active watcher, the hub takes a wait for another thread to be a deadlock.
+    keep_alive = loop.timer(_HOUR_S, _HOUR_S)
+    keep_alive.start(lambda: None)
+
+    def spawn(callback: Callable[[], object]) -> None:
+        keep_alive.close()
+        gevent.spawn(callback)
+
+    return lambda callback: loop.run_callback_threadsafe(spawn, callback)

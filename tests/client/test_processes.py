@@ -1,0 +1,235 @@
+"""The client in real processes: the environment, gevent, forks, dropped clients, failures."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from cute_logger import AsyncClient, Client, ClientUnusable, LogHandler, OutcomeUnknown
+from cute_logger.testing.cluster import ProcessCluster
+from support.certificates import certified
+from support.extent import sampled
+from support.scripted_node import Plays, ScriptedNode
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc")
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.01)
+
+
+@pytest.fixture(scope="module")
+def tls_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    """Yield the variables that lead to a node with TLS, by its host name."""
+    folder = tmp_path_factory.mktemp("tls")
+    certified(folder, "n1")
+    cluster = ProcessCluster(folder, 1, certificates=folder)
+    cluster.start()
+    try:
+        asyncio.run(cluster.leader())
+        yield cluster.variables | {"CUTE_SERVER": f"localhost:{cluster.http['n1']}"}
+    finally:
+        cluster.stop()
+
+
+@pytest.fixture
+def log(tls_node: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    for name, value in tls_node.items():
+        monkeypatch.setenv(name, value)
+    with Client() as log:
+        yield log
+
+
+def python(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-P", "-W", "ignore", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+
+# --- the environment
+
+
+async def test_clients_without_arguments_read_cute_server_and_cute_ca(log: Client) -> None:
+    log.create_stream("environment")
+    async with AsyncClient() as other:
+        assert (await other.produce("environment", "x")).first_offset == 0
+
+
+def test_cute_ca_does_not_apply_to_explicit_urls(log: Client, remote: ScriptedNode) -> None:
+    with Client(remote.url.removeprefix("http://")) as plain:
+        assert plain.read("s") == []
+
+
+def test_empty_variables_mean_the_nodes_of_cute_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUTE_SERVER", "")
+    monkeypatch.setenv("CUTE_CA", "")
+    assert AsyncClient()._caller.urls == [f"http://127.0.0.1:810{n}" for n in (1, 2, 3)]
+
+
+def test_log_handler_requires_a_stream() -> None:
+    with pytest.raises(TypeError, match="stream: expected a name"):
+        LogHandler()
+
+
+# --- gevent
+
+
+@pytest.mark.parametrize(
+    "when",
+    sampled(["before-import", "after-import", "after-use"], ["before-import", "after-import"]),
+)
+def test_client_works_under_gevent(log: Client, when: str) -> None:
+    ended = python(str(Path(__file__).with_name("gevent_program.py")), when)
+    assert ended.returncode == 0, ended.stderr
+    # Every thread that was started before gevent's patch prints a KeyError when it ends.
+    assert when == "after-use" or not ended.stderr
+    assert [each.value for each in log.read(when, 28)] == [b"child", b"sent at exit"]
+    assert [each.value for each in log.read(f"{when}-logs")] == [b"logged at exit"]
+
+
+# --- forks
+
+CHILD_EXITS = """
+import os, sys
+from cute_logger import Client
+os.chdir(os.path.dirname(os.environ["CUTE_CA"]))
+with Client(ca="ca.pem") as log, log.producer("forks") as producer:
+    os.chdir("/")
+    with log.consume("forks", group="c") as records, log.work("forks", group="w") as jobs:
+        next(records)
+        with next(jobs):
+            if not (child := os.fork()):
+                producer.send("child")
+                jobs.stop()
+                sys.exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+        assert next(records).value == next(jobs).record.value == b"child"
+"""
+
+
+def test_forked_child_leaves_the_blocks_of_its_parent_without_an_error(log: Client) -> None:
+    log.produce("forks", "parent", create=True)
+    ended = python("-c", CHILD_EXITS)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+PARENT_DIES = """
+import asyncio, os, sys
+from cute_logger import AsyncClient, Client
+def die():
+    if os.fork():
+        os._exit(0)
+    sys.stdin.read()
+    os._exit(0)
+async def main():
+    async with AsyncClient().consume("orphans", group="async"):
+        die()
+with Client().consume("orphans", group="sync"):
+    asyncio.run(main())
+"""
+
+
+def test_forked_child_does_not_keep_the_lease_of_its_dead_parent(log: Client) -> None:
+    log.create_stream("orphans")
+    with subprocess.Popen([sys.executable, "-Pc", PARENT_DIES], stdin=subprocess.PIPE) as parent:
+        assert parent.wait(60) == 0
+        for group in "sync", "async":
+            last_seen_ms = 15_000
+            while (lease := log.group(group).streams[0].lease) and lease.expires_in_ms:
+                last_seen_ms = lease.expires_in_ms
+                time.sleep(0.01)
+            assert last_seen_ms > 1000, "the lease ran out instead of ending with its process"
+
+
+# --- dropped clients
+
+
+def resources() -> tuple[int, int]:
+    gc.collect()
+    return threading.active_count(), len(os.listdir("/proc/self/fd"))
+
+
+def test_dropped_clients_release_threads_and_descriptors(log: Client) -> None:
+    log.create_stream("dropped")
+    threads, descriptors = resources()
+    Client().produce("dropped", "a")
+    Client().producer("dropped").send("b").result(60)
+    with Client().producer("dropped") as producer:
+        producer.send("c")
+    del producer
+    assert next(Client().tail("dropped")).value == b"a"
+    # `log` may open one more connection meanwhile.
+    until(lambda: (now := resources())[0] <= threads and now[1] <= descriptors + 1)
+
+
+def test_iterators_and_consumers_keep_their_client_open(log: Client) -> None:
+    log.produce("kept", "a", create=True)
+    tail, consumer = Client().tail("kept"), Client().consume("kept", group="kept")
+    gc.collect()
+    with consumer as records:
+        assert next(tail).value == next(records).value == b"a"
+
+
+def test_dropped_producer_keeps_retrying_beyond_the_closing_time(
+    remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cute_logger.client.async_client.CLOSING_S", 0)
+    remote.plays = [Plays.refuse(503, "no_leader")] * 2
+    assert Client(remote.url).producer("s").send("a").result(60) == 0
+
+
+# --- a failed thread
+
+
+def break_selector(loop: asyncio.AbstractEventLoop) -> None:
+    loop._selector._selector.close()
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [lambda loop: sys.exit(), lambda loop: loop.stop(), break_selector],
+    ids=["exit", "stop", "selector"],
+)
+def test_callers_get_an_error_when_the_loop_thread_dies(
+    remote: ScriptedNode,
+    monkeypatch: pytest.MonkeyPatch,
+    fault: Callable[[asyncio.AbstractEventLoop], None],
+) -> None:
+    monkeypatch.setattr("cute_logger.client.async_client.CLOSING_S", 0.01)
+    monkeypatch.setattr("cute_logger.client.loop_thread.ENDING_S", 0.01)
+    remote.plays = [Plays.after(asyncio.Event()), Plays.after(asyncio.Event())]
+    with ThreadPoolExecutor() as threads, Client(remote.url) as log:
+        waiting = threads.submit(log.produce, "s", "a")
+        producer = log.producer("s")
+        sent = producer.send("b")
+        until(lambda: len(remote.appends) == 2)
+        log._thread.call_later(0, lambda: fault(asyncio.get_running_loop()))
+        with pytest.raises(OutcomeUnknown, match="thread has failed"):
+            waiting.result(60)
+        assert isinstance(sent.exception(60), OutcomeUnknown)
+        for call in lambda: log.read("s"), lambda: producer.send("c"):
+            with pytest.raises(ClientUnusable, match="thread has failed"):
+                call()
+
+
+def test_callback_that_exits_does_not_end_the_loop_thread(
+    remote: ScriptedNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Client(remote.url) as log, log.producer("s", linger_ms=60_000) as producer:
+        producer.send("a").add_done_callback(lambda _: sys.exit(1))
+        second = producer.send("b")
+        producer.flush()
+        assert second.result(60) == 1
+    assert "callback tried to exit" in caplog.text
