@@ -77,7 +77,7 @@ class LogFiles:
 class RateLimit(logging.Filter):
     """A rate limit of one line in `QUIET_S` for each event that any client can cause.
 
-    The next line that passes reports in `suppressed` how many were dropped.
+    The next line that passes reports in `untold` how many were dropped.
     """
 
     def __init__(self) -> None:

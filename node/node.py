@@ -18,11 +18,11 @@ import sys
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from ..common.tls.certificates import LOOK_S
+from ..common.tls.certificates import CHECK_S
 from ..replication.config import ReplicaConfig
 from ..replication.replica import Replica
 from ..replication.runtime.descriptors import descriptor_shares, limit_for
-from ..replication.runtime.memory import give_back_after_rushes
+from ..replication.runtime.memory import trim_after_bursts
 from ..storage.errors import StorageError
 from ..storage.folder.data_folder import NODE_NAME
 from .config import ConfigError, NodeConfig
@@ -83,7 +83,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
             "data": config.data,
         },
     )
-    returning = asyncio.ensure_future(give_back_after_rushes())
+    returning = asyncio.ensure_future(trim_after_bursts())
     reloading = asyncio.create_task(_reload_when(changed, log_files, context, read))
     manager.notify("READY=1")
     await stop.wait()
@@ -118,7 +118,7 @@ async def _prepared(
             "READY=1", "WATCHDOG=1", f"STATUS=waiting for valid configuration files: {reported}"
         )
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(CHECK_S):
                 await stop.wait()
         with contextlib.suppress(ConfigError):
             config = read()

@@ -35,8 +35,8 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
         logger.error("reload failed; keeping the old settings", extra={"reason": str(error)})
         return
     if context.replica is not None:
-        told = replica_config(new)
-        context.replica.retune(told.timing, told.limits)
+        config = replica_config(new)
+        context.replica.reconfigure(config.timing, config.limits)
     if (new.log_level, new.log_format) != (old.log_level, old.log_format):
         configure_logging(new.log_level, new.log_format)
     logger.info("settings reloaded", extra={"changed": _differing(old, new)})

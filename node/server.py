@@ -11,7 +11,7 @@ from typing import Any, cast
 from aiohttp import web
 
 from ..common.tls.certificates import Certificates
-from ..common.tls.handshakes import Handshakes, Knocking, listen, stop_listening
+from ..common.tls.handshakes import Handshakes, PendingConnection, listen, stop_listening
 from ..common.units import KiB
 from .frames.codec import PREAMBLE, PREAMBLE_BEGIN
 from .frames.connection import FramedConnection
@@ -70,7 +70,7 @@ class Server:
 
         def accept() -> asyncio.Protocol:
             sniffer = _Sniffer(self._context, self.feeds, self.broker, self._http.server)
-            return sniffer if handshakes is None else Knocking(handshakes, sniffer)
+            return sniffer if handshakes is None else PendingConnection(handshakes, sniffer)
 
         certificates, handshakes = self._context.certificates, None
         if certificates is not None:

@@ -111,7 +111,7 @@ def _parsed(name: str, setting: StreamSetting, value: Given) -> int | str | bool
     return parsed
 
 
-def _for_ever(value: Given) -> bool:
+def _parse_irreversible(value: Given) -> bool:
     """Parse the flag of an irreversible setting: only `true` and `false` are clear enough."""
     word = str(value).strip().lower()
     if word not in ("true", "false"):
@@ -208,7 +208,7 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
     ),
     "immutable": StreamSetting(
         False,
-        _for_ever,
+        _parse_irreversible,
         "Records are never trimmed, compacted or deleted. This cannot be undone.",
     ),
     "durability": StreamSetting(

@@ -25,7 +25,7 @@ from functools import partial
 from ..storage.errors import StorageError
 from ..storage.filesystem import OS_FILES, FileSystem
 from ..storage.folder.ballast import BallastFiles
-from .api.alarms import LOOK_S, Alarms
+from .api.alarms import CHECK_S, Alarms
 from .api.backups import Backups
 from .api.batch_reads import resolve
 from .api.group_metadata import GroupMetadataStore
@@ -99,20 +99,20 @@ class Replica:
             await replica._close()
             raise
         replica._engine.start()
-        replica._look()
+        replica._check_alarms()
         return replica
 
-    def _look(self) -> None:
-        """Check the alarms, and again every `LOOK_S`."""
+    def _check_alarms(self) -> None:
+        """Check the alarms, and again every `CHECK_S`."""
         if not self._is_stopping:
             if not self._engine.stopped:
                 no_room = self._engine.background.compactor.no_room()
-                self._alarms.look(self.status.cluster(), no_room)
+                self._alarms.check(self.status.cluster(), no_room)
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
             if self._is_real:
                 self.measures.open_files = descriptors.open_files()
-            asyncio.get_running_loop().call_later(LOOK_S, self._look)
+            asyncio.get_running_loop().call_later(CHECK_S, self._check_alarms)
 
     async def _open(self) -> None:
         """Recover from the data folder, build the engine, and attach the APIs to it."""
@@ -169,11 +169,11 @@ class Replica:
             self._peers.listen_for(self._engine)
             self._engine.start()
 
-    def retune(self, timing: Timing, limits: Limits) -> None:
+    def reconfigure(self, timing: Timing, limits: Limits) -> None:
         """Apply new timing and limits to the running replica."""
         change(self._config.timing, timing)
         change(self._config.limits, limits)
-        self._engine.retune()
+        self._engine.reconfigure()
 
     async def stop(self) -> None:
         """Transfer leadership, take a checkpoint and close.

@@ -49,9 +49,9 @@ class Faults:
 
     def take(self, line: bytes) -> frozenset[str]:
         """Apply the faults in a line of JSON; return the nodes that can be reached again."""
-        told = json.loads(line)
-        before, self.cut_off_from = self.cut_off_from, frozenset(told["cut_off_from"])
-        self.clock_shift_ns = told["clock_shift_ns"]
+        fields = json.loads(line)
+        before, self.cut_off_from = self.cut_off_from, frozenset(fields["cut_off_from"])
+        self.clock_shift_ns = fields["clock_shift_ns"]
         return before - self.cut_off_from
 
     def time_ns(self) -> int:
@@ -96,7 +96,7 @@ class FaultyForwarder(forward.Forwarder):
         return await super()._send(request, body, base_url, timeout_s)
 
 
-def put_seams_in() -> None:
+def install_hooks() -> None:
     """Replace the node's clock, peers and forwarder by the faulty ones."""
     replaced: list[tuple[Any, str, Any]] = [
         (time, "time_ns", _faults.time_ns),
@@ -110,5 +110,5 @@ def put_seams_in() -> None:
 
 if __name__ == "__main__":
     _faults.take(_orders.readline())
-    put_seams_in()
+    install_hooks()
     main()

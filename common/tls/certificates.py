@@ -20,7 +20,7 @@ from ..plain_text import PEM_BYTES_MAX, NoPlainText, plain_file, read_plain
 logger = logging.getLogger("cute_logger.replication.tls.certificates")  # the released name
 
 NODE_URI: Final = "cute:node:"
-LOOK_S: Final = 5.0
+CHECK_S: Final = 5.0
 """Time between two checks of the files."""
 DAY_S: Final = 86_400
 WARNING_S: Final = 30 * DAY_S
@@ -90,12 +90,12 @@ class Certificates:
         self._files, self._seen, self.current = other._files, other._seen, other.current
 
     async def watch(self) -> None:
-        """Check the files every `LOOK_S`, forever."""
+        """Check the files every `CHECK_S`, forever."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            await asyncio.to_thread(self.look)
+            await asyncio.sleep(CHECK_S)
+            await asyncio.to_thread(self.check)
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Load the files if they are new and valid; else log the problem every `REMIND_S`."""
         try:
             contents = self._contents()
@@ -196,8 +196,8 @@ class Certificates:
                 _meet(to_clients, to_http, self._host)
                 return _meet(from_nodes, to_nodes)
             except ssl.SSLCertVerificationError as error:
-                told = f"tls_cert: {self._files.cert} would be refused: {reason_of(error)}"
-                raise BadCertificate(told) from error
+                text = f"tls_cert: {self._files.cert} would be refused: {reason_of(error)}"
+                raise BadCertificate(text) from error
 
         strict = from_nodes, to_nodes, to_http
         for context in strict:
@@ -236,8 +236,8 @@ class Certificates:
             with plain_file(self._files.ca) as path:
                 context.load_verify_locations(path)
         except ssl.SSLError as error:
-            told = f"tls_ca: {self._files.ca} has no certificate in PEM format"
-            raise BadCertificate(told) from error
+            text = f"tls_ca: {self._files.ca} has no certificate in PEM format"
+            raise BadCertificate(text) from error
         if not context.get_ca_certs():
             raise BadCertificate(f"tls_ca: {self._files.ca} contains no CA certificate")
 
@@ -254,8 +254,8 @@ def node_named_by(certificate: Mapping[str, Any] | None) -> str | None:
 
 def reason_of(error: ssl.SSLError) -> str:
     """Return OpenSSL's own words, without its codes and line numbers."""
-    told = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
-    return (told or str(error)).lower().replace("_", " ")
+    text = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
+    return (text or str(error)).lower().replace("_", " ")
 
 
 def _read(setting: str, path: str) -> bytes:

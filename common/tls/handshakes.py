@@ -109,7 +109,7 @@ class Handshakes:
             transport.abort()
 
 
-class Knocking(asyncio.Protocol):
+class PendingConnection(asyncio.Protocol):
     """An accepted connection; `inside` takes it over after the handshake."""
 
     def __init__(self, handshakes: Handshakes, inside: asyncio.BaseProtocol) -> None:
@@ -138,14 +138,14 @@ class Knocking(asyncio.Protocol):
             return
         self._transport.resume_reading()
         shaken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        shaken.add_done_callback(self._shaken)
+        shaken.add_done_callback(self._on_handshake_done)
         wrapped = _Wrapped(self._inside, self._handshakes, shaken)
         self._transport.set_protocol(wrapped)
         wrapped.connection_made(self._transport)
         wrapped.get_buffer(len(data))[: len(data)] = data
         wrapped.buffer_updated(len(data))
 
-    def _shaken(self, done: asyncio.Future[None]) -> None:
+    def _on_handshake_done(self, done: asyncio.Future[None]) -> None:
         done.exception()  # a peer's failed handshake is not our error
         self._handshakes.end(self._transport)
 

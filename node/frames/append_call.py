@@ -39,7 +39,7 @@ _head_decoder: Final = msgspec.msgpack.Decoder(AppendHead)
 class AppendCall:
     """One framed append, which holds its share of the body budget until it ends.
 
-    `response` is called exactly once, with the frame to send, possibly before `begin` returns. The
+    `respond` is called exactly once, with the frame to send, possibly before `begin` returns. The
     budget is released and the request is counted in the metrics just before that.
     """
 

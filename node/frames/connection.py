@@ -172,9 +172,9 @@ class FramedConnection(BinaryConnection):
     def _await_slice(self) -> None:
         """Stop reading until it is this client's turn, then continue with the buffered frames."""
         if self._slice_wait is None:
-            self._slice_wait = asyncio.get_running_loop().create_task(self._go_on())
+            self._slice_wait = asyncio.get_running_loop().create_task(self._resume())
 
-    async def _go_on(self) -> None:
+    async def _resume(self) -> None:
         count = min(FRAMES_PER_SLICE, 1 + self._reader.held_bytes // _FRAME_BYTES)
         await self._context.time_slices.take(self._slot.share, FRAME_US * count)
         self._slice_wait = None
@@ -240,7 +240,7 @@ class FramedConnection(BinaryConnection):
     def resume_writing(self) -> None:
         super().resume_writing()
         for subscriber in self._subscribers.values():
-            subscriber.look_for_room()
+            subscriber.check_room()
         if self._is_read_paused:
             self._flush_soon()
 

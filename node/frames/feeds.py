@@ -151,9 +151,9 @@ class Subscriber:
 
     def allow(self, credit: int) -> None:
         self._credit = min(self._credit + credit, frames.CREDIT_MAX)
-        self.look_for_room()
+        self.check_room()
 
-    def look_for_room(self) -> None:
+    def check_room(self) -> None:
         if not self._outlet.is_congested:
             self._drained.set()
         if self.has_room:

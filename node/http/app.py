@@ -115,7 +115,7 @@ class App:
             context.check_session(headers.get("Cute-Cluster"))
         request.caller.admit()
         if route is None:
-            raise _nothing_here(request, routes)
+            raise _no_route(request, routes)
         return await route.handle(request)
 
 
@@ -143,7 +143,7 @@ def _at(path: str) -> tuple[Mapping[str, Route], Mapping[str, str]]:
     return {}, {}
 
 
-def _nothing_here(request: Request, routes: Mapping[str, Route]) -> Problem:
+def _no_route(request: Request, routes: Mapping[str, Route]) -> Problem:
     """Return the problem for a path or a method that matches no route."""
     if not routes:
         return Problem("not_found", f"no such path: {request.path[:200]}")
@@ -173,12 +173,12 @@ def _failure(request: Request, error: Exception) -> web.Response:
     writes = request.method not in ("GET", "HEAD", "OPTIONS", "QUERY")
     writes &= request.address != "/v1/streams/{stream}/search"  # a POST that only reads
     response = problem_response(problem_of(error, writes=writes), request.id)
-    if request.context.stopping or request.slot.is_surplus or _has_much_left(request):
+    if request.context.stopping or request.slot.is_surplus or _is_rest_too_large(request):
         response.force_close()
     return response
 
 
-def _has_much_left(request: Request) -> bool:
+def _is_rest_too_large(request: Request) -> bool:
     """Return whether the unread body is too large to wait for, or may never come."""
     if request.content.is_eof():
         return False

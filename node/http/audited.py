@@ -95,7 +95,7 @@ async def refused(request: Request, problem: Problem) -> web.StreamResponse:
     elif (
         status.leader_http is not None
         and FORWARDED not in request.headers
-        and context.audit.is_news(request.caller.name, _kind(request, problem.code))
+        and context.audit.is_unrecorded(request.caller.name, _kind(request, problem.code))
     ):
         with contextlib.suppress(NotConnected, ResponseLost):
             return await request.forwarder.send(
@@ -107,7 +107,7 @@ async def refused(request: Request, problem: Problem) -> web.StreamResponse:
 async def _note(request: Request, body: object, outcome: str, *, has_begun: bool = False) -> None:
     context, who = request.context, request.caller.name
     is_refusal = outcome not in (BEGUN, DONE, "outcome_unknown")
-    if is_refusal and not context.audit.is_news(who, _kind(request, outcome)):
+    if is_refusal and not context.audit.is_unrecorded(who, _kind(request, outcome)):
         return
     event = AuditEvent(
         time.time_ns() // 1_000_000,

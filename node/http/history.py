@@ -62,13 +62,13 @@ class History:
             # Deleting a stream lowers the total.
             records_per_s=max(0, vitals.record_count - before.record_count)
             / (self._seen_at - before_at),
-            append_p50_ms=_lately_ms(appends, 0.5),
-            append_p99_ms=_lately_ms(appends, 0.99),
-            fsync_p99_ms=_lately_ms(vitals.measures.flushes, 0.99),
+            append_p50_ms=_recent_ms(appends, 0.5),
+            append_p99_ms=_recent_ms(appends, 0.99),
+            fsync_p99_ms=_recent_ms(vitals.measures.flushes, 0.99),
         )
         self._samples.append(sample)
 
 
-def _lately_ms(durations: Durations, share: float) -> float | None:
+def _recent_ms(durations: Durations, share: float) -> float | None:
     seconds = durations.recent(share, PERIOD_S)
     return None if seconds is None else round(seconds * 1000, 2)

@@ -18,7 +18,7 @@ def origin_of(request: Request) -> str:
     """Return the address of the client, or of the proxy between it and the nodes."""
     address, _, signature = request.headers.get(ORIGIN, "").partition(" ")
     if is_address(address) and request.context.access.has_signed(
-        _told(request, address), signature
+        _signed_text(request, address), signature
     ):
         return address
     return request.remote or ""
@@ -27,8 +27,8 @@ def origin_of(request: Request) -> str:
 def signed_origin(request: Request) -> str:
     """Return the value of `Cute-Origin` for forwarding this request."""
     address = origin_of(request)
-    return f"{address} {request.context.access.sign(_told(request, address))}"
+    return f"{address} {request.context.access.sign(_signed_text(request, address))}"
 
 
-def _told(request: Request, address: str) -> str:
+def _signed_text(request: Request, address: str) -> str:
     return f"{address} {request.id}"

@@ -75,13 +75,13 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
     elif what == "parameter" and isinstance(value, str) and _name(steps) in OFFSET_HINTS:
         detail = OFFSET_HINTS[_name(steps)]
     elif what == "field":
-        detail = _in_words(detail, wanted, steps, value)
+        detail = _describe(detail, wanted, steps, value)
     if value is not NOTHING:
         detail += f"; got {_excerpt(value)}"
     return invalid(_name(steps) or "body", detail)
 
 
-def _in_words(detail: str, wanted: type, steps: list[str | int | None], value: object) -> str:
+def _describe(detail: str, wanted: type, steps: list[str | int | None], value: object) -> str:
     """Return msgspec's complaint about a type, with JSON's names of types and a hint."""
     expected, _, got = detail.partition(", got ")
     expected = re.sub(r"\bstr\b", "text", expected).replace(" | ", " or ")

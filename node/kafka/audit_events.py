@@ -36,7 +36,7 @@ async def audit_request(call: Call, message: Message, response: Values) -> None:
     errors = list(_errors(response))
     outcome = DONE if not all(errors) else f"Kafka's error {errors[0]}"
     who, request = call.caller.name, f"Kafka {message.name}"
-    if outcome == DONE or context.audit.is_news(who, f"{request} {outcome}"):
+    if outcome == DONE or context.audit.is_unrecorded(who, f"{request} {outcome}"):
         await _note(call, request, call.fields, outcome)
 
 

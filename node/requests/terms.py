@@ -62,7 +62,7 @@ def items_of(items: Items, field: str) -> AskedItems:
     """Return the query in the body's `field`, as the replica takes it. Raises Problem."""
     check_size([items], field)
     return [
-        [_term_of(term, f"{field}[{number}][{place}]") for place, term in enumerate(item)]
+        [_term_of(term, f"{field}[{number}][{nth}]") for nth, term in enumerate(item)]
         for number, item in enumerate(items)
     ]
 

@@ -15,7 +15,7 @@ from ..streams.compaction.materialization import NoRoom
 
 logger = logging.getLogger("cute_logger.replication.calls.alarms")  # the released name
 
-LOOK_S = 1.0
+CHECK_S = 1.0
 PATIENCE_S = 2.0
 """Time a problem must last to be logged; an election, a transfer or a start takes less."""
 REMIND_S = 60.0
@@ -43,8 +43,8 @@ class Alarms:
     def __init__(self) -> None:
         self._active: dict[tuple[str, str | None], ActiveAlert] = {}
 
-    def look(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
-        """Log the alarms that are due and those that have ended; called every `LOOK_S`."""
+    def check(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
+        """Log the alarms that are due and those that have ended; called every `CHECK_S`."""
         now = clock.now()
         present = [*alerts(status), *_disk_alerts(status.node, no_room)]
         found = {(alert.event, alert.node): alert for alert in present}

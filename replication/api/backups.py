@@ -17,13 +17,13 @@ from ...storage.folder import checkpoint
 from ...storage.segments.names import SegmentName
 from ..errors import NotReady
 from ..model.types import Receipt
-from ..streams.snapshots.source import Outdated, Rotten
+from ..streams.snapshots.source import DamagedRead, Outdated
 from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
 
 BACKUPS = "_backups"
 PIECE_BYTES = 1 << 20
-_LOOK_AGAIN_S = 0.02
+_RECHECK_S = 0.02
 
 
 class Backups(BatchReads):
@@ -46,7 +46,7 @@ class Backups(BatchReads):
             async with asyncio.timeout(timeout_s):
                 while (persistence := self._engine.background.persistence).covered_index < index:
                     persistence.renew()
-                    await asyncio.sleep(_LOOK_AGAIN_S)
+                    await asyncio.sleep(_RECHECK_S)
         except TimeoutError:
             raise NotReady("timed out writing a checkpoint") from None
 
@@ -73,7 +73,7 @@ class Backups(BatchReads):
         segments = self._engine.background.snapshots.segments
         while True:
             found = await self.run(partial(segments.read, stream_id, name, position, length))
-            if not isinstance(found, Rotten):
+            if not isinstance(found, DamagedRead):
                 return None if isinstance(found, Outdated) else found
             if not await self._repaired(stream_id, found.damage, deadline):
                 raise NotReady(

@@ -140,7 +140,7 @@ class BatchReads:
         """Number of times that compaction has replaced a file."""
         return self._machine.cache.swaps
 
-    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+    def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like `batches`, but from memory only; empty on a cache miss."""
         return self._machine.cache.read(stream.id, offset, bytes_max) or []
 

@@ -337,7 +337,7 @@ class Jobs:
             raise unknown_stream(stream.name)
         with reported(self._engine.measures, "jobs", stream.name):
             batches, weight = _next_batches(batches, start + count)
-            look = partial(self._look_into, batches, start, count)
+            look = partial(self._offer_rows, batches, start, count)
             records, end = await self._reads.decoder.run(weight, look)
         command = OfferJobs(
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
@@ -361,7 +361,7 @@ class Jobs:
                 self._machine.groups.jobs.removed.to_both(removed)
                 self._machine.changed.add(jobs_name(offer.group, offer.stream))
 
-    def _look_into(
+    def _offer_rows(
         self, batches: Sequence[Batch], start: int, count: int
     ) -> tuple[list[tuple[int, int, int]], int]:
         """Return up to `count` records from `start` on as `OfferJobs` rows, and their end."""

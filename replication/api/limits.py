@@ -11,7 +11,7 @@ from ..model.limits import LIMITS, NEAR, LimitUse, Owner
 from ..model.partitions import split_partition
 from ..state.machine import StateMachine
 
-_LATELY_MS: Final = 600_000
+_RECENT_MS: Final = 600_000
 
 
 class Use(NamedTuple):
@@ -35,9 +35,9 @@ def uses(machine: StateMachine) -> Iterator[LimitUse]:
         yield LimitUse(name, use.used, most, dict(use.owner), detail)
 
 
-def _lately(count: int, oldest_at: int, machine: StateMachine) -> int:
+def _recent_count(count: int, oldest_at: int, machine: StateMachine) -> int:
     """Estimate how many of `count` arrived in the last ten minutes, assuming an even rate."""
-    return count * _LATELY_MS // max(_LATELY_MS, machine.log_time - oldest_at)
+    return count * _RECENT_MS // max(_RECENT_MS, machine.log_time - oldest_at)
 
 
 def _positions(machine: StateMachine) -> Use | None:
@@ -73,7 +73,7 @@ def _indexes(machine: StateMachine) -> Use:
 def _idempotency_keys(machine: StateMachine) -> Use:
     uses = (
         Use(
-            _lately(len(each.keys), each.keys.oldest_at, machine),
+            _recent_count(len(each.keys), each.keys.oldest_at, machine),
             {"stream": name},
             each.keys.entries_max,
         )
@@ -84,7 +84,7 @@ def _idempotency_keys(machine: StateMachine) -> Use:
 
 
 def _producers(machine: StateMachine) -> Use:
-    return Use(_lately(len(machine.producers), machine.producers.oldest_at, machine))
+    return Use(_recent_count(len(machine.producers), machine.producers.oldest_at, machine))
 
 
 def _producer_streams(machine: StateMachine) -> Use:
@@ -93,12 +93,12 @@ def _producer_streams(machine: StateMachine) -> Use:
 
 
 def _producer_streams_in_all(machine: StateMachine) -> Use | None:
-    used = _lately(machine.producers.pair_count, machine.producers.oldest_at, machine)
+    used = _recent_count(machine.producers.pair_count, machine.producers.oldest_at, machine)
     return Use(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
 def _transactions(machine: StateMachine) -> Use:
-    return Use(_lately(machine.transactions.weight, machine.transactions.oldest_at, machine))
+    return Use(_recent_count(machine.transactions.weight, machine.transactions.oldest_at, machine))
 
 
 _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {

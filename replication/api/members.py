@@ -69,7 +69,7 @@ class Members:
         if as_voter or known is None or not (known.is_voter or known.becomes_voter):
             await self._refuse_if_foreign(node, timeout_s)  # demoting it is always safe
         if node == self._core.node_id and not as_voter:
-            await self._give_way(timeout_s)
+            await self._yield_leadership(timeout_s)
         if known is not None and known.address != address and self._is_alive(node):
             raise MembershipConflict(f"{node} is still running at another address", node=node)
 
@@ -134,7 +134,7 @@ class Members:
             raise UnknownMember(f"{node} is not a member", node=node)
         removed(self._core.members.newest, node)  # refuse the only voter before any transfer
         if node == self._core.node_id:
-            await self._give_way(timeout_s)
+            await self._yield_leadership(timeout_s)
         await self._run(
             lambda old: removed(old, node), lambda config: config.get(node) is None, timeout_s
         )
@@ -169,7 +169,7 @@ class Members:
             await asyncio.sleep(POLL_S)
         return self._status.leader_id or self._core.node_id
 
-    async def _give_way(self, timeout_s: float) -> None:
+    async def _yield_leadership(self, timeout_s: float) -> None:
         """Transfer leadership and raise NotLeader: a leader never changes its own membership."""
         raise NotLeader(
             await self.hand_off_leadership(None, timeout_s=min(timeout_s, TRANSFER_TIMEOUT_S))

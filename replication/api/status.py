@@ -22,7 +22,7 @@ from .backups import BACKUPS
 from .limits import uses
 from .reads import lag_ms
 
-STREAMS_LOOKED_AT = 100
+STREAMS_SAMPLED = 100
 LIMITS_S = 2.0
 """Minimum interval between two scans of the limits; slow scans take at most 1 % of the time."""
 
@@ -40,7 +40,7 @@ class Status:
         self._engine: Engine
         self._core: RaftCore
         self._limits: list[LimitUse] = []
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     def attach(self, engine: Engine) -> None:
         self._engine = engine
@@ -170,10 +170,10 @@ class Status:
     def limits(self) -> list[LimitUse]:
         """Return the use of every limit of the replicated state, cached for a few seconds."""
         began = clock.now()
-        if began >= self._look_at:
+        if began >= self._check_at:
             self._limits = list(uses(self._engine.machine))
             ended = clock.now()
-            self._look_at = ended + max(LIMITS_S, 100 * (ended - began))
+            self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
         return self._limits
 
     @property
@@ -184,7 +184,7 @@ class Status:
 
     def _oldest_record_at(self) -> int | None:
         """Return the oldest append time in the first streams only: this runs every second."""
-        streams = islice(self._engine.machine.streams.values(), STREAMS_LOOKED_AT)
+        streams = islice(self._engine.machine.streams.values(), STREAMS_SAMPLED)
         found = (next(iter(stream.segments), None) for stream in streams)
         return min((segment.first_at for segment in found if segment is not None), default=None)
 
@@ -241,7 +241,7 @@ class Status:
 
     def damaged(self, count_max: int) -> list[DamagedPlace]:
         """Return the first `count_max` damaged ranges that are being repaired."""
-        return self._engine.background.repairs.places(count_max)
+        return self._engine.background.repairs.damaged_ranges(count_max)
 
     def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:
         core, reports, node = self._core, self._engine.background.reports, member.id

@@ -122,7 +122,7 @@ class Writes:
 
         def resolved(outcome: Any) -> None:
             del self._deadlines[pending]
-            on_outcome(None if outcome is Verdict.LOOK_AGAIN else outcome)
+            on_outcome(None if outcome is Verdict.RECHECK else outcome)
 
         pending = self.submit(command, len(append.body), resolved, guard)
         self._end_after(timeout_s, pending)
@@ -217,7 +217,7 @@ class Writes:
         guard: Guard | UnlessDuplicate | None = None,
     ) -> Any:
         """Propose the command and return its result, or raise its refusal. With a guard the result
-        may be `Verdict.LOOK_AGAIN`: check the conditions again.
+        may be `Verdict.RECHECK`: check the conditions again.
         """
         future = asyncio.get_running_loop().create_future()
         pending = self.submit(command, body_bytes, partial(resolve, future), guard)
@@ -243,8 +243,8 @@ class Writes:
             return await self.call(command, timeout_s, body_bytes=body_bytes)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        outcome: Any = Verdict.LOOK_AGAIN
-        while outcome is Verdict.LOOK_AGAIN:
+        outcome: Any = Verdict.RECHECK
+        while outcome is Verdict.RECHECK:
             guard = await self._check_conditions(command, conditions, deadline)
             outcome = await self.call(
                 command, deadline - loop.time(), body_bytes=body_bytes, guard=guard
@@ -275,10 +275,10 @@ class Writes:
             if knew_all and not refusal.retriable:
                 recheck = partial(unreached, machine, conditions)
                 final = recheck if recheck() is not None else partial(_same, refusal)
-                confirmed = Confirmed(self._engine, final, Verdict.LOOK_AGAIN)
+                confirmed = Confirmed(self._engine, final, Verdict.RECHECK)
                 return self._unless_duplicate(command, confirmed.check)
             # A new leader checked against a state that may lack entries: the refusal is not final.
-            verdict = refusal if knew_all else Verdict.LOOK_AGAIN
+            verdict = refusal if knew_all else Verdict.RECHECK
             return self._unless_duplicate(command, lambda: verdict)
 
     def _unless_duplicate(
@@ -320,7 +320,7 @@ class Writes:
             excess = self._excess_of(command) if adds_records else None
             if isinstance(excess, DiskFull) and not may_be_duplicate(command):
                 raise excess
-            otherwise = Verdict.HOLDS if guard is None else Verdict.LOOK_AGAIN
+            otherwise = Verdict.HOLDS if guard is None else Verdict.RECHECK
             is_plain = isinstance(command, AppendBatch) and command.if_offset is None
             if excess is not None:
                 guard = self._unless_duplicate(

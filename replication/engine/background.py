@@ -128,11 +128,11 @@ class Background:
             Neighbours(context.core.node_id, self.reports.distances),
             on_fetched=on_outdated,
             on_damaged=self.persistence.renew,
-            on_rotten=self.repairs.report,
+            on_damaged_read=self.repairs.report,
             room_bytes=self.capacity.last_room_bytes,
         )
 
-    def retune(self) -> None:
+    def reconfigure(self) -> None:
         """Pass changed settings to the components that keep a copy."""
         limits = self._limits
         self.capacity.reserve_bytes = limits.disk_reserve_bytes
@@ -244,14 +244,14 @@ class Background:
         if core.is_leader and log_hangs:
             if now >= self._escape_at:
                 self._escape_at = now + RELIEVE_S
-                self._give_way("transferring leadership: the disk is not responding")
+                self._yield_leadership("transferring leadership: the disk is not responding")
         elif not (core.is_leader and has_room and core.disk_is_short):
             self._relieve_at = now + RELIEVE_S
         elif now >= self._relieve_at:
             self._relieve_at = now + RELIEVE_S
-            self._give_way("transferring leadership: low disk space")
+            self._yield_leadership("transferring leadership: low disk space")
 
-    def _give_way(self, why: str) -> None:
+    def _yield_leadership(self, why: str) -> None:
         successor = self._core.successor()
         if successor is not None:
             logger.warning(why, extra={"to": successor})

@@ -36,7 +36,7 @@ class Pending:
     ) -> None:
         self.command = command
         self.guard = guard
-        """Condition for proposing the command; `Verdict.LOOK_AGAIN` may then be the outcome."""
+        """Condition for proposing the command; `Verdict.RECHECK` may then be the outcome."""
         self.size = body_bytes + COMMAND_OVERHEAD_BYTES
         self.proposed = False
         """True once the command is in an entry: from then on the log decides its outcome."""

@@ -105,7 +105,7 @@ def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -
         recovered.stream_files.sync()
         unshared = _count_unshared(recovered, fence, files)
     if unshared and not discards:
-        counts = ", ".join(_in_words(unshared, recovered.machine.streams))
+        counts = ", ".join(_describe(unshared, recovered.machine.streams))
         raise NotConfirmed(
             f"{path} has records that are missing from the new cluster: {counts}. Save them with "
             "`cute log export --unshared`, then pass --discard"
@@ -137,7 +137,7 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
     return counts
 
 
-def _in_words(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
+def _describe(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
     """Yield the count for each stream, summed over its partitions: one export covers them all."""
     for whole in sorted(set(map(whole_of, counts))):
         names = partitions_of(streams, whole)

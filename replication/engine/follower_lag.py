@@ -93,13 +93,13 @@ class FollowerLag:
             # Before this node has caught up, its count of bytes lacks what the leader's has.
             if behind.has_index < self._commit and behind.ms and core.synced:
                 at = clock.now() - behind.ms / 1000
-                self._date_back(Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
+                self._backdate(Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
 
     def _marks_until(self, index: int) -> int:
         """Return the number of marks that begin at or before a Raft index."""
         return bisect_right(self._marks, index, key=attrgetter("first_index"))
 
-    def _date_back(self, reported: Mark) -> None:
+    def _backdate(self, reported: Mark) -> None:
         """Adopt a leader's mark, if this node has none for that entry or saw the entry late."""
         count = self._marks_until(reported.first_index)
         if not count or self._marks[count - 1].at > reported.at + LATE_S:

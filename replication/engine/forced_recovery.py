@@ -28,7 +28,7 @@ from ...storage.folder.node_mark import Succession
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .. import levels
 from ..config import Address, ReplicaConfig
-from ..raft.members import Config, bootstrapped_anew, succeeding
+from ..raft.members import Config, rebootstrapped, succeeding
 from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
 from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
@@ -96,10 +96,10 @@ def force(
         apply_all(recovered)
         kept_in = f"replaced-{old_id}"
         _keep_copy(files, recovered.folder.path, kept_in)
-        return bootstrap_anew(recovered, cluster, kept_in, fences=not is_rehearsal, files=files)
+        return rebootstrap(recovered, cluster, kept_in, fences=not is_rehearsal, files=files)
 
 
-def bootstrap_anew(
+def rebootstrap(
     recovered: Recovered,
     cluster: Mapping[str, Address],
     kept_in: str,
@@ -160,7 +160,7 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1
     before = machine.members or Config(())
-    members = bootstrapped_anew(before, cluster, folder.node_id, folder.disk_id)
+    members = rebootstrapped(before, cluster, folder.node_id, folder.disk_id)
     origin = folder.node_id, folder.disk_id, done.last_index, done.last_term
     succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
     machine.apply_membership(index, succeeding(members, succession if done.fences else None))

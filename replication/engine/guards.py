@@ -40,7 +40,7 @@ from .matching import Excluded, Group, Matcher
 logger = logging.getLogger(__name__)
 
 CHECK_FAILED = "cannot check a condition on stream %s: %s"
-_LOOK_BYTES = 256 << 10
+_CHECK_BYTES = 256 << 10
 
 
 class Verdict(Enum):
@@ -49,7 +49,7 @@ class Verdict(Enum):
     """A command in flight may violate the condition, or may itself be refused."""
     BEHIND = auto()
     """Records before the command are not checked yet; no more may be queued ahead of it."""
-    LOOK_AGAIN = auto()
+    RECHECK = auto()
     """The stream, its partitions or an index changed, or memory lacks newly applied records."""
 
 
@@ -135,15 +135,15 @@ class Guard:
         """Check the records that were applied since the last check."""
         stream, streams = watch.stream, self._machine.streams
         if streams.get(stream.name) is not stream or watch.indexes != stream.indexes:
-            return Verdict.LOOK_AGAIN
+            return Verdict.RECHECK
         if watch.next_partition in streams:
-            return Verdict.LOOK_AGAIN
+            return Verdict.RECHECK
         while watch.conditions and watch.checked_to < stream.next_offset:
             if not self._matcher.spend(1):
                 return Verdict.BEHIND
-            batches = self._machine.cache.newest(stream.id, watch.checked_to, _LOOK_BYTES)
+            batches = self._machine.cache.newest(stream.id, watch.checked_to, _CHECK_BYTES)
             if not batches:
-                return Verdict.LOOK_AGAIN
+                return Verdict.RECHECK
             for batch in batches:
                 matches = self._matcher.matches(self._group, stream.id, batch.base_offset, batch)
                 if matches is None:
@@ -237,8 +237,8 @@ class UnlessDuplicate:
 def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:
     detail = f"the condition conflicts with the record at offset {offset}"
     if stream == whole_of(stream):
-        return _blamed(ConditionFailed(detail, actual=offset), part_index)
-    return _blamed(
+        return _attributed(ConditionFailed(detail, actual=offset), part_index)
+    return _attributed(
         ConditionFailed(f"{detail} in {stream}", actual=offset, stream=stream), part_index
     )
 
@@ -248,7 +248,7 @@ def unproven(detail: str, part_index: int | None, **facts: int | str) -> Refused
 
     `actual` is -1: released clients take an offset for proof that an earlier attempt fails too.
     """
-    return _blamed(ConditionFailed(detail, actual=-1, **facts), part_index)
+    return _attributed(ConditionFailed(detail, actual=-1, **facts), part_index)
 
 
 def check_failed(stream: str, error: Exception, part_index: int | None) -> Refused:
@@ -258,7 +258,7 @@ def check_failed(stream: str, error: Exception, part_index: int | None) -> Refus
     return unproven(CHECK_FAILED % (stream, reason), part_index)
 
 
-def _blamed(refusal: Refused, part_index: int | None) -> Refused:
+def _attributed(refusal: Refused, part_index: int | None) -> Refused:
     return refusal if part_index is None else blame(refusal, "appends", part_index)
 
 

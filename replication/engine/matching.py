@@ -37,7 +37,7 @@ _LOOKUPS_MAX: Final = 1 << 20
 """Largest product of records and wanted values that the loop matches."""
 _SEARCHED_BYTES_MAX: Final = 8 << 20
 """Largest product of a plain body's size and wanted values that the loop searches as bytes."""
-_UNPLACED: Final = 1 << 63
+_UNASSIGNED_OFFSET: Final = 1 << 63
 """Stand-in for the offset of a record that is not applied yet; it follows all real offsets."""
 
 
@@ -234,7 +234,7 @@ class Matcher:
             self.spend(bytes_max // 16)
             return None
         self.spend(_BATCH_COST + sources * len(body) + lookups // 32)
-        records = batch.records(body) if isinstance(batch, Batch) else _unplaced(body)
+        records = batch.records(body) if isinstance(batch, Batch) else _without_offsets(body)
         matches, evaluated = table.match(records)
         self.spend(4 * evaluated)
         return matches
@@ -251,10 +251,10 @@ def _small_body(batch: Batch | AppendBatch, bytes_max: int) -> Buffer | None:
         return None
 
 
-def _unplaced(body: Buffer) -> list[StoredRecord]:
+def _without_offsets(body: Buffer) -> list[StoredRecord]:
     return [
         StoredRecord(offset, 0, key, value, headers or {})
-        for offset, (key, value, headers, _) in enumerate(decode_rows(body), _UNPLACED)
+        for offset, (key, value, headers, _) in enumerate(decode_rows(body), _UNASSIGNED_OFFSET)
     ]
 
 

@@ -298,7 +298,7 @@ class RaftCore(Leading):
         taken_s = max(progress.round.previous_s, clock.now() - progress.round.began_at)
         return taken_s < self.timing.election_timeout_s_min
 
-    def _change_by_itself(self) -> None:
+    def _change_automatically(self) -> None:
         """Append the next automatic change: a new disk under a known id, or a promotion."""
         if self.may_change_members():
             step = next_step(self.members.newest, self._disk_ids, self._may_be_promoted)
@@ -333,7 +333,7 @@ class RaftCore(Leading):
         if self._reads.waiting:
             self._reads.check(self._echoed, self._quorum)
         if self._has_next_step:
-            self._change_by_itself()
+            self._change_automatically()
         if self._transfer is not None:
             self._transfer_when_ready(self._transfer)
 

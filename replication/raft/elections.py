@@ -41,7 +41,7 @@ HEAD_START_S = 0.01
 DRAINED_WAIT = 3
 """Time that a drained node gives the others to elect a leader, in longest election timeouts."""
 
-_NOBODY = ""
+_NO_VOTER = ""
 """A disk id that no folder has; vote requests name it for a voter whose disk id is unknown."""
 
 
@@ -192,7 +192,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         """Return the disk id that has the vote of `peer`, according to this node's log."""
         if not self.members.is_known:
             return None
-        return self.members.newest.voters().get(peer) or _NOBODY
+        return self.members.newest.voters().get(peer) or _NO_VOTER
 
     # ---- connections
 
@@ -300,7 +300,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         if self.bootstrap.awaits_learners():
             self._deadline = clock.now() + self._head_start()  # or all would campaign at once
             return False
-        if self._leaves_it_to_others():
+        if self._defers_to_others():
             return False
         if not self._others or self.gate.transfer_term == self._term + 1:
             return self._may_campaign()
@@ -321,7 +321,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             self.gate.post(peer, PreVoteRequest(*question))
         return False
 
-    def _leaves_it_to_others(self) -> bool:
+    def _defers_to_others(self) -> bool:
         """Return whether this node is drained and another one still has time to win."""
         if not self.members.is_drained or self.gate.transfer_term == self._term + 1:
             return False

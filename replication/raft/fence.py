@@ -29,7 +29,7 @@ def succession_of(members: Members, cluster_id: str | None) -> Succession | None
     return next((each for each in known if each and each.old_cluster_id == cluster_id), None)
 
 
-def heed(members: Members, peer: str, succession: Succession) -> bool:
+def apply_succession(members: Members, peer: str, succession: Succession) -> bool:
     """Fence this node if `succession` ends its cluster; return whether it is fenced by this call.
 
     `peer` sent it in a refusal, at an address from the log or the settings.

@@ -143,7 +143,7 @@ def removed(config: Config, node: str) -> Config:
     return config.without(node)
 
 
-def bootstrapped_anew(
+def rebootstrapped(
     config: Config, addresses: Mapping[str, tuple[str, int]], survivor: str, disk_id: str
 ) -> Config:
     """Return the members, at `addresses`, of a new cluster bootstrapped from `survivor`'s data.

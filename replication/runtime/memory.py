@@ -7,8 +7,8 @@ import ctypes
 import os
 from typing import Final
 
-RUSH_BYTES: Final = 16 << 20
-_LOOK_S: Final = 1.0
+BURST_BYTES: Final = 16 << 20
+_CHECK_S: Final = 1.0
 
 
 def give_back() -> None:
@@ -21,16 +21,16 @@ def give_back() -> None:
         trim(0)
 
 
-async def give_back_after_rushes() -> None:
-    """Release free memory whenever the process has grown by `RUSH_BYTES`.
+async def trim_after_bursts() -> None:
+    """Release free memory whenever the process has grown by `BURST_BYTES`.
 
     Large messages get memory of their own, and the few objects that outlive them pin it.
     """
     needed = _resident_bytes()
     while True:
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_CHECK_S)
         needed = min(needed, _resident_bytes())
-        if _resident_bytes() > needed + RUSH_BYTES:
+        if _resident_bytes() > needed + BURST_BYTES:
             await asyncio.to_thread(give_back)
             needed = _resident_bytes()
 

@@ -139,13 +139,13 @@ class SerialExecutor:
         self._thread.start()
 
     def submit(self, job: Callable[[], Any], done: Callable[[Future[Any]], None]) -> None:
-        self._jobs.put((job, partial(self._hand_back, done)))
+        self._jobs.put((job, partial(self._deliver, done)))
 
     def finish(
         self, job: Callable[[], Any], done: Callable[[Future[Any]], None], timeout_s: float
     ) -> Future[Any] | None:
         """Submit a job and wait for it; if it takes longer, return None and have `done` called."""
-        wait = Wait(partial(self._hand_back, done))
+        wait = Wait(partial(self._deliver, done))
         self._jobs.put((job, wait.ended))
         return wait.result(timeout_s)
 
@@ -154,7 +154,7 @@ class SerialExecutor:
             job, ended = item
             ended(Done.of(job))
 
-    def _hand_back(self, done: Callable[[Future[Any]], None], future: Future[Any]) -> None:
+    def _deliver(self, done: Callable[[Future[Any]], None], future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError):  # closed: the process is ending anyway
             self._loop.call_soon_threadsafe(done, future)
 

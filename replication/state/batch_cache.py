@@ -132,9 +132,11 @@ class BatchCache:
             return None
         found = self.filled(stream_id, found, bytes_max)
         end, newest = found[-1].next_offset, self._streams.get(stream_id)
-        goes_on = self._stretches.holds(stream_id, end) or (newest and newest[0].base_offset <= end)
+        continues = self._stretches.holds(stream_id, end) or (
+            newest and newest[0].base_offset <= end
+        )
         is_half = 2 * sum(batch.size for batch in found) >= bytes_max
-        return found if goes_on or is_half else None
+        return found if continues or is_half else None
 
     def filled(self, stream_id: int, found: list[Batch], bytes_max: int) -> list[Batch]:
         """Return `found`, read from a file, with the newest batches that follow and fit."""

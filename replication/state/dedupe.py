@@ -96,7 +96,7 @@ class KeyTable:
         while entries and next(iter(entries.values())).log_time < horizon:
             entries.popitem(last=False)
 
-    def date_back(self, now: int) -> None:
+    def clamp_times(self, now: int) -> None:
         """Clamp all log times to at most `now`."""
         self.forgotten_until = min(self.forgotten_until, now)
         for key, appended in reversed(self._entries.items()):

@@ -335,7 +335,7 @@ class StateMachine:
         self, command: CreateStream, index: int, term: int
     ) -> tuple[StreamInfo, bool] | Refused:
         if whole_of(command.name) != command.name:
-            return _only_whole(command.name)
+            return _unless_partition(command.name)
         stream = self.streams.get(command.name)
         if stream is not None:
             there = len(partitions_of(self.streams, command.name))
@@ -391,7 +391,7 @@ class StateMachine:
         if stream is None:
             return unknown_stream(command.name)
         if whole_of(command.name) != command.name:
-            return _only_whole(command.name)
+            return _unless_partition(command.name)
         if policy.is_immutable(stream.config):
             return StreamImmutable(f"stream {command.name} is immutable: it cannot be deleted")
         for name in partitions_of(self.streams, command.name):
@@ -412,7 +412,7 @@ class StateMachine:
         if stream is None:
             return unknown_stream(command.name)
         if whole_of(command.name) != command.name:
-            return _only_whole(command.name)
+            return _unless_partition(command.name)
         kept = policy.forbidden_change(stream.config, command.changes)
         if kept is not None:
             detail = f"stream {command.name} is immutable: {kept} cannot be changed"
@@ -623,7 +623,7 @@ class StateMachine:
             lost += queue.begin(begun)
         for returned in command.returned:
             queue.give_back(returned, later(now, returned.delay_ms))
-        queue.look(now)
+        queue.free_due(now)
         lease = self.groups.next_lease()
         has_suspects = self.feature_level >= levels.JOB_SUSPECTS
         jobs = queue.take(command, lease, now, until, has_suspects=has_suspects)
@@ -651,7 +651,7 @@ class StateMachine:
 
     def _worked(self, group: str, stream: Stream, queue: JobQueue, timestamp: int) -> None:
         """Move the group's offset with its queue, and wake the workers that wait for jobs."""
-        queue.look(self.groups.time_ms)
+        queue.free_due(self.groups.time_ms)
         self.groups.worked(group, stream.name, queue, timestamp)
         if queue.has_news():
             self.changed.add(jobs_name(group, stream.name))
@@ -801,10 +801,10 @@ class StateMachine:
     def _begin_log_time(self, now: int) -> None:
         """Start log time at `now`, and clamp later times from a fast clock so that they expire."""
         self.log_time = now
-        self.producers.date_back(now)
-        self.transactions.date_back(now)
+        self.producers.clamp_times(now)
+        self.transactions.clamp_times(now)
         for stream in self.streams.values():
-            stream.date_back(now)
+            stream.clamp_times(now)
             if stream.log_start_offset == stream.next_offset:
                 # Level 1 keeps the newest segment even if all its records are trimmed.
                 self._drop(stream, keeps_newest=False)
@@ -875,6 +875,6 @@ def jobs_name(group: str, stream: str) -> str:
     return f"{group}/{stream}"
 
 
-def _only_whole(name: str) -> InvalidRequest:
+def _unless_partition(name: str) -> InvalidRequest:
     detail = f"{name} is a partition: create, alter or delete its stream {whole_of(name)} instead"
     return InvalidRequest(detail, field="stream")

@@ -238,7 +238,7 @@ class ProducerTable:
     def kafka_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, count: int
     ) -> Appended | Refused | None:
-        """Like `duplicate`, but by Kafka's rule: a batch with the same record count is a duplicate.
+        """Like `find_duplicate`, but by Kafka's rule: the same record count makes a duplicate.
 
         Below feature level 6 a producer has a stream limit, and unknown sequences are not trusted.
         """
@@ -335,7 +335,7 @@ class ProducerTable:
         self._touch(holder[0], producer, log_time)
         return None
 
-    def date_back(self, now: int) -> None:
+    def clamp_times(self, now: int) -> None:
         """Clamp all log times to at most `now`."""
         for producer in self._producers.values():
             producer.last_seen = min(producer.last_seen, now)

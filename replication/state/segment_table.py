@@ -198,7 +198,7 @@ class Segments:
         self.swaps += 1
         return True
 
-    def date_back(self, now: int) -> None:
+    def clamp_times(self, now: int) -> None:
         """Clamp all log times to at most `now`."""
         self._rows = deque(
             replace(row, first_at=min(row.first_at, now), last_at=min(row.last_at, now))

@@ -232,10 +232,10 @@ class Stream:
         """Offset of the oldest record; after compaction, reads may begin below it."""
         return self.segments.first_record(self.log_start_offset)
 
-    def date_back(self, now: int) -> None:
+    def clamp_times(self, now: int) -> None:
         """Clamp all log times to at most `now`."""
-        self.segments.date_back(now)
-        self.keys.date_back(now)
+        self.segments.clamp_times(now)
+        self.keys.clamp_times(now)
         self.cleanings = [(until, min(at, now)) for until, at in self.cleanings]
 
     def alter(

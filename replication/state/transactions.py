@@ -109,7 +109,7 @@ class TransactionTable:
         while entries and (self.weight > REMEMBERED_PARTS_MAX or self._oldest().log_time < horizon):
             self.weight -= entries.popitem(last=False)[1].weight
 
-    def date_back(self, now: int) -> None:
+    def clamp_times(self, now: int) -> None:
         """Clamp all log times to at most `now`."""
         for key, done in reversed(self._entries.items()):
             if done.log_time <= now:
@@ -169,20 +169,20 @@ class DryRun:
             refusal = refusal or self._groups.refusal_of(commit, self._next_offset(stream))
             if refusal is not None:
                 return blame(refusal, "commits", at)
-        begun_anew = {(commit.group, commit.stream) for commit in command.commits}
+        restarted = {(commit.group, commit.stream) for commit in command.commits}
         for at, done in enumerate(command.jobs):
-            refusal = self._jobs(done, is_anew=(done.group, done.stream) in begun_anew)
+            refusal = self._jobs(done, is_restarted=(done.group, done.stream) in restarted)
             if refusal is not None:
                 return blame(refusal, "jobs", at)
         return None
 
-    def _jobs(self, done: DoneJobs, *, is_anew: bool) -> Refused | None:
-        """Validate finished jobs; `is_anew` means that an earlier commit dropped their queue."""
+    def _jobs(self, done: DoneJobs, *, is_restarted: bool) -> Refused | None:
+        """Validate finished jobs; `is_restarted`: an earlier commit dropped their queue."""
         if done.stream not in self._streams:
             return unknown_stream(done.stream)
         queue = self._groups.jobs.find(done.group, done.stream)
         for offset in done.offsets:
-            if is_anew or queue is None or not queue.has(done.lease, offset):
+            if is_restarted or queue is None or not queue.has(done.lease, offset):
                 detail = f"the record at offset {offset} is done, or another worker has it"
                 return LeaseLost(detail, offset=offset)
         return None

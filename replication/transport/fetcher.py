@@ -21,7 +21,7 @@ from ..runtime.runtime import Jobs, WorkerThread
 
 PIECE_BYTES = 256 << 10
 """Bytes requested at a time: other work on either node's disk waits for no more than that."""
-ANSWER_S = 1.0
+RESPONSE_S = 1.0
 """Response timeout: the response or the request may be lost with a connection."""
 
 
@@ -112,12 +112,12 @@ class Fetcher:
 
     def stop_waiting(self, now: float) -> None:
         """If the awaited response has timed out, continue without it."""
-        if self._awaited is not None and now - self._asked_at > ANSWER_S:
+        if self._awaited is not None and now - self._asked_at > RESPONSE_S:
             self._go(self._take(self._awaited))
 
     def ask_again(self) -> None:
         """If the awaited response has timed out, resend all outstanding requests."""
-        if self._awaited is not None and clock.now() - self._asked_at > ANSWER_S:
+        if self._awaited is not None and clock.now() - self._asked_at > RESPONSE_S:
             for asked in self._asked.values():
                 if asked.response is None:
                     self._send(asked)
@@ -136,7 +136,7 @@ class Fetcher:
                 self.give_up()
                 return
             if isinstance(step, Pause):
-                self._jobs.call_at(step.until, partial(self._go_on, steps, None))
+                self._jobs.call_at(step.until, partial(self._resume, steps, None))
                 return
             if not isinstance(step, Asked):
                 self._jobs.run(WorkerThread.STREAMS, step, partial(self._done, steps))
@@ -148,8 +148,8 @@ class Fetcher:
 
     def _done(self, steps: Steps, done: Future[Any]) -> None:
         """Continue with a job's result; its exception is raised even if the work was abandoned."""
-        self._go_on(steps, done.result())
+        self._resume(steps, done.result())
 
-    def _go_on(self, steps: Steps, result: Any) -> None:
+    def _resume(self, steps: Steps, result: Any) -> None:
         if steps is self._steps:
             self._go(result)

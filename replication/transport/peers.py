@@ -19,12 +19,12 @@ from itertools import count
 from typing import Any
 
 from ...common.tls.certificates import Certificates, node_named_by, reason_of
-from ...common.tls.handshakes import Handshakes, Knocking, listen, stop_listening
+from ...common.tls.handshakes import Handshakes, PendingConnection, listen, stop_listening
 from ...common.tls.protocol import connect
 from ...storage.folder.node_mark import Succession
 from ..config import Address
 from ..levels import NEWEST_LEVEL, build_version
-from ..raft.fence import heed
+from ..raft.fence import apply_succession
 from ..raft.members import Members
 from ..raft.messages import PROTOCOL, Hello, Message, Refusal
 from ..runtime.descriptors import STRANGERS_MAX, descriptor_shares
@@ -115,7 +115,7 @@ class Peers:
         handshakes = self._handshakes = Handshakes(
             lambda: certificates.current.from_nodes, refuse_clear, self.strangers_max
         )
-        return lambda: Knocking(handshakes, Inbound(self))
+        return lambda: PendingConnection(handshakes, Inbound(self))
 
     def follow(self, members: Members) -> None:
         """Connect to exactly these members from now on. First called before `start`."""
@@ -344,7 +344,7 @@ class Peers:
 
     def replaced(self, peer: str, succession: Succession) -> None:
         """Fence this node if `succession` ends its cluster; peers learn of it when they redial."""
-        if heed(self.members, peer, succession):
+        if apply_succession(self.members, peer, succession):
             for link in self.inbound.values():
                 link.transport.abort()
 

@@ -182,11 +182,11 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
             if 0 <= (number := offset - self.base_offset) < self.count:
                 return [self._stored(number, one_row(self.unpacked(), number, self.count))]
         if _MANY * len(offsets) > self.count:
-            wanted, (places, rows) = set(offsets), self.rows()
+            wanted, (stored_offsets, rows) = set(offsets), self.rows()
             return [
-                self._stored(place - self.base_offset, row)
-                for place, row in zip(places, rows, strict=True)
-                if place in wanted
+                self._stored(stored_at - self.base_offset, row)
+                for stored_at, row in zip(stored_offsets, rows, strict=True)
+                if stored_at in wanted
             ]
         if is_decodable and self.codec == CODEC_KAFKA:
             deltas = [offset - self.base_offset for offset in offsets]

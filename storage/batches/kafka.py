@@ -53,9 +53,9 @@ UNREADABLE: Final = "cute-unreadable"
 TOO_LARGE: Final = "too large"
 
 _MAGIC: Final = 2
-_PLACE: Final = struct.Struct(">qiibI")
+_PREFIX: Final = struct.Struct(">qiibI")
 _CHECKED: Final = struct.Struct(">hiqqqhii")
-_HEADER: Final = struct.Struct(_PLACE.format + _CHECKED.format[1:])
+_HEADER: Final = struct.Struct(_PREFIX.format + _CHECKED.format[1:])
 _LENGTH_END: Final = 12
 _CRC_END: Final = 21
 _COMPRESSION: Final = 0b111
@@ -203,8 +203,8 @@ def build_kafka_batch(
         attributes, last_offset_delta, base_timestamp, max_timestamp, *producer, count
     )
     length = KAFKA_HEADER_SIZE - _LENGTH_END + len(records)
-    place = _PLACE.pack(base_offset, length, 0, _MAGIC, crc32c(records, crc32c(checked)))
-    return b"".join((place, checked, records))
+    prefix = _PREFIX.pack(base_offset, length, 0, _MAGIC, crc32c(records, crc32c(checked)))
+    return b"".join((prefix, checked, records))
 
 
 def kept_kafka_batch(body: Buffer) -> KafkaBatch:
@@ -229,7 +229,7 @@ def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
     batch = kept_kafka_batch(body)
     try:
         rows, deltas = _rows_of(batch, _records_of(batch, bytes_max), bytes_max)
-    except _Nonsense as error:
+    except _Undecodable as error:
         return _unreadable(batch, str(error))
     if batch.is_dense:
         unpacked = encode_rows(rows)
@@ -245,7 +245,7 @@ def is_small(batch: KafkaBatch, bytes_max: int) -> bool:
         return len(batch.data) <= bytes_max
     try:
         _records_of(batch, bytes_max)
-    except _Nonsense as error:
+    except _Undecodable as error:
         return str(error) != TOO_LARGE
     return True
 
@@ -257,7 +257,7 @@ def expands_beyond(batch: KafkaBatch, bytes_max: int) -> bool:
         return False
     try:
         rows, _ = _rows_of(batch, _records_of(batch, bytes_max), bytes_max)
-    except _Nonsense as error:
+    except _Undecodable as error:
         return str(error) == TOO_LARGE
     return len(encode_rows(rows)) > bytes_max
 
@@ -281,7 +281,7 @@ def records_in(batch: KafkaBatch, bytes_max: int) -> list[bytes] | None:
     try:
         data = _records_of(batch, bytes_max)
         _rows_of(batch, data, bytes_max)
-    except _Nonsense:
+    except _Undecodable:
         return None
     return [data[start:end] for start, end in pairwise(_bounds(data, batch.count))]
 
@@ -291,7 +291,7 @@ def decompressed_size(body: Buffer, bytes_max: int) -> int:
     batch = kept_kafka_batch(body)
     try:
         return len(_records_of(batch, bytes_max)) if batch.compression else len(body)
-    except _Nonsense:
+    except _Undecodable:
         return bytes_max
 
 
@@ -318,7 +318,7 @@ def pick_rows(body: Buffer, deltas: Collection[int], bytes_max: int) -> dict[int
         data = _records_of(batch, bytes_max)
         bounds = _bounds(data, count)
         rows = dict(decode(number) for number in map(find, deltas) if 0 <= number < count)
-    except (_Nonsense, IndexError):
+    except (_Undecodable, IndexError):
         return None
     return {delta: rows[delta] for delta in deltas if delta in rows}
 
@@ -339,7 +339,7 @@ def _bounds(data: bytes, count: int) -> list[int]:
     return bounds
 
 
-class _Nonsense(Exception):
+class _Undecodable(Exception):
     """A batch's records cannot be decoded; the message is the reason, in a word or two."""
 
 
@@ -349,15 +349,15 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
         return bytes(packed)
     name, unpack = _UNPACK.get(batch.compression, ("?", None))
     if unpack is None:
-        raise _Nonsense("codec")
+        raise _Undecodable("codec")
     if len(packed) > bytes_max // 2:  # compaction may have to store it uncompressed, after a header
         bytes_max -= KAFKA_HEADER_SIZE
     try:
         return bytes(unpack(packed, bytes_max))
     except UnpacksTooLarge:
-        raise _Nonsense(TOO_LARGE) from None
+        raise _Undecodable(TOO_LARGE) from None
     except CorruptBatch:
-        raise _Nonsense(name) from None
+        raise _Undecodable(name) from None
 
 
 def _rows_of(batch: KafkaBatch, data: bytes, bytes_max: int) -> tuple[list[Row], list[int]]:
@@ -382,17 +382,17 @@ def _rows_of(batch: KafkaBatch, data: bytes, bytes_max: int) -> tuple[list[Row],
                 headers, at = _headers(data, at, count, bytes_max)
                 bytes_max -= 2 * len(headers) + len(headers.get(HEADER_LIST, ""))
                 if bytes_max < 0:
-                    raise _Nonsense(TOO_LARGE)
+                    raise _Undecodable(TOO_LARGE)
             if at != end or not before < delta <= batch.last_offset_delta:
-                raise _Nonsense("records")
+                raise _Undecodable("records")
             stamp = batch.base_timestamp + later
             rows.append((key, value, headers, stamp if 0 <= stamp < _TIMESTAMPS else None))
             deltas.append(batch.base_offset + delta)
             before = delta
     except IndexError:
-        raise _Nonsense("records") from None
+        raise _Undecodable("records") from None
     if at != len(data):
-        raise _Nonsense("records")
+        raise _Undecodable("records")
     return rows, deltas
 
 
@@ -410,7 +410,7 @@ def _number(data: bytes, at: int) -> tuple[int, int]:
             return (value >> 1) ^ -(value & 1), at + 1
         shift += 7
         if shift > 63:
-            raise _Nonsense("records")
+            raise _Undecodable("records")
 
 
 def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
@@ -423,12 +423,12 @@ def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
 def _headers(data: bytes, at: int, count: int, bytes_max: int) -> tuple[dict[str, str], int]:
     """Return a record's headers as they are stored, and where they end."""
     if not 0 < count <= len(data):
-        raise _Nonsense("records")
+        raise _Undecodable("records")
     if count <= _HEADERS_AT_A_TIME:
         headers, at = _some_headers(data, at, count)
         return to_stored(headers), at
     if _HEADER_BYTES_MIN * (count - _SHORT_NAMES) > bytes_max:
-        raise _Nonsense(TOO_LARGE)
+        raise _Undecodable(TOO_LARGE)
     # In slices: as objects the pairs take 300 bytes each, as the text of the list 8 or more.
     headers, items, size, is_list = {}, [], 0, False
     for done in range(0, count, _HEADERS_AT_A_TIME):
@@ -439,7 +439,7 @@ def _headers(data: bytes, at: int, count: int, bytes_max: int) -> tuple[dict[str
         items.append(list_items(some.pairs if isinstance(some, ShownHeaders) else [*some.items()]))
         size += len(items[-1])
         if is_list and size > bytes_max:
-            raise _Nonsense(TOO_LARGE)
+            raise _Undecodable(TOO_LARGE)
     if is_list:
         headers[HEADER_LIST] = f"[{','.join(items)}]"
     return headers, at

@@ -19,8 +19,8 @@ from .codec import CODEC_KAFKA
 from .kafka import KAFKA_HEADER_SIZE, NO_TIMESTAMP, build_kafka_batch
 from .record import Row
 
-_KEPT_PLACE: Final = struct.Struct(">qi")
-_PLACE: Final = struct.Struct(">qii")
+_STORED_PREFIX: Final = struct.Struct(">qi")
+_PREFIX: Final = struct.Struct(">qii")
 """Base offset, length and leader epoch: the fields that Kafka's checksum does not cover."""
 _EPOCH_MASK: Final = 2**31 - 1
 _ONE_BYTE: Final = tuple(bytes((number,)) for number in range(0x80))
@@ -44,15 +44,15 @@ def kafka_slice(
     client is always whole. `unpacked` is the decompressed body, if the caller has it.
     """
     if batch.codec == CODEC_KAFKA:
-        return _placed(batch, batch.body, leader_epoch), batch.next_offset
+        return _with_prefix(batch, batch.body, leader_epoch), batch.next_offset
     body, end = _made_of(batch, start, bytes_max, unpacked)
-    return _placed(batch, body, leader_epoch), end
+    return _with_prefix(batch, body, leader_epoch), end
 
 
-def _placed(batch: Batch, body: Buffer, leader_epoch: int) -> tuple[Buffer, Buffer]:
-    inner, length = _KEPT_PLACE.unpack_from(body)
-    place = _PLACE.pack(batch.base_offset + inner, length, leader_epoch)
-    return place, memoryview(body)[_PLACE.size :]
+def _with_prefix(batch: Batch, body: Buffer, leader_epoch: int) -> tuple[Buffer, Buffer]:
+    inner, length = _STORED_PREFIX.unpack_from(body)
+    prefix = _PREFIX.pack(batch.base_offset + inner, length, leader_epoch)
+    return prefix, memoryview(body)[_PREFIX.size :]
 
 
 def _made_of(

@@ -55,10 +55,10 @@ def resolved(reference: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
     """
     due = reference.base_offset
     for batch in batches:
-        placed = rebased_to(reference, batch, reference.chain)
-        if placed.base_offset != due:
+        rebased = rebased_to(reference, batch, reference.chain)
+        if rebased.base_offset != due:
             break
-        due = placed.next_offset
-        yield placed
+        due = rebased.next_offset
+        yield rebased
     if due != reference.next_offset:
         raise CorruptBatch(None, 0, f"staging stream is missing the record for offset {due}")

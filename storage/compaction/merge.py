@@ -113,7 +113,7 @@ class Merge:
 
 
 def swap(log: Log, run: Run, made: Made, *, materializes: bool = False) -> None:
-    """Replace the run by the segment that was made of it; `materializes` as in `Log.swap`."""
+    """Replace the run by its new segment; `materializes` is `Log.swap`'s `settles`."""
     seam = Compacted(run.base_offset, run.generation, made.digest, made.bridge)
     new = SealedSegment(run.base_offset, run.end_offset, made.size, run.generation, seam)
     log.swap(new, settles=materializes)

@@ -132,9 +132,9 @@ def _read(file: _Readable, path: str) -> list[tuple[int, bytes]]:
     sections: list[tuple[int, bytes]] = []
     at = SectionCursor()
     while (found := _next_section(file, path, size, at)) is not None:
-        body, behind = found
+        body, following = found
         sections.append((at.position or len(_MAGIC), body))
-        at = behind
+        at = following
     return sections
 
 
@@ -158,10 +158,10 @@ def _next_section(
     crc = _next_crc(at.crc, head[: _LENGTH.size], body)
     if crc != expected:
         raise Damaged(path, position, "section checksum mismatch")
-    behind = SectionCursor(position + _SECTION.size + body_size, crc, at.count + 1)
+    following = SectionCursor(position + _SECTION.size + body_size, crc, at.count + 1)
     if not is_trailer:
-        return body, behind
-    if (at.count,) != _COUNT.unpack(body) or behind.position != size:
+        return body, following
+    if (at.count,) != _COUNT.unpack(body) or following.position != size:
         raise Damaged(path, position, "the trailer does not match the file")
     return None
 

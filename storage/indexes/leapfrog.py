@@ -74,20 +74,20 @@ def find_matches(
     `offsets` lies above the trees. Raises BadIndex; unless it `waits`, also if a tree is in use.
     """
     with ExitStack() as stack:
-        look = _Look(stack, offsets, is_reverse, waits)
+        search = _Search(stack, offsets, is_reverse, waits)
         if len(items) == len(items[0]) == len(items[0][0][1]) == 1:
             view, (value,) = items[0][0]
-            places = list(islice(look.places(view, value, look.first), count_max))
-            reach = places[-1] + 1 if len(places) == count_max else look.end
+            ranks = list(islice(search.ranks(view, value, search.first), count_max))
+            reach = ranks[-1] + 1 if len(ranks) == count_max else search.end
         else:
-            terms = [[_Term(look, view, values) for view, values in item] for item in items]
-            places, reach = _leapfrog(look, terms, count_max, seeks_max)
+            terms = [[_Term(search, view, values) for view, values in item] for item in items]
+            ranks, reach = _leapfrog(search, terms, count_max, seeks_max)
     if is_reverse:
-        return Matched([-place for place in places], range(offsets.start, 1 - reach))
-    return Matched(places, range(reach, offsets.stop))
+        return Matched([-rank for rank in ranks], range(offsets.start, 1 - reach))
+    return Matched(ranks, range(reach, offsets.stop))
 
 
-class _Look:
+class _Search:
     """One look-up's range of places, and its cursors: one for each tree that it needs."""
 
     def __init__(self, stack: ExitStack, offsets: range, is_reverse: bool, waits: bool) -> None:
@@ -104,16 +104,16 @@ class _Look:
         """Return the first place of a value's entries from `first` on, else the end."""
         self.seeks += 1
         if not self._is_reverse and first < view.through:
-            # The usual case, in a third of the time that the generators of `places` take.
+            # The usual case, in a third of the time that the generators of `ranks` take.
             cursor = self._cursor(view)
             key = cursor.key() if cursor.set_range(entry(value, first)) else b""
             offset = int.from_bytes(key[-OFFSET_SIZE:])
             if key[:-OFFSET_SIZE] == value and first <= offset < view.through:
                 return min(offset, self.end)
             first = view.through
-        return next(self.places(view, value, first), self.end)
+        return next(self.ranks(view, value, first), self.end)
 
-    def places(self, view: TreeView, value: bytes, first: int) -> Iterator[int]:
+    def ranks(self, view: TreeView, value: bytes, first: int) -> Iterator[int]:
         """Yield the places of a value's entries from `first` on, until the next call."""
         start, end = self._offsets.start, self._offsets.stop
         start, end = (start, 1 - first) if self._is_reverse else (first, end)
@@ -124,10 +124,10 @@ class _Look:
         sign = -1 if self._is_reverse else 1
         for keys in parts[::sign]:
             for key in keys:
-                place = sign * int.from_bytes(key[-OFFSET_SIZE:])
-                if first <= place < self.end:  # else the page is corrupt
-                    first = place + 1
-                    yield place
+                rank = sign * int.from_bytes(key[-OFFSET_SIZE:])
+                if first <= rank < self.end:  # else the page is corrupt
+                    first = rank + 1
+                    yield rank
 
     def _in_tree(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
         if start < end:
@@ -158,40 +158,40 @@ class _Look:
 class _Term:
     """A term's position among its entries; it only moves forward."""
 
-    def __init__(self, look: _Look, view: TreeView, values: Sequence[bytes]) -> None:
-        self._look = look
+    def __init__(self, search: _Search, view: TreeView, values: Sequence[bytes]) -> None:
+        self._search = search
         self._view = view
-        self._heap = [(look.first - 1, value) for value in sorted(values)]
+        self._heap = [(search.first - 1, value) for value in sorted(values)]
         """The current place of each value."""
 
     def seek(self, first: int) -> int:
         """Return the first place from `first` on that has one of the values, else the end."""
-        heap, look = self._heap, self._look
+        heap, search = self._heap, self._search
         while heap[0][0] < first:
             value = heap[0][1]
-            heapreplace(heap, (look.seek(self._view, value, first), value))
+            heapreplace(heap, (search.seek(self._view, value, first), value))
         return heap[0][0]
 
 
 def _leapfrog(
-    look: _Look, items: Sequence[Sequence[_Term]], count_max: int, seeks_max: int
+    search: _Search, items: Sequence[Sequence[_Term]], count_max: int, seeks_max: int
 ) -> tuple[list[int], int]:
     """Return the first matching places, and the place below which there are no others."""
     found: list[int] = []
-    heap = [(look.first, number) for number in range(len(items))]
+    heap = [(search.first, number) for number in range(len(items))]
     """For each item, the place below which it matches nothing more."""
-    reach = look.first
-    while (reach := max(reach, heap[0][0])) < look.end:
+    reach = search.first
+    while (reach := max(reach, heap[0][0])) < search.end:
         # Never stop before the first place is decided: every call must make progress.
-        if len(found) == count_max or (look.seeks >= seeks_max and reach > look.first):
+        if len(found) == count_max or (search.seeks >= seeks_max and reach > search.first):
             return found, reach
         number, furthest = heap[0][1], reach
         for term in items[number]:
             furthest = term.seek(furthest)
-            if furthest == look.end:
+            if furthest == search.end:
                 break
         if furthest == reach:
             found.append(reach)
             reach = furthest = reach + 1
         heapreplace(heap, (furthest, number))
-    return found, look.end
+    return found, search.end

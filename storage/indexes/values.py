@@ -51,7 +51,7 @@ POINTER_PARTS_MAX: Final = 32
 
 NULL, FALSE, TRUE, NUMBER, TEXT = 1, 2, 3, 4, 5
 
-_PLACE = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
+_ARRAY_INDEX = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
 _ODD_LITERAL = re.compile(rb'-?[1-9][0-9]*+|"(?:[^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*+"')
 """An integer or a string in JSON, however long it is and whatever surrogates it spells."""
 _FLOAT = struct.Struct(">d")
@@ -270,13 +270,13 @@ def _children(item: Any, part: str) -> Sequence[Any]:
         return (item[part],)
     if part == _EACH:
         return item if isinstance(item, list) else (item,)
-    place = _place(part) if isinstance(item, list) else None
-    return () if place is None else item[place : place + 1]
+    nth = _array_index(part) if isinstance(item, list) else None
+    return () if nth is None else item[nth : nth + 1]
 
 
-def _place(part: str) -> int | None:
+def _array_index(part: str) -> int | None:
     """Return the array position that a part of a JSON pointer names, if it is a number."""
-    return int(part) if _PLACE.fullmatch(part) else None
+    return int(part) if _ARRAY_INDEX.fullmatch(part) else None
 
 
 def _document(data: bytes, parts: list[str]) -> Any:

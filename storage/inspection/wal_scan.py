@@ -61,13 +61,13 @@ class WalScan:
                 reason = "files before this one are missing, probably because a stop interrupted"
                 reason += " their removal: the next start removes the rest"
                 yield Finding(segment.path, 0, reason, is_damage=False)
-            behind, is_newest = segments.get(sequence + 1), sequence == sequences[-1]
-            yield from self._scan(segment, behind, is_newest=is_newest)
+            following, is_newest = segments.get(sequence + 1), sequence == sequences[-1]
+            yield from self._scan(segment, following, is_newest=is_newest)
         if self.image is not None:
             self.image.forget_before(self._oldest)
 
     def _scan(
-        self, segment: WalSegment, behind: WalSegment | None, *, is_newest: bool
+        self, segment: WalSegment, following: WalSegment | None, *, is_newest: bool
     ) -> Iterator[LocatedFrame | Finding]:
         if self.image is not None:
             try:
@@ -83,7 +83,7 @@ class WalScan:
             assert header is not None, "it was read before"
             yield LocatedFrame(segment.path, 0, segment.header_end, header)
             position = segment.header_end
-            replay = Replay(file, segment, self.image, behind)
+            replay = Replay(file, segment, self.image, following)
             for taken in replay.frames():
                 for frame in _singly(taken, replay.known_durable):
                     size = frame_size(len(frame.payload))

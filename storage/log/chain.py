@@ -29,7 +29,7 @@ class Chain:
         before = sealed.find(base_offset - 1)
         return before.last_digest if before is not None and before.last is not None else None
 
-    def behind(self, batch: Batch) -> bytes | None:
+    def after(self, batch: Batch) -> bytes | None:
         """Return the `chain` of the batch after `batch`; None if it is unknown.
 
         Raises DamagedBatch if `batch` ends a compacted segment and has the wrong digest.
@@ -45,7 +45,7 @@ class Chain:
             raise self._segments.holding(offset).distrust(offset, reason)
         return known.seam.bridge
 
-    def behind_newest(self, segment: Segment) -> bytes:
+    def after_newest(self, segment: Segment) -> bytes:
         """Return the `chain` of the next batch to be appended; `segment` has the newest one."""
         # If an empty segment is active, the one before it may have been compacted.
         is_active = segment is self._segments.active

@@ -278,7 +278,7 @@ class Log:
 
     def link_behind(self, batch: Batch) -> bytes | None:
         """Return the chain digest that the batch after `batch` must carry; None if unknown."""
-        return self.chain.behind(batch)
+        return self.chain.after(batch)
 
     def is_seam(self, offset: int) -> bool:
         """Return whether a compacted segment ends at `offset`."""
@@ -408,7 +408,7 @@ class Log:
     def _end_at(self, segment: Segment) -> None:
         self.log_end_offset = segment.next_offset
         self.last_batch = segment.last
-        self.last_digest = self.chain.behind_newest(segment)
+        self.last_digest = self.chain.after_newest(segment)
 
     def _check(self) -> None:
         assert not self._is_closed, "the log is closed"

@@ -50,7 +50,7 @@ def read_verified(
                 blamed = at.last_offset
             reason = f"the batch at offset {batch.base_offset} does not continue the hash chain"
             raise log.distrust(blamed, reason)
-        at = VerifyCursor(batch.next_offset, batch.base_offset, log.chain.behind(batch), log.swaps)
+        at = VerifyCursor(batch.next_offset, batch.base_offset, log.chain.after(batch), log.swaps)
         if log.chain.is_seam(batch.next_offset):
             # `behind` has checked this batch against the seam: a broken link is the next one's.
             at = at._replace(last_offset=None)

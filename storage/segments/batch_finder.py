@@ -76,21 +76,21 @@ class BatchFinder:
         """
         if offset == self._base_offset:
             return 0, None
-        behind = IndexEntry(offset - self._base_offset, self._store.size)
-        walk = self._approach(behind, lambda walk: walk.next_offset >= offset)
+        following = IndexEntry(offset - self._base_offset, self._store.size)
+        walk = self._approach(following, lambda walk: walk.next_offset >= offset)
         if walk.next_offset != offset or walk.last is None:
             raise ValueError(f"no batch begins at offset {offset}")
         return walk.position, walk.last.digest()
 
     def stride(self, hint: IndexEntry) -> int:
         """Return the bytes from `hint` to the next hint; one interval if there is none."""
-        behind = self._index.behind(hint)
+        following = self._index.after(hint)
         if (
-            behind is None
-            or behind.position - hint.position > self._interval_bytes + BATCH_BYTES_MAX
+            following is None
+            or following.position - hint.position > self._interval_bytes + BATCH_BYTES_MAX
         ):
             return self._interval_bytes  # no two hints are so far apart, unless some are missing
-        return behind.position - hint.position
+        return following.position - hint.position
 
     def walk(self, start: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
         """Walk from `start` until `is_reached`, or to the end. Raises DamagedBatch."""

@@ -103,7 +103,7 @@ class OffsetIndex:
         entry = entries[number - 1] if number else 0
         return entry >> 32, entry & _LOW, entries[number] & _LOW if number < len(entries) else None
 
-    def behind(self, entry: IndexEntry) -> IndexEntry | None:
+    def after(self, entry: IndexEntry) -> IndexEntry | None:
         """Return the entry after `entry`, which may be START; None after the last."""
         number = bisect_right(self._entries, pack_entry(*entry))
         return unpack_entry(self._entries[number]) if number < len(self._entries) else None
@@ -163,7 +163,7 @@ class OffsetIndex:
                 return f"size of {size} bytes exceeds the maximum for an offset index"
             found = array("Q", read_around_bad_blocks(file.read_at, 0, size))
         entries = found.tolist()
-        if (doubt := doubt_about(entries)) is not None:
+        if (doubt := why_invalid(entries)) is not None:
             return doubt
         count = count_entries(entries)
         self._saved = bisect_left(entries, store_size, 0, count, key=lambda each: each & _LOW)
@@ -176,7 +176,7 @@ def count_entries(entries: list[int]) -> int:
     return entries.index(0) if 0 in entries else len(entries)
 
 
-def doubt_about(entries: list[int]) -> str | None:
+def why_invalid(entries: list[int]) -> str | None:
     """Return why these cannot be the entries of an index, if so."""
     count = count_entries(entries)
     if any(entries[count:]):
@@ -200,7 +200,7 @@ def read_entries(files: FileSystem, path: str) -> list[IndexEntry]:
         if size % _ENTRY_SIZE or size > _FILE_BYTES_MAX:
             raise ValueError(f"invalid offset index size: {size} bytes")
         entries = memoryview(file.read_at(0, size)).cast("Q").tolist()
-    doubt = doubt_about(entries)
+    doubt = why_invalid(entries)
     if doubt is not None:
         raise ValueError(doubt)
     return [unpack_entry(entry) for entry in entries[: count_entries(entries)]]

@@ -49,8 +49,12 @@ class DamagedRange:
             raise BadCopy(f"length mismatch: the copy ends at offset {due_offset}, byte {position}")
         if is_last and self.last_digest not in (None, chain):
             raise BadCopy(f"digest mismatch in the compacted segment ending at offset {due_offset}")
-        behind = _readable(store, position)
-        if behind is not None and behind.base_offset == due_offset and behind.chain != chain:
+        following = _readable(store, position)
+        if (
+            following is not None
+            and following.base_offset == due_offset
+            and following.chain != chain
+        ):
             raise BadCopy(
                 f"the batch at offset {due_offset} does not continue the copy's hash chain"
             )

@@ -17,7 +17,7 @@ from .time_index import TimeIndex
 from .walk import Walk
 
 
-class _LedAstray(Exception):
+class _WrongIndex(Exception):
     """There is no record at or after the time where the index says so."""
 
 
@@ -73,7 +73,7 @@ class TimeSearch:
         """
         try:
             return self._find(timestamp, self._load(digest))
-        except (DamagedBatch, _LedAstray):
+        except (DamagedBatch, _WrongIndex):
             # The hint may be the only thing that is wrong.
             return self._find(timestamp, self._build(digest))
 
@@ -90,7 +90,7 @@ class TimeSearch:
             lambda walk: walk.position >= end or _is_reached(walk, timestamp),
         )
         if walk.last is None or not _is_reached(walk, timestamp):
-            raise _LedAstray
+            raise _WrongIndex
         return walk.last.base_offset
 
     def _load(self, digest: bytes) -> TimeIndex:

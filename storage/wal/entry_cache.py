@@ -78,5 +78,5 @@ class EntryCache:
         """Return the size of the entries in (low, high]; `low` may be the one before the first."""
         return self._end_of(high - self.first) - self._end_of(low - self.first)
 
-    def _end_of(self, place: int) -> int:
-        return self._ends[place] if place >= 0 else self._start
+    def _end_of(self, nth: int) -> int:
+        return self._ends[nth] if nth >= 0 else self._start

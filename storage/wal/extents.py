@@ -92,8 +92,8 @@ class Extents:
         """Return the oldest file with an entry ≥ `index`; None if no file has one."""
         if index >= self.end or not self._extents:
             return None
-        place = bisect_right(self._extents, index, key=_first_of) - 1
-        return self._extents[max(place, 0)].sequence
+        nth = bisect_right(self._extents, index, key=_first_of) - 1
+        return self._extents[max(nth, 0)].sequence
 
     def forget_before(self, sequence: int) -> None:
         """Forget the extents in files older than `sequence`."""
@@ -132,11 +132,11 @@ class Extents:
     def _between(self, start: int, end: int) -> Iterator[tuple[Extent, int]]:
         """Yield the extents that hold any of [start, end), each with its own end."""
         extents = self._extents
-        place = max(bisect_right(extents, start, key=_first_of) - 1, 0)
-        while place < len(extents) and extents[place].first < end:
-            behind = extents[place + 1].first if place + 1 < len(extents) else self.end
-            yield extents[place], behind
-            place += 1
+        nth = max(bisect_right(extents, start, key=_first_of) - 1, 0)
+        while nth < len(extents) and extents[nth].first < end:
+            following = extents[nth + 1].first if nth + 1 < len(extents) else self.end
+            yield extents[nth], following
+            nth += 1
 
     def _bytes(
         self, extent: Extent, extent_end: int, start: int, end: int, locations: Locations
@@ -149,9 +149,9 @@ def _position_of(extent: Extent, extent_end: int, index: int, locations: Locatio
     """Estimate the position of entry `index`, by interpolation between known locations."""
     if index >= extent_end:
         return extent.end_position
-    before, behind = locations.around(extent.key, index)
+    before, following = locations.around(extent.key, index)
     low = before or Location(extent.first, extent.position)
-    if behind is None or behind.entry > extent_end:
-        behind = Location(extent_end, extent.end_position)
-    share = (index - low.entry) / (behind.entry - low.entry)
-    return low.position + round((behind.position - low.position) * share)
+    if following is None or following.entry > extent_end:
+        following = Location(extent_end, extent.end_position)
+    share = (index - low.entry) / (following.entry - low.entry)
+    return low.position + round((following.position - low.position) * share)

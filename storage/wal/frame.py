@@ -164,14 +164,14 @@ class WalFrameReader:
 
     def next(self) -> WalFrame | None:
         """Return the frame at `position` and move past it; None if there is no valid one."""
-        start = self._place(FRAME_HEADER_SIZE)
+        start = self._reserve(FRAME_HEADER_SIZE)
         if start is None:
             return None
         crc, size, seed, kind, index, term, known_durable = _HEADER.unpack_from(self._window, start)
         if seed != self._seed or not seed or size > PAYLOAD_BYTES_MAX or kind not in _KINDS:
             return None
         length = frame_size(size)
-        start = self._place(length)
+        start = self._reserve(length)
         if start is None:
             return None
         end = start + FRAME_HEADER_SIZE + size
@@ -191,7 +191,7 @@ class WalFrameReader:
         """
         entries: list[Entry] = []
         locations: list[Location] = []
-        start = self._place(FRAME_HEADER_SIZE)
+        start = self._reserve(FRAME_HEADER_SIZE)
         if start is None:
             return entries, locations
         window, seed_here, entry_kind = self._window, self._seed, int(FrameKind.ENTRY)
@@ -200,8 +200,8 @@ class WalFrameReader:
         while start + FRAME_HEADER_SIZE <= len(window):
             crc, size, seed, kind, found, term, known_durable = unpack(window, start)
             end = start + FRAME_HEADER_SIZE + size
-            behind = start + ((size + FRAME_HEADER_SIZE + 7) & ~7)
-            if kind != entry_kind or found != index or seed != seed_here or behind > len(window):
+            following = start + ((size + FRAME_HEADER_SIZE + 7) & ~7)
+            if kind != entry_kind or found != index or seed != seed_here or following > len(window):
                 break
             if term != run_term and run_term is not None:
                 break
@@ -214,11 +214,11 @@ class WalFrameReader:
             run_term = term
             self.known_durable = known_durable
             index += 1
-            start = behind
+            start = following
         self.position = self._window_position + start
         return entries, locations
 
-    def _place(self, length: int) -> int | None:
+    def _reserve(self, length: int) -> int | None:
         """Load `length` bytes at `position` into the window; return their start, or None."""
         start = self.position - self._window_position
         if start + length <= len(self._window):

@@ -35,13 +35,13 @@ class Locations:
             indexes, positions = self._known.setdefault(extent, (array("Q"), array("Q")))
             self._known.move_to_end(extent)
             for index, position in locations:
-                place = bisect_right(positions, position)
-                if place and position - positions[place - 1] < LOCATION_BYTES:
+                nth = bisect_right(positions, position)
+                if nth and position - positions[nth - 1] < LOCATION_BYTES:
                     continue
-                if place < len(positions) and positions[place] - position < LOCATION_BYTES:
+                if nth < len(positions) and positions[nth] - position < LOCATION_BYTES:
                     continue
-                indexes.insert(place, index)
-                positions.insert(place, position)
+                indexes.insert(nth, index)
+                positions.insert(nth, position)
                 self._count += 1
             while self._count > self._count_max and len(self._known) > 1:
                 _, (forgotten, _) = self._known.popitem(last=False)
@@ -57,7 +57,7 @@ class Locations:
                 return None, None
             self._known.move_to_end(extent)
             indexes, positions = known
-            place = bisect_right(indexes, index)
-            before = Location(indexes[place - 1], positions[place - 1]) if place else None
-            behind = Location(indexes[place], positions[place]) if place < len(indexes) else None
-            return before, behind
+            nth = bisect_right(indexes, index)
+            before = Location(indexes[nth - 1], positions[nth - 1]) if nth else None
+            following = Location(indexes[nth], positions[nth]) if nth < len(indexes) else None
+            return before, following

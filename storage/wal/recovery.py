@@ -53,8 +53,8 @@ class Recovery:
         segments = self._segments_to_read(sequences, after)
         image = Image(segments[0].header, self._locations)
         self._cache.reset(image.last_index + 1)
-        for segment, behind in pairwise(segments):
-            self._read_sealed(segment, behind, image)
+        for segment, following in pairwise(segments):
+            self._read_sealed(segment, following, image)
         writer = self._read_newest(segments[-1], image)
         image.forget_before(sequences[0])
         if image.base_index <= after:
@@ -72,10 +72,10 @@ class Recovery:
                 break
         return segments[::-1]
 
-    def _read_sealed(self, segment: WalSegment, behind: WalSegment, image: Image) -> None:
+    def _read_sealed(self, segment: WalSegment, following: WalSegment, image: Image) -> None:
         with closing(self._files.open(segment.path)) as file:
-            self._take(Replay(file, segment, image, behind))
-        behind.check_follows(image)
+            self._take(Replay(file, segment, image, following))
+        following.check_follows(image)
 
     def _read_newest(self, segment: WalSegment, image: Image) -> WalWriter:
         file = self._files.open(segment.path)

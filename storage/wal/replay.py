@@ -60,14 +60,14 @@ class Replay:
     """One pass over the frames of a segment, which are applied to an image of the log."""
 
     def __init__(
-        self, file: File, segment: WalSegment, image: Image, behind: WalSegment | None
+        self, file: File, segment: WalSegment, image: Image, following: WalSegment | None
     ) -> None:
-        """Begin a replay; `behind` is the next segment, whose header says where frames end."""
+        """Begin a replay; `following` is the next segment, whose header says where frames end."""
         self._file = file
         self._segment = segment
         self._image = image
-        self._is_sealed = behind is not None
-        self._end = file.size() if behind is None else behind.header.previous_bytes
+        self._is_sealed = following is not None
+        self._end = file.size() if following is None else following.header.previous_bytes
         self._reader = WalFrameReader(file, segment.seed, position=segment.header_end)
         self._stray: WalFrame | None = None
         """A valid frame that cannot follow its predecessor."""

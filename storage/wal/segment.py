@@ -143,7 +143,7 @@ def _spares(files: FileSystem, folder: str) -> list[str]:
     return [name for name in files.listdir(folder) if name.endswith(_SPARE_SUFFIX)]
 
 
-def _seed_behind(seed: int) -> int:
+def _next_seed(seed: int) -> int:
     """Return a seed that no earlier use of a file had; `seed` is its last one, 0 for a new file."""
     return seed % _SEED_MAX + 1 if seed else secrets.randbelow(_SEED_MAX) + 1
 
@@ -195,7 +195,7 @@ class WalWriter:
         is_spare = _take_spare(files, folder, new_path)
         file = files.open(new_path, create=not is_spare)
         try:
-            seed = _seed_behind(read_seed(file))
+            seed = _next_seed(read_seed(file))
             encoder = WalFrameEncoder(seed, position=0, known_durable=0)
             payload = msgspec.msgpack.encode(header)
             encoder.add(FrameKind.SEGMENT, header.last_index, header.runs[-1][1], payload)

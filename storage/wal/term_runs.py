@@ -42,10 +42,10 @@ class TermRuns:
             del self._firsts[:count], self._terms[:count]
 
     def term_at(self, index: int) -> int:
-        place = bisect_right(self._firsts, index) - 1
-        if place < 0:
+        nth = bisect_right(self._firsts, index) - 1
+        if nth < 0:
             raise ValueError(f"the term at index {index} is no longer known")
-        return self._terms[place]
+        return self._terms[nth]
 
     def runs(self) -> tuple[tuple[int, int], ...]:
         return tuple(zip(self._firsts, self._terms, strict=True))

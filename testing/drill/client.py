@@ -70,8 +70,8 @@ class ObservedClient(AsyncClient):
     ) -> TxReceipt:
         begun = []
         numbered = []
-        for place, each in enumerate(appends):
-            key = None if idempotency_key is None else f"{idempotency_key}-{place}"
+        for nth, each in enumerate(appends):
+            key = None if idempotency_key is None else f"{idempotency_key}-{nth}"
             records, append = self._begin(each.stream, records_of(each.records), key)
             numbered.append(replace(each, records=[*records]))
             begun.append(append)
@@ -127,9 +127,9 @@ class ObservedClient(AsyncClient):
     ) -> tuple[list[Record], Append]:
         """Return the records with their numbers, and the observation of their append."""
         records, marks = [], []
-        for place, each in enumerate(given):
+        for nth, each in enumerate(given):
             # A retry under the same key must have identical records.
-            number = next(_numbers) if idempotency_key is None else f"{idempotency_key}-{place}"
+            number = next(_numbers) if idempotency_key is None else f"{idempotency_key}-{nth}"
             records.append(structs.replace(each, headers={**each.headers, HEADER: number}))
             marks.append(mark_of(each.value, each.key, number))
         # With a key, an earlier call may have written the records.

@@ -26,7 +26,7 @@ from .workload import Workload, WorkloadFailed
 
 HOLD_S: Final = 1.5
 """A fault's minimum duration; above the election timeout, so an isolated node campaigns."""
-GOES_ON_S: Final = 60.0
+PROGRESS_S: Final = 60.0
 AGAIN_S: Final = 0.05
 
 
@@ -43,8 +43,8 @@ class Event:
 
     def line(self) -> str:
         """Return the line that is printed for the fault."""
-        told = f"{self.began_s:6.1f} s  {self.fault} {', '.join(self.nodes)}".rstrip()
-        return f"{told}: nothing acknowledged for {self.gap_s:.2f} s"
+        text = f"{self.began_s:6.1f} s  {self.fault} {', '.join(self.nodes)}".rstrip()
+        return f"{text}: nothing acknowledged for {self.gap_s:.2f} s"
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -163,7 +163,7 @@ class Drill:
 
     async def _play(self, plan: Iterator[str], seconds: float) -> None:
         await self.restart_clients()
-        await self._go_on("the drill began")
+        await self._resume("the drill began")
         await self._workload_begins()
         end = self.report.seen.now() + seconds
         for name in plan:
@@ -176,7 +176,7 @@ class Drill:
     async def _workload_begins(self) -> None:
         """Wait for the workload's first acknowledgement: some start slowly, some never append."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(GOES_ON_S):
+            async with asyncio.timeout(PROGRESS_S):
                 while self._is_idle() and not (self._has_done_its_part or self.report.violations):
                     await asyncio.sleep(AGAIN_S)
 
@@ -197,7 +197,7 @@ class Drill:
             try:
                 event.nodes = await fault.strike(self)
                 if not fault.stops_writes:
-                    await self._go_on(name)
+                    await self._resume(name)
                 await asyncio.sleep(max(0.0, event.began_s + HOLD_S - seen.now()))
             finally:
                 if self._cluster is not None:
@@ -207,16 +207,16 @@ class Drill:
             raise
         except (CuteError, TimeoutError) as error:
             self._violate("unavailable", f"{name}: {error}")
-        await self._go_on(f"{name} was over")
+        await self._resume(f"{name} was over")
         gaps = seen.gaps(event.began_s, seen.now())
         event.gap_s = max(end - begin for begin, end in gaps)
         self._on_event(event)
 
-    async def _go_on(self, since: str) -> None:
+    async def _resume(self, since: str) -> None:
         try:
-            await self._load.goes_on(deadline_s=GOES_ON_S)
+            await self._load.goes_on(deadline_s=PROGRESS_S)
         except TimeoutError:
-            self._violate("unavailable", f"no write succeeded for {GOES_ON_S:g} s after {since}")
+            self._violate("unavailable", f"no write succeeded for {PROGRESS_S:g} s after {since}")
 
     def _violate(self, kind: str, text: str) -> None:
         self.report.violations.append(Violation(kind, text))

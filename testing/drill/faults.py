@@ -15,7 +15,7 @@ from ...client import AsyncClient
 from ..cluster import CuteCluster
 
 CLOCK_SHIFT_S: Final = 3600
-LOOK_AGAIN_S: Final = 0.2
+RECHECK_S: Final = 0.2
 
 
 class Ground(Protocol):
@@ -93,7 +93,7 @@ async def _restart_by_hand(ground: Ground) -> list[str]:
     click.echo(f"restart {oldest} now, gracefully, as `systemctl restart cute` does", err=True)
     began = monotonic()
     while True:
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(RECHECK_S)
         info = await ground.admin.cluster()
         uptime_ms = next(node.uptime_ms for node in info.nodes if node.id == oldest)
         if uptime_ms is not None and uptime_ms < 1000 * (monotonic() - began):

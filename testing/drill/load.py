@@ -84,7 +84,7 @@ class Load:
             await asyncio.sleep(PAUSE_S)
 
     async def _probe(self, session: aiohttp.ClientSession, url: str) -> None:
-        """Send a node a new append every `PROBE_S`; none waits longer than `ANSWER_S`."""
+        """Send a node a new append every `PROBE_S`; none waits longer than `RESPONSE_S`."""
         async with asyncio.TaskGroup() as group:
             while True:
                 group.create_task(self._probe_once(session, url))

@@ -15,12 +15,12 @@ from ...client import AsyncClient
 from ...client.transport.trust import trust_in
 from .observations import HEADER, Served, mark_of
 
-ANSWER_S: Final = 8.0
+RESPONSE_S: Final = 8.0
 READ_S: Final = 60.0
 PAGE_RECORDS: Final = 5000
 
 
-def http_session(timeout_s: float = ANSWER_S) -> aiohttp.ClientSession:
+def http_session(timeout_s: float = RESPONSE_S) -> aiohttp.ClientSession:
     """Return a session that sends the token and trusts the CA that the command was given."""
     token, ca = os.environ.get("CUTE_TOKEN"), os.environ.get("CUTE_CA")
     return aiohttp.ClientSession(

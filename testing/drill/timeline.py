@@ -75,13 +75,13 @@ def _nodes(report: Report) -> list[str]:
 def _faults(report: Report, nodes: list[str], bottom: int) -> Iterator[str]:
     for number, event in enumerate(report.events, 1):
         left, right = _x(report, event.began_s), _x(report, event.ended_s)
-        told = f"<title>{number}: {escape(event.fault)}</title>"
-        yield _box("during", left, right, 0, bottom, told)
+        text = f"<title>{number}: {escape(event.fault)}</title>"
+        yield _box("during", left, right, 0, bottom, text)
         if right - left > _DIGIT * len(str(number)):
             yield _text((left + right) / 2, 12, str(number), anchor="middle")
         for node in event.nodes:
             top = _ROWS + _ROW * nodes.index(node)
-            yield _box("struck", left + 1, right - 1, top + 3, _ROW - 6, told)
+            yield _box("struck", left + 1, right - 1, top + 3, _ROW - 6, text)
 
 
 def _appends(report: Report) -> Iterator[str]:
@@ -113,15 +113,15 @@ def _outages(report: Report) -> Iterator[str]:
 
 
 def _leaders(report: Report, nodes: list[str]) -> Iterator[str]:
-    for place, node in enumerate(nodes):
-        yield _text(_LEFT - 8, _ROWS + _ROW * (place + 0.5) + 4, node, "name", "end")
+    for nth, node in enumerate(nodes):
+        yield _text(_LEFT - 8, _ROWS + _ROW * (nth + 0.5) + 4, node, "name", "end")
     led = sorted((at, term, name) for term, (at, name) in report.seen.leaders.items())
     for (began, term, name), (ended, *_) in pairwise([*led, (report.seconds, 0, "")]):
-        place = nodes.index(name)
-        told = f"<title>{escape(name)} leads in term {term}</title>"
-        colour = f'style="fill: var(--node-{place % 7 + 1})"'
-        top = _ROWS + _ROW * place + 8
-        yield _box("leads", _x(report, began), _x(report, ended), top, _ROW - 16, told, colour)
+        nth = nodes.index(name)
+        text = f"<title>{escape(name)} leads in term {term}</title>"
+        colour = f'style="fill: var(--node-{nth % 7 + 1})"'
+        top = _ROWS + _ROW * nth + 8
+        yield _box("leads", _x(report, began), _x(report, ended), top, _ROW - 16, text, colour)
 
 
 def _seconds(report: Report, y: float) -> Iterator[str]:

@@ -89,9 +89,9 @@ def _note(line: bytes, seen: Observations) -> None:
     The line may also have a `"key"`. Any other output of the command is not checked.
     """
     try:
-        told = json.loads(line)
-        stream, offset, value = told["stream"], told["offset"], told["value"].encode()
-        key = told["key"].encode() if told.get("key") is not None else None
+        fields = json.loads(line)
+        stream, offset, value = fields["stream"], fields["offset"], fields["value"].encode()
+        key = fields["key"].encode() if fields.get("key") is not None else None
     except (ValueError, KeyError, TypeError, AttributeError):
         sys.stderr.buffer.write(line)
         return

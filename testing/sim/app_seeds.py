@@ -44,7 +44,7 @@ def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tup
 
     That seed is played twice, unless it is the only one and has passed.
     """
-    tally, shown, told_at = Tally(), None, time.monotonic()
+    tally, shown, reported_at = Tally(), None, time.monotonic()
     with closing(played(plan, seeds, min(jobs, len(seeds)))) as outcomes:
         for outcome in outcomes:
             tally.add(outcome)
@@ -54,8 +54,8 @@ def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tup
                 return tally, outcome
             if tally.failed and not keeps_going:
                 break
-            if sys.stderr.isatty() and time.monotonic() > told_at + PROGRESS_S:
-                told_at = time.monotonic()
+            if sys.stderr.isatty() and time.monotonic() > reported_at + PROGRESS_S:
+                reported_at = time.monotonic()
                 print(f"{tally.seeds:,} of {len(seeds):,} seeds", file=sys.stderr, flush=True)
     assert shown is not None
     return tally, confirmed(plan, shown) if tally.failed or len(seeds) > 1 else shown

@@ -20,12 +20,12 @@ from ...client.work.worker import Worker
 from ...node.logs import facts_of
 from .system.kernel import kernel
 
-TOLD: Final = (
+TRACED: Final = (
     *("produce", "transact", "commit_offset", "resend", "read", "get"),
     *("create_stream", "alter_stream", "trim", "delete_stream", "delete_group"),
 )
 """The methods of `AsyncClient` whose calls are recorded; polls and renewals would swamp them."""
-_OPTIONS_TOLD: Final = ("key", "idempotency_key", "if_offset", "offset")
+_OPTIONS_TRACED: Final = ("key", "idempotency_key", "if_offset", "offset")
 
 in_flight: Final[dict[int, list[str]]] = {}
 """Calls that have no outcome yet, by process id."""
@@ -64,12 +64,12 @@ def _kind(value: object) -> str:
 _brief: Final = _Brief().repr
 
 
-def _tell(text: str) -> None:
+def _log(text: str) -> None:
     if kernel.process.machine.name != "checks":
         kernel.process.on_output(text)
 
 
-def _told(
+def _traced(
     method: Callable[..., Awaitable[Any]], words: Callable[..., str]
 ) -> Callable[..., Awaitable[Any]]:
     """Wrap `method` to record `words(*arguments)` and the outcome of each call."""
@@ -81,11 +81,11 @@ def _told(
         try:
             result = await method(*args, **options)
         except CuteError as failure:
-            _tell(f"{text} raises {type(failure).__name__}: {failure.detail}")
+            _log(f"{text} raises {type(failure).__name__}: {failure.detail}")
             raise
         finally:
             calls.remove(text)
-        _tell(f"{text} → {_brief(result) if not isinstance(result, Consumer) else 'its turn'}")
+        _log(f"{text} → {_brief(result) if not isinstance(result, Consumer) else 'its turn'}")
         return result
 
     return call
@@ -93,7 +93,7 @@ def _told(
 
 def _call_of(name: str) -> Callable[..., str]:
     def words(_: object, *args: object, **options: object) -> str:
-        named = [f"{each}={_brief(options[each])}" for each in _OPTIONS_TOLD if options.get(each)]
+        named = [f"{each}={_brief(options[each])}" for each in _OPTIONS_TRACED if options.get(each)]
         return f"{name}({', '.join([*map(_brief, args), *named])})"
 
     return words
@@ -101,15 +101,15 @@ def _call_of(name: str) -> Callable[..., str]:
 
 def _taking(take: Callable[[Any], Record | Job | None]) -> Callable[[Any], Record | Job | None]:
     @wraps(take)
-    def told(source: Consumer | Worker) -> Record | Job | None:
+    def traced(source: Consumer | Worker) -> Record | Job | None:
         item = take(source)
         if item is not None:
             record = item.record if isinstance(item, Job) else item
             attempt = f", attempt {item.attempt}" if isinstance(item, Job) else ""
-            _tell(f"gets {source._stream}[{record.offset}] {_brief(record)}{attempt}")
+            _log(f"gets {source._stream}[{record.offset}] {_brief(record)}{attempt}")
         return item
 
-    return told
+    return traced
 
 
 class _LogLines(logging.Formatter):
@@ -124,9 +124,12 @@ class _LogLines(logging.Formatter):
 def install() -> None:
     """Wrap the client's methods. `Client` binds them when it is imported, so call this first."""
     replaced: list[tuple[type, str, object]] = [
-        *((AsyncClient, name, _told(getattr(AsyncClient, name), _call_of(name))) for name in TOLD),
-        (SendWindow, "_fly", _told(SendWindow._fly, lambda *_: "the producer's batch")),
-        (Consumer, "__aenter__", _told(Consumer.__aenter__, _consuming)),
+        *(
+            (AsyncClient, name, _traced(getattr(AsyncClient, name), _call_of(name)))
+            for name in TRACED
+        ),
+        (SendWindow, "_fly", _traced(SendWindow._fly, lambda *_: "the producer's batch")),
+        (Consumer, "__aenter__", _traced(Consumer.__aenter__, _consuming)),
         (Consumer, "take", _taking(Consumer.take)),
         (Worker, "take", _taking(Worker.take)),
     ]

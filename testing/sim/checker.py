@@ -15,8 +15,8 @@ from .programs import Program, is_own, own_line
 from .scenario import Check
 from .system.kernel import NotSimulated, kernel
 
-LOOK_S: Final = 0.5
-SETTLED_S: Final = 1.0
+CHECK_S: Final = 0.5
+STABLE_S: Final = 1.0
 """Time for which the `eventually` checks must keep passing."""
 LAG_S: Final = 45.0
 """Longest wait for groups that lag, after the faults: a dead worker's jobs return after 30 s."""
@@ -30,15 +30,15 @@ def failure_of(check: Check, error: BaseException | None) -> str:
         code = getattr(check.function, "__code__", None)
         line = f" in line {code.co_firstlineno}" if code is not None else ""
         return f"{check.name}{line} returned False"
-    return f"{check.name}{own_line(error)}: {in_words(error)}"
+    return f"{check.name}{own_line(error)}: {describe_error(error)}"
 
 
-def in_words(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an assertion's message, or else its source; any other error with its type."""
     if not isinstance(error, AssertionError):
         return f"{type(error).__name__}: {error}"
-    places = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
-    return str(error) or (places[-1].line if places else None) or "AssertionError"
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
+    return str(error) or (frames[-1].line if frames else None) or "AssertionError"
 
 
 class Checker:
@@ -61,8 +61,8 @@ class Checker:
         while not have_faults_ended():
             if failure := self._first_failure(self._always, is_last=False):
                 return failure
-            kernel.sleep(LOOK_S)
-        kernel.tell("all faults have ended", "FAULT")
+            kernel.sleep(CHECK_S)
+        kernel.log("all faults have ended", "FAULT")
         ended_at = passes_since = kernel.scheduler.now
         while True:
             if failure := self._first_failure(self._always, is_last=False):
@@ -72,17 +72,17 @@ class Checker:
             if failure and now > ended_at + EVENTUALLY_S:
                 return failure
             if failure or (now < ended_at + LAG_S and self._has_work_left()):
-                passes_since = now + LOOK_S
-            elif now >= passes_since + SETTLED_S:
+                passes_since = now + CHECK_S
+            elif now >= passes_since + STABLE_S:
                 return self._first_failure(self._always, is_last=True)
-            kernel.sleep(LOOK_S)
+            kernel.sleep(CHECK_S)
 
     def _has_work_left(self) -> bool:
         """Return whether a group lags: its redeliveries may yet break a check that passes now."""
         if all(program.is_done for program in self._programs):
             return False
         try:
-            return any(place.lag for group in self._log.groups() for place in group.streams)
+            return any(position.lag for group in self._log.groups() for position in group.streams)
         except CuteError:
             return True
 

@@ -69,36 +69,36 @@ class Faults:
                 self._plan_next(kinds, chance.choice(gaps_s))
 
     def _plan_next(self, kinds: list[str], gap_s: float) -> None:
-        def strike_and_go_on() -> None:
+        def strike_and_continue() -> None:
             if kernel.scheduler.now < self._begin_until:
                 self._strike_soon(self._chance.choice(kinds))
                 self._plan_next(kinds, gap_s)
 
-        kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_go_on)
+        kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_continue)
 
     def _plan_lasting(self, kind: str) -> None:
         """Begin the fault as soon as the cluster is fit for it."""
         cluster = self._cluster
         if kind == "make-anew":
-            self._replace_soon(kind, cluster.make_anew)
+            self._replace_soon(kind, cluster.wipe_all)
         elif kind == "restore" and (restore := cluster.backup()):
             self._replace_soon(kind, restore)
         elif kind == "lose-node" and cluster.is_whole():
             node = self._chance.choice(cluster.nodes)
             node.is_lost = True
             node.kill(power=self._chance.random() < 0.5)
-            self._tell(f"{kind}: {node.id} is gone for good", kernel.scheduler.now)
+            self._log(f"{kind}: {node.id} is gone for good", kernel.scheduler.now)
         elif kernel.scheduler.now + 0.5 < self._begin_until:
             kernel.scheduler.after(0.5, partial(self._plan_lasting, kind))
 
     def _replace_soon(self, kind: str, replace: Callable[[], None]) -> None:
         at = kernel.scheduler.now + self._chance.uniform(0.0, REPLACEMENT_S)
         if kind == "restore":
-            kernel.tell("restore: the backup is taken", "FAULT")
+            kernel.log("restore: the backup is taken", "FAULT")
         self._last_until = max(self._last_until, at + DOWNTIME_S)
 
         def strike() -> None:
-            self._tell(f"{kind}: another cluster takes the addresses", at)
+            self._log(f"{kind}: another cluster takes the addresses", at)
             replace()
             for node in self._cluster.nodes:
                 kernel.scheduler.after(DOWNTIME_S, node.start)
@@ -159,7 +159,7 @@ class Faults:
             lasting = ""
         else:
             return
-        self._tell(f"{kind}: {', '.join(each.id for each in nodes)}{lasting}", until)
+        self._log(f"{kind}: {', '.join(each.id for each in nodes)}{lasting}", until)
 
     def _operate(self, act: Callable[[AsyncClient], Awaitable[object]]) -> None:
         async def operate() -> None:
@@ -201,24 +201,24 @@ class Faults:
         assert process is not None
         process.paused_until = kernel.scheduler.now + span_s
         text = f"pause-program: {program.name} for {span_s:.1f} s{process.whereabouts()}"
-        self._tell(text, process.paused_until)
+        self._log(text, process.paused_until)
 
     def _cut(self, kind: str, machine: Machine, nodes: list[Node], span_s: float) -> None:
         until = kernel.scheduler.now + span_s
         for node in nodes:
             machine.cut(node.machine, until)
         names = ", ".join(sorted(node.id for node in nodes))
-        self._tell(f"{kind}: {machine.name} from {names} for {span_s:.1f} s", until)
+        self._log(f"{kind}: {machine.name} from {names} for {span_s:.1f} s", until)
 
     def _spare_programs(self) -> None:
         for program in self._programs:
             if program.process is not None:
                 program.process.doom(None)
 
-    def _tell(self, text: str, until: float) -> None:
+    def _log(self, text: str, until: float) -> None:
         self.count += 1
         self._last_until = max(self._last_until, until)
-        kernel.tell(text, "FAULT")
+        kernel.log(text, "FAULT")
 
 
 async def _drain(node: str, span_s: float, log: AsyncClient) -> None:

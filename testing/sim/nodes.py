@@ -131,7 +131,7 @@ class _Log(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
         if text == "became leader":
-            kernel.tell(f"leads in term {facts_of(record)['term']}")
+            kernel.log(f"leads in term {facts_of(record)['term']}")
         elif record.levelno >= logging.ERROR and text not in EXPECTED_ERRORS:
             failure = f"{self._node.id} logged an error: {facts_of(record)} {self.format(record)}"
             self._node.cluster.on_failure(failure)
@@ -231,13 +231,13 @@ class Cluster:
         config, disk, cluster_id = node.config, node.disk.copy(), node.replica.status.cluster_id
 
         def restore() -> None:
-            self.make_anew()
+            self.wipe_all()
             node.disk = disk
             force(DATA, config.id, config.cluster, cluster_id or "", files=disk)
 
         return restore
 
-    def make_anew(self) -> None:
+    def wipe_all(self) -> None:
         """Kill all nodes, and empty their disks."""
         self.is_replaced = True
         for node in self.nodes:

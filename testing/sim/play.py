@@ -14,7 +14,7 @@ from random import Random
 from types import FrameType, ModuleType
 from typing import Final, NoReturn
 
-from .checker import Checker, failure_of, in_words
+from .checker import Checker, describe_error, failure_of
 from .faults import Faults
 from .nodes import Cluster
 from .plan import FAULTS, Outcome, Plan, Verdict
@@ -58,7 +58,7 @@ class Play:
         self._steps_seen = -1
 
     def run(self) -> NoReturn:
-        kernel.on_tell = self._tell
+        kernel.on_log = self._log
         kernel.on_refusal = lambda refusal: self._refused(str(refusal))
         os.environ.pop("CUTE_TOKEN", None)  # a real cluster's; its length alone would alter packets
         os.environ["CUTE_SERVER"] = ",".join(self._cluster.urls)
@@ -98,7 +98,9 @@ class Play:
                 )
             module.simulate(sim)
         except (Exception, SystemExit) as error:
-            self._end(Verdict.ERROR, f"the scenario fails{own_line(error)}: {in_words(error)}")
+            self._end(
+                Verdict.ERROR, f"the scenario fails{own_line(error)}: {describe_error(error)}"
+            )
         if unknown := [each for each in sim.faults if each not in FAULTS]:
             self._end(
                 Verdict.ERROR,
@@ -145,17 +147,17 @@ class Play:
 
     def on_error(self, who: str, error: BaseException) -> None:
         verdict = Verdict.ERROR if isinstance(error, NotSimulated) else Verdict.FAIL
-        self._end(verdict, f"{who}{own_line(error)}: {in_words(error)}")
+        self._end(verdict, f"{who}{own_line(error)}: {describe_error(error)}")
 
     def _node_failed(self, what: str) -> NoReturn:
         self._end(Verdict.FAIL, f"a bug in Cute Logger, please report it: {what}")
 
     def _refused(self, what: str, frame: FrameType | None = None) -> NoReturn:
-        places = [each for each in traceback.extract_stack(frame) if is_own(each.filename)]
-        at = f" at {os.path.basename(places[-1].filename)}:{places[-1].lineno}" if places else ""
+        frames = [each for each in traceback.extract_stack(frame) if is_own(each.filename)]
+        at = f" at {os.path.basename(frames[-1].filename)}:{frames[-1].lineno}" if frames else ""
         self._end(Verdict.ERROR, f"{kernel.process.machine.name}{at}: {what}")
 
-    def look_for_progress(self, _: int, frame: FrameType | None) -> None:
+    def check_progress(self, _: int, frame: FrameType | None) -> None:
         """End the seed if no step was taken since the last call; a handler for a real timer."""
         if self._steps_seen == kernel.scheduler.steps:
             self._refused(
@@ -165,7 +167,7 @@ class Play:
             )
         self._steps_seen = kernel.scheduler.steps
 
-    def _tell(self, who: str, text: str) -> None:
+    def _log(self, who: str, text: str) -> None:
         text = text.replace(self._scratch, "…")[:LINE_CHARS_MAX]
         # An address in a `repr` differs from run to run, and decides nothing.
         kernel.trace.add(f"{who} {_ADDRESS.sub('', text)}")

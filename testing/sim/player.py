@@ -110,7 +110,7 @@ def _play(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) -> N
         chance.reseed(seed)
         refuse_the_rest(imported)
         play = Play(plan, seed, report)
-        _handle(signal.SIGALRM, play.look_for_progress)
+        _handle(signal.SIGALRM, play.check_progress)
         _set_timer(signal.ITIMER_REAL, STUCK_S, STUCK_S)
         kernel.scheduler.at(until_s, lambda: report(Outcome(seed, Verdict.VACUOUS)))
         play.run()

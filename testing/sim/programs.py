@@ -48,8 +48,8 @@ def own_modules() -> dict[str, ModuleType]:
 
 def own_line(error: BaseException) -> str:
     """Return the innermost line of the user's in the traceback, as ` at FILE:LINE`."""
-    places = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
-    return f" at {os.path.basename(places[-1].filename)}:{places[-1].lineno}" if places else ""
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
+    return f" at {os.path.basename(frames[-1].filename)}:{frames[-1].lineno}" if frames else ""
 
 
 class Observer(Protocol):
@@ -94,7 +94,7 @@ class Program:
         if self.process is None and not self.is_done:
             self._lives += 1
             self.machine.has_power = True
-            kernel.tell("starts again" if self._lives > 1 else "starts", self.name)
+            kernel.log("starts again" if self._lives > 1 else "starts", self.name)
             self.process = ProgramProcess(self)
             self.process.spawn(self.process.run)
 
@@ -103,7 +103,7 @@ class Program:
         process, self.process = self.process, None
         if process is not None:
             what = "loses power" if power else "is killed"
-            kernel.tell(f"{fault}: {self.name} {what}{process.whereabouts()}", "FAULT")
+            kernel.log(f"{fault}: {self.name} {what}{process.whereabouts()}", "FAULT")
             process.end(power=power)
             kernel.scheduler.after(kernel.chance.choice((0.1, 0.5, 2.0)), self.start)
 
@@ -132,12 +132,12 @@ class ProgramProcess(Process):
                 step()
             except SystemExit as leaving:
                 if isinstance(leaving.code, str):
-                    kernel.tell(leaving.code)
+                    kernel.log(leaving.code)
                 status = int(bool(leaving.code))
             except BaseException as error:
                 self.program.last_error = f"{type(error).__name__}{own_line(error)}: {error}"
                 self.program.last_error_at = kernel.scheduler.now
-                kernel.tell(f"raises {self.program.last_error}")
+                kernel.log(f"raises {self.program.last_error}")
                 if isinstance(error, AssertionError | NotSimulated):
                     self.program.observer.on_error(self.program.name, error)
                 status = 1
@@ -149,10 +149,10 @@ class ProgramProcess(Process):
         if status:
             kernel.scheduler.after(RESTART_S, program.start)
         else:
-            kernel.tell("ends")
+            kernel.log("ends")
 
     def on_output(self, line: str) -> None:
-        kernel.tell(line)
+        kernel.log(line)
         self.on_effect()
 
     def on_effect(self) -> None:
@@ -182,12 +182,12 @@ class ProgramProcess(Process):
 
     def whereabouts(self) -> str:
         """Return the user's lines at which the threads and tasks wait, and any call in flight."""
-        places = dict.fromkeys(
+        frames = dict.fromkeys(
             f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
             for fiber in self.fibers
             for frame in _waiting_frames(fiber)
         )
-        at = f" at {', '.join(list(places)[:4])}" if places else ""
+        at = f" at {', '.join(list(frames)[:4])}" if frames else ""
         calls = in_flight.get(self.pid)
         return at + (f", during {calls[0]}" if calls else "")
 

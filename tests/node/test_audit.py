@@ -28,7 +28,7 @@ HOST = "127.0.0.9"
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """However busy the machine is, an answer waits for its note, and a refusal is no news."""
-    monkeypatch.setattr(audit, "ANSWER_S", 30.0)
+    monkeypatch.setattr(audit, "RESPONSE_S", 30.0)
     monkeypatch.setattr(audit, "QUIET_S", 600.0)
 
 

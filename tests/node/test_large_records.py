@@ -83,7 +83,7 @@ async def test_large_record_works_over_json(node: Any, value: bytes) -> None:
 async def test_a_follower_knows_the_new_limit_before_it_refuses(
     cluster: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(freshness, "_SECOND_LOOK_S", DEADLINE_S)
+    monkeypatch.setattr(freshness, "_SECOND_CHECK_S", DEADLINE_S)
     leader, follower = cluster[:2]
     await follower.until(lambda: follower.replica.status.cluster().feature_level == NEWEST_LEVEL)
     await follower.until(lambda: follower.context.has_caught_up)

@@ -126,7 +126,7 @@ async def test_condition_needs_a_task_only_if_it_cannot_be_checked_immediately(
             await log.produce("s", "v", key="k7", only_if=Unchanged("k7", MINE[-1]))
         assert in_task.call_count == 1
 
-        check, first = Guard.check, [Verdict.LOOK_AGAIN]
+        check, first = Guard.check, [Verdict.RECHECK]
         monkeypatch.setattr(Guard, "check", lambda *a: first.pop() if first else check(*a))
         receipt = await log.produce("s", "v", key="k7", only_if=Unchanged("k7", COUNT))
         assert (receipt.first_offset, in_task.call_count) == (COUNT + 1, 2)

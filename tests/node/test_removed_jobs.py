@@ -23,7 +23,7 @@ COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
 
 @pytest.fixture
 async def node(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(replica, "LOOK_S", 0.02)
+    monkeypatch.setattr(replica, "CHECK_S", 0.02)
     return await start_node(retention_period=20, compaction_period=20)
 
 

@@ -93,7 +93,7 @@ async def test_client_trusts_a_ca_added_while_it_runs(node, folder, tmp_path) ->
             file.write((tmp_path / "new" / "ca.pem").read_bytes())
         for name in ("n1.pem", "n1-key.pem", "ca.pem"):
             (folder / name).write_bytes((tmp_path / "new" / name).read_bytes())
-        node.context.certificates.look()
+        node.context.certificates.check()
         for connection in [*log._caller._framed._connections.values()]:
             connection.abort()
         await log.produce("orders", b"x")
@@ -118,12 +118,12 @@ async def test_new_files_are_used_for_new_connections(node, folder, monkeypatch,
         (connection,) = log._caller._framed._connections.values()
         (folder / "n1.pem").write_bytes(b"half a certifica")
         with caplog.at_level(logging.INFO):
-            node.context.certificates.look()
-            node.context.certificates.look()
+            node.context.certificates.check()
+            node.context.certificates.check()
             assert caplog.messages == ["the old certificates stay in use"]
             assert await certificate_of(node, folder) == before
             certified(folder, "n1")
-            node.context.certificates.look()
+            node.context.certificates.check()
             assert caplog.messages[-1] == "new certificates are in use"
         assert await certificate_of(node, folder) != before
         await log.produce("orders", b"after")
@@ -145,19 +145,19 @@ async def test_mismatched_certificate_and_key_are_reported_until_fixed(
     new = (folder / "n1.pem").read_bytes()
     (folder / "n1.pem").write_bytes(old)
     with caplog.at_level(logging.INFO):
-        node.context.certificates.look()
-        node.context.certificates.look()
+        node.context.certificates.check()
+        node.context.certificates.check()
         assert caplog.messages.count("the old certificates stay in use") >= 2
         (reason,) = await findings()
         assert "does not match certificate" in reason
         (folder / "n1.pem").write_bytes(new)
-        node.context.certificates.look()
+        node.context.certificates.check()
         assert "over: the old certificates stay in use" in caplog.messages
     assert await findings() == []
 
 
 async def test_certificate_files_are_polled_automatically(start_node, folder, monkeypatch) -> None:
-    monkeypatch.setattr(certificates_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(certificates_module, "CHECK_S", 0.01)
     node = await start_node(**settings_of(folder, "n1"))
     before = node.context.certificates.current
     certified(folder, "n1")
@@ -167,7 +167,7 @@ async def test_certificate_files_are_polled_automatically(start_node, folder, mo
 def test_approaching_expiry_causes_a_warning(folder, caplog) -> None:
     certified(folder, "n1", days=20)
     found = Certificates(files_of(folder, "n1"), "n1", HOST)
-    found.look()
+    found.check()
     (record,) = caplog.records
     assert record.getMessage() == "a certificate expires soon"
     assert vars(record)["path"] == str(folder / "n1.pem")
@@ -184,7 +184,7 @@ async def test_a_node_that_starts_with_an_old_certificate_takes_the_next(
     with pytest.raises(ssl.SSLCertVerificationError, match="certificate has expired"):
         await certificate_of(node, folder)
     certified(folder, "n1")
-    node.context.certificates.look()
+    node.context.certificates.check()
     assert await certificate_of(node, folder)
 
 
@@ -196,7 +196,7 @@ async def test_not_yet_valid_certificate_is_used_once_valid(folder, monkeypatch)
     assert "certificate is not yet valid" in found.current.fault
 
     def is_good() -> bool:
-        found.look()
+        found.check()
         return not found.current.fault
 
     await until(is_good, "the certificate's time to come")
@@ -205,7 +205,7 @@ async def test_not_yet_valid_certificate_is_used_once_valid(folder, monkeypatch)
 async def test_restarted_node_waits_for_its_certificate_files(
     folder, tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(node_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(node_module, "CHECK_S", 0.01)
     config = node_config(tmp_path, **settings_of(folder, "n1"))
     key = (folder / "n1-key.pem").read_bytes()
     (folder / "n1-key.pem").unlink()

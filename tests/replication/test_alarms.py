@@ -80,13 +80,13 @@ def test_alarm_logs_its_start_a_reminder_each_minute_and_its_end(
     now = 100.0
     monkeypatch.setattr(clock, "now", lambda: now)
     alarms = Alarms()
-    alarms.look(status)
+    alarms.check(status)
     assert not caplog.records, "an election or a planned transfer is no trouble"
     for _ in range(int(PATIENCE_S + REMIND_S + 1)):
         now += 1
-        alarms.look(status)
-    alarms.look(WELL)
-    alarms.look(WELL)
+        alarms.check(status)
+    alarms.check(WELL)
+    alarms.check(WELL)
     told = [(record.levelname, record.getMessage()) for record in caplog.records]
     assert told == [("WARNING", event), ("WARNING", event), ("INFO", f"over: {event}")]
     assert caplog.records[0].runbook == f"docs/runbooks/{runbook}.md"  # type: ignore[attr-defined]

@@ -20,7 +20,7 @@ from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots import catchup
 from cute_logger.replication.streams.snapshots.catchup import PIECES_IN_FLIGHT, Catchup
 from cute_logger.replication.streams.snapshots.staging import Staging
-from cute_logger.replication.transport.fetcher import ANSWER_S, PIECE_BYTES
+from cute_logger.replication.transport.fetcher import PIECE_BYTES, RESPONSE_S
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import DataFolder
 from support.in_turn import Ringing
@@ -85,7 +85,7 @@ def test_lost_fetch_request_is_retried(folder: DataFolder, times: list[float]) -
     fetch = Fetch(folder, 1 << 40)
     first = list(fetch.asked)
     fetch.answer(first[1])
-    times.append(times[-1] + ANSWER_S + 0.1)
+    times.append(times[-1] + RESPONSE_S + 0.1)
     fetch.catchup.offered("n1", OFFER)
     assert fetch.asked[PIECES_IN_FLIGHT:] == [first[0], *first[2:]]
 

@@ -165,8 +165,8 @@ async def with_link(
     """Return a cluster, and its node without room for a link in `s`: a follower if it has any."""
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 100)
     monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
-    monkeypatch.setattr(capacity, "LOOK_S", 0.05)
-    monkeypatch.setattr(replica, "LOOK_S", 0.05)
+    monkeypatch.setattr(capacity, "CHECK_S", 0.05)
+    monkeypatch.setattr(replica, "CHECK_S", 0.05)
     monkeypatch.setattr(alarms, "PATIENCE_S", 0.1)
     cluster = await make_cluster(count, limits=BUSY)
     leader = await cluster.leader()

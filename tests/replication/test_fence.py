@@ -16,12 +16,12 @@ import pytest
 
 from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.fenced_folder import fence_in, overrule, rejoin
-from cute_logger.replication.engine.forced_recovery import NotConfirmed, bootstrap_anew, force
+from cute_logger.replication.engine.forced_recovery import NotConfirmed, force, rebootstrap
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import Append
-from cute_logger.replication.raft.fence import heed
+from cute_logger.replication.raft.fence import apply_succession
 from cute_logger.replication.raft.members import Config, Member, Members, succeeding
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, Refusal, encode_frame
 from cute_logger.replication.replica import Replica
@@ -56,9 +56,9 @@ def members_of(cluster_id: str, succession: Succession | None = None) -> Members
 def test_only_a_member_naming_this_cluster_can_fence_it(peer: str, changes: dict[str, str]) -> None:
     members = members_of("old")
     members.overruled = ("given up",)
-    assert not heed(members, peer, msgspec.structs.replace(TAKEN_OVER, **changes))
+    assert not apply_succession(members, peer, msgspec.structs.replace(TAKEN_OVER, **changes))
     assert members.fenced_by is None
-    assert heed(members, "n4", TAKEN_OVER)
+    assert apply_succession(members, "n4", TAKEN_OVER)
 
 
 def test_cluster_fences_only_its_predecessors() -> None:
@@ -73,7 +73,7 @@ def test_cluster_fences_only_its_predecessors() -> None:
         return refusal.succession
 
     assert [told(each) for each in ("old", "new", "sibling")] == [TAKEN_OVER, again, None]
-    assert not heed(members, "n5", TAKEN_OVER)
+    assert not apply_succession(members, "n5", TAKEN_OVER)
 
 
 async def with_copy(
@@ -108,7 +108,7 @@ async def test_restored_copy_at_a_member_address_fences_nothing(
     cluster, _ = await with_copy(make_cluster, b"a")
     config = ReplicaConfig("n4", str(cluster.folder_of("n4")), cluster.addresses["n4"], {})
     with closing(open_folder(config, OS_FILES)) as recovered:
-        assert not bootstrap_anew(recovered, cluster.addresses, "a backup").fences
+        assert not rebootstrap(recovered, cluster.addresses, "a backup").fences
     old = list(cluster.running.values())
     await cluster.start("n4")
     await until(lambda: all("n4" in node._peers.refused_by for node in old), "all to meet it")

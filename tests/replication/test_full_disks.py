@@ -38,7 +38,7 @@ LIMITS = Limits(
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     """Three nodes, each on a tmpfs of its own."""
-    monkeypatch.setattr(capacity, "LOOK_S", 0.05)
+    monkeypatch.setattr(capacity, "CHECK_S", 0.05)
     made = Cluster(tmp_path, 3, LIMITS, PATIENT)
     with contextlib.ExitStack() as mounts:
         for folder in map(made.folder_of, made.addresses):
@@ -178,7 +178,7 @@ async def test_deferred_appends_of_many_streams_fit_on_a_full_disk(
     await load(cluster, "s", 0)
     disks = [node._engine.background.capacity for node in cluster.running.values()]
     later = clock.now() + 0.2
-    await until(lambda: all(each._look_at > later for each in disks), "a look at the disks")
+    await until(lambda: all(each._check_at > later for each in disks), "a look at the disks")
 
     fill(cluster)
     await refuses_appends(cluster)

@@ -212,7 +212,7 @@ def test_condition_is_rechecked_on_a_recreated_stream(leader: Leader) -> None:
     outcome = leader.add(append(b"k"), guarded=True)
     leader.applied(DeleteStream("s", 0), CreateStream("s", {}, 0), append(b"k"))
     assert leader.propose() == 0
-    assert outcome == [Verdict.LOOK_AGAIN]
+    assert outcome == [Verdict.RECHECK]
 
 
 # ---- refused, unless it is a repeat
@@ -286,7 +286,7 @@ def test_condition_is_rechecked_when_records_have_left_the_cache(leader: Leader)
     leader.machine.cache.forget_stream(stream.id)
     outcome = leader.add(append(b"k"), guarded=True)
     assert leader.propose() == 0
-    assert outcome == [Verdict.LOOK_AGAIN]
+    assert outcome == [Verdict.RECHECK]
 
 
 def test_abandoned_conditional_append_leaves_the_queue(leader: Leader) -> None:
@@ -333,7 +333,7 @@ def test_condition_is_rechecked_after_an_index_change(leader: Leader, change) ->
     outcome = leader.add(append(b"k"), guarded=True)
     leader.applied(change)
     assert leader.propose() == 0
-    assert outcome == [Verdict.LOOK_AGAIN]
+    assert outcome == [Verdict.RECHECK]
 
 
 @pytest.mark.parametrize("change", [DeleteStream("s", 0), AddPartitions("s", 2, 0)])

@@ -42,8 +42,8 @@ class Counting(Indexed):
         self.reads += 1
         return await super().batches(stream, offset, bytes_max)
 
-    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        found = super().at_hand(stream, offset, bytes_max)
+    def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        found = super().cached(stream, offset, bytes_max)
         self.reads += bool(found)
         return found
 
@@ -238,8 +238,8 @@ def test_the_rarest_term_decides_the_cost(node: Counting, monkeypatch) -> None:
     define_all(node)
     node.append(*[event("E", ["all", f"own{number}"]) for number in range(2_000)])
     node.settle()
-    seeks, seek = [], leapfrog._Look.seek
-    monkeypatch.setattr(leapfrog._Look, "seek", lambda *a: seeks.append(a) or seek(*a))
+    seeks, seek = [], leapfrog._Search.seek
+    monkeypatch.setattr(leapfrog._Search, "seek", lambda *a: seeks.append(a) or seek(*a))
     assert node.query(AskedQuery([item(tag=["all"], type=["E"]) + item(tag=["own1500"])])) == [1500]
     assert len(seeks) < 12
 

@@ -15,7 +15,7 @@ from cute_logger.replication.errors import Unreadable
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.streams.repair import repairs as repair
 from cute_logger.replication.streams.repair import scrub
-from cute_logger.replication.transport.fetcher import ANSWER_S
+from cute_logger.replication.transport.fetcher import RESPONSE_S
 from cute_logger.storage.batches.batch import parse_batch
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of, until
 
@@ -141,7 +141,7 @@ async def test_range_damaged_on_all_replicas_is_refused_until_a_copy_returns(
     for name in cluster.running:
         flip(stores(cluster, name)[3], 60)
     for node in cluster.running.values():
-        async with asyncio.timeout(3 * ANSWER_S):
+        async with asyncio.timeout(3 * RESPONSE_S):
             with pytest.raises(Unreadable) as refused:
                 await node.reads.read("s", lost.base_offset, bytes_max=1)
         assert refused.value.facts["offset"] == lost.base_offset
@@ -254,7 +254,7 @@ async def test_single_node_reports_immediately_that_it_cannot_repair(
     await all_written(cluster)
     flip(stores(cluster, "n1")[0], 60)
     node = cluster.running["n1"]
-    async with asyncio.timeout(ANSWER_S):
+    async with asyncio.timeout(RESPONSE_S):
         with pytest.raises(Unreadable, match="other replicas: none"):
             await node.reads.read("s", 0, bytes_max=1)
 

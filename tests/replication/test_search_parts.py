@@ -25,8 +25,8 @@ class Counting(Indexed):
     jobs = 0
     has_memory = True
 
-    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        found = super().at_hand(stream, offset, bytes_max) if self.has_memory else []
+    def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        found = super().cached(stream, offset, bytes_max) if self.has_memory else []
         self.reads += bool(found)
         return found
 

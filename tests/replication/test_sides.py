@@ -161,7 +161,7 @@ def test_a_condition_waits_for_a_commit_that_links_and_then_looks_at_the_files(t
     guard.join(Matcher(ManualJobs()))
     assert guard.check(iter([(1, EndTransaction(till.holder, True, False, 0))])) is Verdict.WAIT
     till.end()
-    assert guard.check(iter(())) is Verdict.LOOK_AGAIN
+    assert guard.check(iter(())) is Verdict.RECHECK
 
 
 def test_checkpoint_has_staging_streams_and_links(till: Till) -> None:

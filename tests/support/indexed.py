@@ -137,7 +137,7 @@ class Indexed:
             if step.run is not None:
                 assert self.applied(CompactStream("s", stream.id, step.run, 0, now)) is True
                 before_swap()
-                swap = RunWork(self.files, stream.id, step.run, work.hand_over())
+                swap = RunWork(self.files, stream.id, step.run, work.detach())
                 assert swap.step()[1] is Outcome.DONE
                 self.applied.machine.compacted(stream.id, lambda run: True)
         self.applied(CompactStream("s", stream.id, None, end, now))
@@ -232,7 +232,7 @@ class Indexed:
     def swaps(self) -> int:
         return self.applied.machine.cache.swaps
 
-    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+    def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         return self.applied.machine.cache.read(stream.id, offset, bytes_max) or []
 
     async def run(self, job: Callable[[], T]) -> T:

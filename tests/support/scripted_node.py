@@ -62,7 +62,7 @@ class ScriptedNode:
         """How often it was asked for that."""
         self.looks_at_once = 0
         """The most of them at a time."""
-        self._looking = 0
+        self._is_measuring = 0
         self._thawed = asyncio.Event()
         self._thawed.set()
         self._receipts: dict[tuple[int, int], dict[str, Any]] = {}
@@ -124,11 +124,11 @@ class ScriptedNode:
 
     async def _cluster(self, request: web.Request) -> web.Response:
         self.looks += 1
-        self._looking += 1
-        self.looks_at_once = max(self.looks_at_once, self._looking)
+        self._is_measuring += 1
+        self.looks_at_once = max(self.looks_at_once, self._is_measuring)
         self._came.set()
         await asyncio.sleep(0)
-        self._looking -= 1
+        self._is_measuring -= 1
         body = {"cluster_id": "c", "commit_index": 10, "applied_index": 10}
         return web.json_response(body | self.view)
 

@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 
 from cute_logger.replication.config import Address, ReplicaConfig
-from cute_logger.replication.engine.forced_recovery import Recovery, bootstrap_anew
+from cute_logger.replication.engine.forced_recovery import Recovery, rebootstrap
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
@@ -69,7 +69,7 @@ def build(
         with closing(open_folder(config, files)) as recovered:
             if roll_forward is not None:
                 roll_forward.append_to(recovered)
-            done = bootstrap_anew(recovered, cluster, f"{location.url}/{backup.label}", files=files)
+            done = rebootstrap(recovered, cluster, f"{location.url}/{backup.label}", files=files)
         for name in _PARTS:
             files.rename(f"{building}/{name}", f"{path}/{name}")
             files.sync_folder(path)

@@ -219,7 +219,7 @@ class OpenRead(ABC):
         await self._beat()
         while self.position < self._end and self._records_left > 0:
             if await self._step() and self._is_endless:
-                await self._be_fed()
+                await self._read_from_feed()
             if _now() >= self._beat_at:
                 await self._beat()
             await asyncio.sleep(0)
@@ -238,7 +238,7 @@ class OpenRead(ABC):
         """The time that a step may wait for records; an endless read waits in a feed instead."""
         return 0 if self._is_endless else max(0, self._beat_at - _now())
 
-    async def _be_fed(self) -> None:
+    async def _read_from_feed(self) -> None:
         request = self.request
         seat = Seat(request, request.caller, self.position)
         try:
@@ -253,7 +253,7 @@ class OpenRead(ABC):
         if pause_s := request.caller.wait_s():
             await asyncio.sleep(pause_s)
 
-    async def _wait_in_line(self) -> None:
+    async def _wait_for_budget(self) -> None:
         """Wait before the next try; while the response budget is full, open reads retry one at a
         time."""
         while True:
@@ -330,7 +330,7 @@ class EventStream(OpenRead):
         except Problem as problem:
             if problem.code != "throttled":
                 raise
-            go_on = self._wait_in_line
+            go_on = self._wait_for_budget
         else:
             try:
                 await self._write_all(self._records(page), weight_of(page))

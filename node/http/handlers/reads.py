@@ -148,12 +148,12 @@ async def _page_or_wait(request: Request, info: StreamInfo, query: ReadQuery, st
     context, bytes_max = request.context, query.max_bytes
     as_batches = prefers_batches(request)
     page = await read_page(context, info, query, start, bytes_max=bytes_max, as_batches=as_batches)
-    if not query.wait_ms or not _may_come(page, query):
+    if not query.wait_ms or not _may_arrive(page, query):
         return page
     loop = asyncio.get_running_loop()
     deadline = loop.time() + query.wait_ms / 1000
     with waiting(request):
-        while _may_come(page, query) and (left_ms := int((deadline - loop.time()) * 1000)) > 0:
+        while _may_arrive(page, query) and (left_ms := int((deadline - loop.time()) * 1000)) > 0:
             next_offset = page.next_offset
             context.responses.give_back(page.held_bytes)
             del page  # do not hold it while waiting for the next one
@@ -170,7 +170,7 @@ async def _page_or_wait(request: Request, info: StreamInfo, query: ReadQuery, st
     return page
 
 
-def _may_come(page: Page, query: ReadQuery) -> bool:
+def _may_arrive(page: Page, query: ReadQuery) -> bool:
     return (
         page.is_empty
         and page.next_offset >= page.result.high_watermark

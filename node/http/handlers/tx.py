@@ -114,13 +114,13 @@ def _check_access(
 ) -> None:
     """Check the caller's rights to all parts, before a refusal can reveal anything about one."""
     for at, append in enumerate(appends):
-        with _blamed_on("appends", at):
+        with _attributed_to("appends", at):
             caller.check("write", stream=append.stream)
     for at, commit in enumerate(commits):
-        with _blamed_on("commits", at):
+        with _attributed_to("commits", at):
             caller.check("write", stream=commit.stream, group=commit.group)
     for at, done in enumerate(jobs):
-        with _blamed_on("jobs", at):
+        with _attributed_to("jobs", at):
             caller.check("write", stream=done.stream, group=done.group)
 
 
@@ -131,7 +131,7 @@ def _check_record_count(parts: Sequence[JsonPart | MsgpackPart]) -> None:
 
 
 async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) -> Append:
-    with _blamed_on("appends", at):
+    with _attributed_to("appends", at):
         stream = checked_name("stream", part.stream, writes=True)
         append = await packed_append(context, stream, part)
         await check_newest(context, part, append)
@@ -139,15 +139,15 @@ async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) ->
 
 
 def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
-    places: set[tuple[str, str]] = set()
+    pairs: set[tuple[str, str]] = set()
     commits = []
     for at, part in enumerate(parts):
-        with _blamed_on("commits", at):
+        with _attributed_to("commits", at):
             checked_name("group", part.group, writes=True)
             checked_position("stream", part.stream, writes=True)
-            if (part.group, part.stream) in places:
+            if (part.group, part.stream) in pairs:
                 raise invalid("stream", "duplicate commit for this group and stream")
-        places.add((part.group, part.stream))
+        pairs.add((part.group, part.stream))
         lease = lease_number(part.lease)
         commits.append(
             OffsetCommit(part.group, part.stream, part.offset, lease, part.stream_id, part.metadata)
@@ -156,7 +156,7 @@ def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
 
 
 @contextmanager
-def _blamed_on(part: str, at: int) -> Iterator[None]:
+def _attributed_to(part: str, at: int) -> Iterator[None]:
     """Make a refusal name the part that caused it, as the state machine's refusals do."""
     try:
         yield

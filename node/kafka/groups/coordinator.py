@@ -54,7 +54,7 @@ class Coordinator:
         self._unsaved: set[str] = set()
         """Names of the groups that may have unsaved changes for which no request is waiting."""
         self._saving: asyncio.Task[None] | None = None
-        self._watch = asyncio.get_running_loop().call_later(_WATCH_S, self._look)
+        self._watch = asyncio.get_running_loop().call_later(_WATCH_S, self._check)
 
     def close(self) -> None:
         self._watch.cancel()
@@ -180,14 +180,14 @@ class Coordinator:
         for name in list(self._groups):
             self._drop(name)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         """Check leadership periodically, and save the group metadata that no request is saving.
 
         This starts session timers, and notifies waiting members of a leader change, without a
         request.
         """
         loop = asyncio.get_running_loop()
-        self._watch = loop.call_later(_WATCH_S, self._look)
+        self._watch = loop.call_later(_WATCH_S, self._check)
         with contextlib.suppress(Refusal, Problem):
             self.check_leading()
             is_free = self._saving is None or self._saving.done()

@@ -42,16 +42,16 @@ class Draft:
             self._head = replace(self._head, is_stable=False)
             self._changed()
 
-    def succeed(self, member_id: str, row: MemberRow, *, goes_on: bool) -> None:
+    def succeed(self, member_id: str, row: MemberRow, *, keeps_generation: bool) -> None:
         """Replace a static member with its restarted instance."""
         former = self.rows.pop(member_id, None)
         if former is None:
             return
         # If a rebalance follows, the other members have not agreed on its new protocols yet.
-        self.rows[row.id] = row if goes_on else replace(former, id=row.id)
+        self.rows[row.id] = row if keeps_generation else replace(former, id=row.id)
         head = self._head
         leader = row.id if head.leader == member_id else head.leader
-        self._head = replace(head, leader=leader, is_stable=head.is_stable and goes_on)
+        self._head = replace(head, leader=leader, is_stable=head.is_stable and keeps_generation)
         self._changed()
 
     def _changed(self) -> None:

@@ -72,7 +72,7 @@ class Group:
         self.protocol = metadata.protocol
         self.leader = metadata.leader
         self.members = {key: Member(row, is_unheard=True) for key, row in metadata.members.items()}
-        self._promised: dict[str, asyncio.TimerHandle] = {}
+        self._reserved_ids: dict[str, asyncio.TimerHandle] = {}
         """Expiry timers of ids that new members were given and have not joined with yet."""
         self._timer: asyncio.TimerHandle | None = None
         """The timeout of the states JOINING and SYNCING."""
@@ -100,7 +100,7 @@ class Group:
 
     # ---- joining
 
-    def promise(self, client: str, session_s: float) -> str:
+    def reserve_id(self, client: str, session_s: float) -> str:
         """Return an id for a new member to join with. Raises Problem `throttled`.
 
         If this response is lost, no orphaned member remains.
@@ -108,15 +108,15 @@ class Group:
         self._room.take(MEMBER_BYTES)
         member_id = f"{client}-{uuid.uuid4()}"
         loop = asyncio.get_running_loop()
-        self._promised[member_id] = loop.call_later(session_s, self._forget, member_id)
+        self._reserved_ids[member_id] = loop.call_later(session_s, self._forget, member_id)
         return member_id
 
     def _forget(self, member_id: str) -> None:
-        self._redeem(member_id)
+        self._take_reserved_id(member_id)
         self._check_joined()
 
-    def _redeem(self, member_id: str) -> None:
-        self._promised.pop(member_id).cancel()
+    def _take_reserved_id(self, member_id: str) -> None:
+        self._reserved_ids.pop(member_id).cancel()
         self._room.give_back(MEMBER_BYTES)
 
     def join(self, row: MemberRow, protocol_type: str, *, may_skip: bool) -> asyncio.Future[Values]:
@@ -124,29 +124,34 @@ class Group:
 
         `may_skip`: the client can be told that it leads and need not assign (KIP-814).
         """
-        if not self.generation and row.id not in (*self.members, *self._promised):
+        if not self.generation and row.id not in (*self.members, *self._reserved_ids):
             row = replace(row, id="")  # the id is from a Raft leader that stored no group metadata
         known = self._known(row)
         self._check_protocols(row, known, protocol_type)
         self._room.take(row.size)
-        if row.id in self._promised:
-            self._redeem(row.id)
-        goes_on, leader = known is not None and self._goes_on(known, row), self.leader
-        if not goes_on:
+        if row.id in self._reserved_ids:
+            self._take_reserved_id(row.id)
+        keeps_generation, leader = (
+            known is not None and self._keeps_generation(known, row),
+            self.leader,
+        )
+        if not keeps_generation:
             self._rebalance()
         member = Member(replace(row, id=row.id or f"{row.instance or row.client}-{uuid.uuid4()}"))
         if known is not None:
-            self._replace(known, member, goes_on=goes_on)
+            self._replace(known, member, keeps_generation=keeps_generation)
         elif former := next((m for m in self.members.values() if m.restarted_as(row)), None):
             self._remove(former)
         self.members[member.id] = member
         self.protocol_type = protocol_type
         response = member.response = asyncio.get_running_loop().create_future()
-        if goes_on and leader == self.leader:
+        if keeps_generation and leader == self.leader:
             member.respond(self._joined(member))
-        elif goes_on and may_skip:  # as leader it watches all members' topics for new partitions
+        elif (
+            keeps_generation and may_skip
+        ):  # as leader it watches all members' topics for new partitions
             member.respond(self._joined(member) | {"skips_assignment": True})
-        elif goes_on:  # a group's leader that is told its former id does not reassign
+        elif keeps_generation:  # a group's leader that is told its former id does not reassign
             member.respond(self._joined(member) | {"leader": leader, "members": []})
         self.heard(member)
         self._check_joined()
@@ -156,7 +161,7 @@ class Group:
         """Return the existing member that this one replaces, if any. Raises Refusal."""
         if not row.id:
             return self._static(row.instance)
-        if row.id in self._promised:
+        if row.id in self._reserved_ids:
             return None
         return self.member(row.id, row.instance)
 
@@ -206,7 +211,7 @@ class Group:
         ):
             raise Refusal(INCONSISTENT_GROUP_PROTOCOL, "the members have no protocol in common")
 
-    def _goes_on(self, known: Member, row: MemberRow) -> bool:
+    def _keeps_generation(self, known: Member, row: MemberRow) -> bool:
         """Return whether a join needs no rebalance: its response was lost, or it has restarted."""
         if row.id:
             is_due = self.state == JOINING or (self.state == STABLE and known.id == self.leader)
@@ -222,14 +227,14 @@ class Group:
             )
         )
 
-    def _replace(self, known: Member, member: Member, *, goes_on: bool) -> None:
+    def _replace(self, known: Member, member: Member, *, keeps_generation: bool) -> None:
         is_other = known.id != member.id
         known.respond(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "rejoined"))
         member.row = replace(member.row, assignment=known.row.assignment)
         known.row = replace(known.row, assignment=b"")  # its budget moves with it
         self._release(known)
         if is_other:
-            self.draft.succeed(known.id, member.row, goes_on=goes_on)
+            self.draft.succeed(known.id, member.row, keeps_generation=keeps_generation)
         if self.leader == known.id:
             self.leader = member.id
 
@@ -269,7 +274,7 @@ class Group:
 
     def _check_joined(self) -> None:
         """Complete the join phase if all members have joined."""
-        if self.state != JOINING or self._is_in_initial_delay or self._promised:
+        if self.state != JOINING or self._is_in_initial_delay or self._reserved_ids:
             return
         if all(member.waits for member in self.members.values()):
             self._agree()
@@ -371,8 +376,8 @@ class Group:
         self._end_after(0, None)
         for member in list(self.members.values()):
             self._release(member)
-        for member_id in list(self._promised):
-            self._redeem(member_id)
+        for member_id in list(self._reserved_ids):
+            self._take_reserved_id(member_id)
 
     def _respond_to_waiting(self, refusal: Refusal) -> None:
         for member in self.members.values():

@@ -73,7 +73,7 @@ async def join_group(call: Call) -> Values:
         {each["name"]: bytes(each["metadata"]) for each in fields["protocols"]},
     )
     if not (row.id or row.instance) and call.version >= _PROMISES_SINCE:
-        promised = group.promise(row.client, session_s)
+        promised = group.reserve_id(row.client, session_s)
         return {"error": MEMBER_ID_REQUIRED, "member": promised}
     with call.broker.context.waiting(call.transport, call.caller):
         may_skip = call.version >= _SKIPS_SINCE

@@ -55,15 +55,15 @@ async def each_partition(
     refused = await _why_stale(call) if is_fresh else None
 
     async def response(topic: str, partition: Values) -> Values:
-        told = {"index": partition["index"]}
+        entry = {"index": partition["index"]}
         try:
             if refused is not None:
                 raise refused
             stream = call.broker.topics.stream_of(topic, partition["index"])
             call.check(role, stream=stream)
-            return told | await handle(call, stream, partition)
+            return entry | await handle(call, stream, partition)
         except Exception as error:
-            return told | {"error": refusal_of(error).number}
+            return entry | {"error": refusal_of(error).number}
 
     return [
         {

@@ -114,7 +114,7 @@ def _members(listed: object) -> list[str]:
 def described(config: StreamConfig, voters: int) -> list[Values]:
     """Return the settings of a stream as Kafka's clients read them."""
     config = whole_stream_config(config)
-    told = [
+    entry = [
         {
             "name": name,
             "value": _text(name, config[name]),
@@ -124,7 +124,7 @@ def described(config: StreamConfig, voters: int) -> list[Values]:
         }
         for name, setting in STREAM_SETTINGS.items()
     ]
-    return told + _describe_fixed(_fixed(voters))
+    return entry + _describe_fixed(_fixed(voters))
 
 
 def _describe_fixed(settings: Mapping[str, str]) -> list[Values]:

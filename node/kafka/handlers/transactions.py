@@ -192,10 +192,10 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
     """
     by_error: defaultdict[int, list[tuple[WriteId, Values]]] = defaultdict(list)
     for topic in topics:
-        for told in topic["partitions"]:
-            if number := told["error"] or refused:
-                part = call.fields["group"], partition_name(topic["name"], told["index"])
-                by_error[_ABORTABLE.get(number, number)].append((part, told))
+        for entry in topic["partitions"]:
+            if number := entry["error"] or refused:
+                part = call.fields["group"], partition_name(topic["name"], entry["index"])
+                by_error[_ABORTABLE.get(number, number)].append((part, entry))
     for number, found in by_error.items():
         parts, refusal = (
             [part for part, _ in found],
@@ -209,8 +209,8 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
                 transactions.give_up(holder, call.transport)
         except Exception as unnoted:  # the client retries at a node that can record the refusal
             refusal = group_refusal_of(unnoted)
-        for _, told in found:
-            told["error"] = refusal.number
+        for _, entry in found:
+            entry["error"] = refusal.number
 
 
 async def end_transaction(call: Call) -> Values:

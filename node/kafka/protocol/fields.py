@@ -59,12 +59,12 @@ class Reader:
 
     def varint(self) -> int:
         value = 0
-        for place in range(_VARINT_BYTES_MAX):
+        for nth in range(_VARINT_BYTES_MAX):
             if self.at >= len(self._data):
                 raise MalformedRequest(f"request is truncated at byte {len(self._data)}")
             byte = self._data[self.at]
             self.at += 1
-            value |= (byte & 0x7F) << (7 * place)
+            value |= (byte & 0x7F) << (7 * nth)
             if byte < 0x80:
                 return value
         raise MalformedRequest(f"varint exceeds {_VARINT_BYTES_MAX} bytes")

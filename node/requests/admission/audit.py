@@ -30,7 +30,7 @@ QUIET_S: Final = 10.0
 """Minimum time between two records of the same refusal."""
 COPY_S: Final = 300.0
 """Longest pause between a token's requests that still belong to one copy of the data."""
-ANSWER_S: Final = 0.5
+RESPONSE_S: Final = 0.5
 """Maximum time that a response waits for its audit record."""
 TRIES_S: Final = 10.0
 _TRY_S: Final = 2.0
@@ -72,7 +72,7 @@ class Audit:
         self._copied: dict[str, float] = {}
         """Time of the last request to copy data, by caller."""
 
-    def is_news(self, who: str, kind: str) -> bool:
+    def is_unrecorded(self, who: str, kind: str) -> bool:
         """Return whether such a refusal was not recorded lately, and count it as recorded now."""
         now = time.monotonic()
         if now < self._refused.get((who, kind), -QUIET_S) + QUIET_S:
@@ -92,14 +92,14 @@ class Audit:
         self._copied[who] = now
 
     async def note(self, replica: Replica, event: AuditEvent) -> None:
-        """Record an audit event; return when that is done, or after `ANSWER_S`."""
+        """Record an audit event; return when that is done, or after `RESPONSE_S`."""
         if len(self._in_flight) >= _IN_FLIGHT_MAX:
             self._lose(event, "too many audit writes in flight")
             return
         task = asyncio.create_task(self._write(replica, event))
         self._in_flight.add(task)
         task.add_done_callback(self._in_flight.discard)
-        await asyncio.wait({task}, timeout=ANSWER_S)
+        await asyncio.wait({task}, timeout=RESPONSE_S)
 
     async def _write(self, replica: Replica, event: AuditEvent) -> None:
         text, key = msgspec.json.encode(event), secrets.token_hex(16)

@@ -28,7 +28,7 @@ T = TypeVar("T")
 LEVEL_TIMEOUT_S: Final = 5.0
 """Maximum wait for a Raft index or a read barrier before a read is refused."""
 
-_SECOND_LOOK_S: Final = 1.0
+_SECOND_CHECK_S: Final = 1.0
 _START_S: Final = 1.0
 """Maximum wait of a request at a node that has not caught up since it started."""
 _POLL_S: Final = 0.02
@@ -82,7 +82,7 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
         if secret is None or problem.code != "unauthenticated":
             raise
     # The token may be new, and even a leader may have been replaced without knowing it.
-    await context.live_replica().reads.barrier(timeout_s=_SECOND_LOOK_S)
+    await context.live_replica().reads.barrier(timeout_s=_SECOND_CHECK_S)
     return access.caller(secret)
 
 
@@ -129,4 +129,4 @@ async def before_refusing(context: Context) -> None:
     replica = context.live_replica()
     if not replica.status.is_leader:
         with contextlib.suppress(NoLeader, NotCaughtUp):
-            await replica.reads.barrier(timeout_s=_SECOND_LOOK_S)
+            await replica.reads.barrier(timeout_s=_SECOND_CHECK_S)

@@ -136,6 +136,6 @@ def _newest(stamps: Sequence[int | None]) -> int | None:
     """Return the largest timestamp that a record carries, None if none carries one."""
     given = [stamp for stamp in stamps if stamp is not None]
     if given and min(given) < 0:
-        place = next(at for at, stamp in enumerate(stamps) if stamp is not None and stamp < 0)
-        raise invalid(f"records[{place}].timestamp", f"expected 0 or more, got {stamps[place]}")
+        nth = next(at for at, stamp in enumerate(stamps) if stamp is not None and stamp < 0)
+        raise invalid(f"records[{nth}].timestamp", f"expected 0 or more, got {stamps[nth]}")
     return max(given, default=None)

@@ -172,7 +172,7 @@ class WorkerCall:
             found.difference_update(timeless)
             jobs = [each for each in jobs if each[0] not in timeless]
             records = [record for record in records if record.offset in found]
-            stuck += await self._keep_back(lease, timeless)
+            stuck += await self._reject_bad_times(lease, timeless)
         surplus = offsets[count:]
         try:
             self._context.responses.take(held_bytes)
@@ -183,7 +183,7 @@ class WorkerCall:
             await self._report_jobs(lease, gone, surplus, stuck)
         return Handed(replace(taken, jobs=jobs), records, held_bytes)
 
-    async def _keep_back(self, lease: int, offsets: list[int]) -> list[int]:
+    async def _reject_bad_times(self, lease: int, offsets: list[int]) -> list[int]:
         """Make dead letters of records whose `cute-not-before` is not a valid time.
 
         Returns the offsets that have to wait instead: all of them without a stream for dead

@@ -129,7 +129,7 @@ class JobQueue:
             free_at = later(now, delay_ms) if delay_ms else now
             is_first = self._add(offset, OpenJob(key, free_at))
             if is_first and delay_ms:
-                self._put_off(free_at, [offset])
+                self._defer(free_at, [offset])
             elif is_first:
                 heappush(self._free, offset)
         self.read_to = max(self.read_to, offer.end)
@@ -148,8 +148,8 @@ class JobQueue:
             self._lines[job.key] = deque(line)
         return len(line) == 1
 
-    def _put_off(self, free_at: int, offsets: list[int]) -> None:
-        """Schedule these offsets to be freed by `look` at `free_at`."""
+    def _defer(self, free_at: int, offsets: list[int]) -> None:
+        """Schedule these offsets to be freed by `free_due` at `free_at`."""
         if offsets:
             heappush(self._later, (free_at, offsets))
             self._later_count += len(offsets)
@@ -177,7 +177,7 @@ class JobQueue:
                     not command.is_ahead,
                     doubt,
                 )
-        self._put_off(until, [*taken])
+        self._defer(until, [*taken])
         return taken
 
     def has(self, lease: int, offset: int) -> bool:
@@ -204,7 +204,7 @@ class JobQueue:
                 own.append(offset)
             elif not self._is_done(offset):
                 lost.append(offset)
-        self._put_off(until, own)
+        self._defer(until, own)
         return lost
 
     def begin(self, begun: LeasedJobs) -> list[int]:
@@ -231,7 +231,7 @@ class JobQueue:
                 self.open[offset] = OpenJob(job.key, free_at, attempts, 0, job.member, doubt=doubt)
                 self._leased_count -= 1
                 own.append(offset)
-        self._put_off(free_at, own)
+        self._defer(free_at, own)
 
     def _remove(self, offset: int) -> None:
         """Close a job that is first of its key, and unblock the next one."""
@@ -244,7 +244,7 @@ class JobQueue:
         if len(line) < 2:
             self._long_lines.discard(job.key)
         if line:
-            self._put_off(self.open[line[0]].free_at, [line[0]])
+            self._defer(self.open[line[0]].free_at, [line[0]])
         else:
             del self._lines[job.key]
 
@@ -254,10 +254,10 @@ class JobQueue:
             self._remove(offset)
         self.read_to = max(self.read_to, log_start_offset)
         if len(self._free) + self._later_count > 2 * len(self.open) + STALE_MAX:
-            self._sort_anew()
-        self.look(now)
+            self._resort()
+        self.free_due(now)
 
-    def look(self, now: int) -> None:
+    def free_due(self, now: int) -> None:
         """Free the jobs that are due by `now`, and drop stale times from the head of `_later`."""
         while self._later:
             at, offsets = self._later[0]
@@ -271,7 +271,7 @@ class JobQueue:
                 self._later_count -= 1
             heappop(self._later)
 
-    def _sort_anew(self) -> None:
+    def _resort(self) -> None:
         blocked = self._blocked()
         self._free = []
         self._later = [(job.free_at, [at]) for at, job in self.open.items() if at not in blocked]
@@ -281,7 +281,7 @@ class JobQueue:
     def load(self, rows: Iterable[tuple[int, OpenJob]]) -> None:
         for offset, job in rows:
             if self._add(offset, job):
-                self._put_off(job.free_at, [offset])
+                self._defer(job.free_at, [offset])
 
     # ---- queries
 

@@ -257,7 +257,7 @@ class OpenTransactionTable:
             return
         known = self.by_producer.get(holder[0])
         fresh = set(command.parts).difference(known.refused if known else ())  # retries are free
-        size = sum(WRITE_BYTES + len(name) + len(str(place)) for name, place in fresh)
+        size = sum(WRITE_BYTES + len(name) + len(str(at)) for name, at in fresh)
         transaction = self._take(holder, size, now, spare=1 << 20)
         if not (isinstance(transaction, Refused) or command.is_final):
             transaction.refused = list(dict.fromkeys((*transaction.refused, *command.parts)))

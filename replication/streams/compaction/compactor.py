@@ -109,7 +109,7 @@ class Compactor:
         self._is_busy = False
         self._step_began = 0.0
         self._next_at = 0.0
-        self._look_at = clock.now() + self._limits.compaction_period_s
+        self._check_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
         self._drafts: deque[_Draft] = deque()
         """At most one pass and one link; the one to step next comes first."""
@@ -156,7 +156,7 @@ class Compactor:
             return
         self._step_began = now
         if (self._work or self._drafts) and self._capacity.is_critical():
-            self._give_up_room(now)
+            self._release_room(now)
         if self._machine.backlog.compactions:
             self._do_run()
             return
@@ -171,11 +171,11 @@ class Compactor:
         if not is_serving:
             self._do_draft(now)
 
-    def _give_up_room(self, now: float) -> None:
+    def _release_room(self, now: float) -> None:
         """Remove unfinished segments and postpone passes: trims need the remaining disk space."""
         if self._drafts:
             logger.warning("compaction postponed: the disk is full", extra={"for_s": NO_ROOM_S})
-            self._look_at = now + NO_ROOM_S
+            self._check_at = now + NO_ROOM_S
         self._forget_work()
         self._end(*self._drafts)
 
@@ -257,7 +257,7 @@ class Compactor:
                 # Another leader's run: the segments that the drafts read are about to change.
                 self._end(*self._drafts)
             else:
-                made, own.proposed = own.work.hand_over(), None
+                made, own.proposed = own.work.detach(), None
                 if run.staging_id:
                     self._end(own)
                     self._materialize_at = 0.0
@@ -333,8 +333,8 @@ class Compactor:
         """Fetch a segment from one of the other nodes, piece by piece."""
         for peer in self._core.connected_members():
             segment = FetchedSegment(self._stream_files, stream_id, row)
-            outcome = Outcome.GOES_ON
-            while outcome is Outcome.GOES_ON:
+            outcome = Outcome.CONTINUES
+            while outcome is Outcome.CONTINUES:
                 wanted = (stream_id, segment.due_offset, PIECE_BYTES, row.generation)
                 response = yield self._fetcher.ask(peer, RepairRead, *wanted)
                 if response is None or response.data is None:
@@ -370,9 +370,9 @@ class Compactor:
             self._run(partial(or_error, draft.work.step), partial(self._draft_stepped, draft))
 
     def _due_pass(self, now: float) -> PassWork | None:
-        if now < self._look_at or self._capacity.is_critical():
+        if now < self._check_at or self._capacity.is_critical():
             return None
-        self._look_at = now + self._limits.compaction_period_s
+        self._check_at = now + self._limits.compaction_period_s
         streams = self._machine.streams.values()
         if self._machine.feature_level >= levels.IDLE_COMPACTION:
             for end in due_ends(streams, self._log_ms()):
@@ -444,7 +444,7 @@ class Compactor:
     def _agreed(self, draft: _Draft, run: CompactedRun | None, outcome: object) -> None:
         if run is None:
             # Check again at once: this pass may not have reached the end.
-            self._look_at = clock.now()
+            self._check_at = clock.now()
         elif outcome is True:
             draft.agreed = run
         elif run is draft.proposed:

@@ -56,7 +56,7 @@ class FetchedSegment:
             return Outcome.DIFFERS
         self._writer.append([each for each in batches if each.base_offset < self.due_offset])
         if self.due_offset < self._row.end_offset:
-            return Outcome.GOES_ON
+            return Outcome.CONTINUES
         assert self._chain is not None
         row = self._row
         made = Made(self._writer.size, self._count, self._chain, row.bridge)

@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class Outcome(Enum):
-    GOES_ON = "goes on"
+    CONTINUES = "goes on"
     WAITS = "the segments are not written yet"
     DONE = "done"
     DIFFERS = "differs from the leader's result"
@@ -101,7 +101,7 @@ class RunWork:
             except WrongBitmap:
                 return 0, Outcome.DIFFERS
             if self._merge.made is None:
-                return size, Outcome.GOES_ON
+                return size, Outcome.CONTINUES
         if self._merge.made != made_of(self.run):
             return size, Outcome.DIFFERS
         swap(log, run_of(self.run), self._merge.made, materializes=bool(self.run.staging_id))
@@ -226,7 +226,7 @@ class PassWork:
         )
         return Step(size, run)
 
-    def hand_over(self) -> Merge | None:
+    def detach(self) -> Merge | None:
         """Transfer ownership of the finished merge, to be swapped in."""
         merge, self._merge = self._merge, None
         return merge
@@ -257,11 +257,11 @@ class MaterializationWork:
             return None
         return Step(size, run_for(reference, self._move.made) if self._move.made else None)
 
-    def hand_over(self) -> Move | None:
+    def detach(self) -> Move | None:
         """Transfer ownership of the finished segment, to be swapped in."""
         move, self._move = self._move, None
         return move
 
     def abandon(self) -> None:
-        if (move := self.hand_over()) is not None:
+        if (move := self.detach()) is not None:
             move.abandon()

@@ -22,7 +22,7 @@ from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from .forecast import Forecast
 
-LOOK_S = 1.0
+CHECK_S = 1.0
 COPIES = 2
 FULL_SHARE = 8
 """Divisor of the reserve: with less than that share free, the disk counts as full."""
@@ -54,28 +54,28 @@ class Capacity:
         self.disk_bytes: int | None = None
         """Size of the disk; None before the first measurement."""
         self._spent_bytes = 0
-        self._looking = False
-        self._look_at = float("-inf")
+        self._is_measuring = False
+        self._check_at = float("-inf")
 
     def poll(self) -> None:
-        """Measure the disk if `LOOK_S` has passed, or if a write has found it full."""
+        """Measure the disk if `CHECK_S` has passed, or if a write has found it full."""
         if self._ballast is not None and (left := self._ballast.left_bytes) is not None:
             self._ballast.left_bytes = None
-            self._free_bytes, self._ballast_bytes, self._look_at = 0, left, float("-inf")
-        if not self._looking and clock.now() >= self._look_at:
-            self._looking = True
+            self._free_bytes, self._ballast_bytes, self._check_at = 0, left, float("-inf")
+        if not self._is_measuring and clock.now() >= self._check_at:
+            self._is_measuring = True
             spent = self._spent_bytes
-            self._jobs.run(WorkerThread.STREAMS, self._look, partial(self._seen, spent))
+            self._jobs.run(WorkerThread.STREAMS, self._measure, partial(self._measured, spent))
 
-    def _look(self) -> tuple[int, int, int]:
+    def _measure(self) -> tuple[int, int, int]:
         ballast, deferred = self._ballast, self._deferred_bytes()
         ballast_bytes = ballast.refill(self.reserve_bytes, deferred) if ballast is not None else 0
         free_bytes = self._files.free_bytes(self._path) - deferred
         return free_bytes, ballast_bytes, self._files.disk_bytes(self._path)
 
-    def _seen(self, spent_before: int, done: Future[tuple[int, int, int]]) -> None:
-        self._looking = False
-        self._look_at = clock.now() + LOOK_S
+    def _measured(self, spent_before: int, done: Future[tuple[int, int, int]]) -> None:
+        self._is_measuring = False
+        self._check_at = clock.now() + CHECK_S
         self._free_bytes, self._ballast_bytes, self.disk_bytes = done.result()
         self._spent_bytes -= spent_before
         self._forecast.see(self._free_bytes)

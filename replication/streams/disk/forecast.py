@@ -29,16 +29,16 @@ class Forecast:
         self._bounds = bounds
         self._free: deque[int] = deque(maxlen=_LOOKS_MAX)
         """Free bytes, an hour apart, the newest last."""
-        self._look_at = float("-inf")
+        self._check_at = float("-inf")
         self._pace = 0.0
         """Bytes per second by which free space shrinks; at most 0 without a trend."""
         self._ends: list[tuple[float, float]] = []
 
     def see(self, free_bytes: int) -> None:
         """Note the free bytes, once an hour."""
-        if clock.now() < self._look_at:
+        if clock.now() < self._check_at:
             return
-        self._look_at = clock.now() + HOUR_S
+        self._check_at = clock.now() + HOUR_S
         self._free.append(free_bytes)
         self._pace = max(self._slowest(hours, times) for hours, times in TRENDS)
         self._ends = sorted(self._bounds()) if self._pace > 0 else []

@@ -179,7 +179,7 @@ class StreamFiles:
         """
         log = self._logs[stream_id]
         last, written = log.mend(offset, data)
-        return VerifyCursor(last.next_offset, None, log.chain.behind(last), log.swaps), written
+        return VerifyCursor(last.next_offset, None, log.chain.after(last), log.swaps), written
 
     def verify(
         self, stream_id: int, at: VerifyCursor, bytes_max: int

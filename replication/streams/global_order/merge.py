@@ -75,14 +75,14 @@ class Merge:
         spots: Iterable[tuple[Stream, Spot]],
         last_index: int,
         read: Read,
-        at_hand: Mapping[int, list[Batch]],
+        cached: Mapping[int, list[Batch]],
         *,
         piece_bytes: int,
         is_down: bool,
     ) -> None:
         """Start at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
 
-        `at_hand` has the batches that the previous page read ahead, by stream id.
+        `cached` has the batches that the previous page read ahead, by stream id.
         """
         self.held_bytes = 0
         """Size of the buffered batches."""
@@ -96,7 +96,7 @@ class Merge:
         for stream, spot in spots:
             source = _Source(stream, spot.offset, piece_bytes)
             self._sources.append(source)
-            batches = at_hand.get(stream.id)
+            batches = cached.get(stream.id)
             if batches and batches[0].base_offset <= spot.offset < batches[-1].next_offset:
                 self._hold(source, batches)
             if source.head is not None:
@@ -145,7 +145,7 @@ class Merge:
             found[source.stream.id] = spot
         return found
 
-    def at_hand(self) -> dict[int, list[Batch]]:
+    def cached(self) -> dict[int, list[Batch]]:
         """Return the batches that are read and not used up, by stream id."""
         return {each.stream.id: each.batches for each in self._sources if each.batches}
 

@@ -148,8 +148,8 @@ class Order:
             size = max(size, min(_AHEAD_PAGES * size, HELD_BYTES_MAX // count, PIECE_BYTES_MAX))
         swaps = self._machine.cache.swaps
         ahead = None if is_down else self._ahead.pop(position, None)
-        at_hand = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
-        merge = Merge(spots, last_index, self._read, at_hand, piece_bytes=size, is_down=is_down)
+        cached = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
+        merge = Merge(spots, last_index, self._read, cached, piece_bytes=size, is_down=is_down)
         merge.swaps = swaps
         return merge
 
@@ -158,7 +158,7 @@ class Order:
         position = GlobalPosition(index if is_down else index + 1)
         _remember(self._spots, position, merge.spots(index))
         if merge.held_bytes and not is_down:
-            _remember(self._ahead, position, _Ahead(merge.at_hand(), merge.held_bytes, merge.swaps))
+            _remember(self._ahead, position, _Ahead(merge.cached(), merge.held_bytes, merge.swaps))
             while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
                 self._ahead.popitem(last=False)
 

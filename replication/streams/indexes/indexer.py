@@ -43,7 +43,7 @@ from .tree_content import TreeContent, find_source
 logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the released name
 
 PIECE_BYTES: Final = 256 << 10
-LOOK_S: Final = 0.01
+CHECK_S: Final = 0.01
 """Time until the next check for work, after one that found none."""
 LOOKS_MAX: Final = 64
 """Maximum number of secondary indexes checked for work in one poll."""
@@ -58,7 +58,7 @@ PENDING_BYTES_MAX: Final = 64 << 20
 RETRY_S: Final = 1.0
 """Pause of a secondary index after its first error."""
 RETRY_S_MAX: Final = 600.0
-REBUILD_LOOK_S: Final = 1.0
+REBUILD_CHECK_S: Final = 1.0
 """Time between two checks of whether a tree is due for a rebuild."""
 
 
@@ -97,14 +97,14 @@ class Indexer:
         self._order: deque[Content] = deque()
         self._seen = -1
         self._is_busy = False
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._flushed_bytes = 0
-        self._complained: set[IndexRef] = set()
+        self._logged: set[IndexRef] = set()
         self._now = 0.0
         self._failures: dict[IndexRef, _Failure] = {}
         """The last error of each content that has not caught up since."""
         self._pending_bytes: dict[IndexRef, int] = {}
-        self._rebuild_look_at: dict[IndexRef, float] = {}
+        self._rebuild_check_at: dict[IndexRef, float] = {}
 
     # ---- queries, on the loop
 
@@ -128,7 +128,7 @@ class Indexer:
 
     def hurry(self) -> None:
         """Check for work at once, because a search is waiting."""
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     def describe(self, stream_name: str, name: str, definition: IndexDefinition) -> IndexInfo:
         """Describe an index's state on this node; for a dropped one, only its definition."""
@@ -155,7 +155,7 @@ class Indexer:
 
     def poll(self, now: float, *, is_synced: bool) -> None:
         """Start the next step once `is_synced`; until then, an index definition may be missing."""
-        if self._is_busy or now < self._look_at or not is_synced:
+        if self._is_busy or now < self._check_at or not is_synced:
             return
         self._now = now
         if self._seen != self._machine.index_changes:
@@ -170,7 +170,7 @@ class Indexer:
             for _ in range(min(len(self._order), LOOKS_MAX)):
                 if self._begin(self._next(), now):
                     return
-        self._look_at = now + LOOK_S
+        self._check_at = now + CHECK_S
 
     def _reconcile(self) -> None:
         """Start building new secondary indexes, and remove dropped ones."""
@@ -214,13 +214,13 @@ class Indexer:
     def _add(self, content: Content) -> None:
         self._contents[content.ref] = content
         self._order.append(content)
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     def _remove(self, *contents: Content) -> None:
         for content in contents:
             del self._contents[content.ref]
             self._failures.pop(content.ref, None)
-            self._rebuild_look_at.pop(content.ref, None)
+            self._rebuild_check_at.pop(content.ref, None)
             self._discard(content)
         self._order = deque(each for each in self._order if each.ref in self._contents)
 
@@ -269,9 +269,9 @@ class Indexer:
 
     def _rebuild_if_due(self, content: Content, now: float) -> None:
         ref = content.ref
-        if not isinstance(content, TreeContent) or now < self._rebuild_look_at.get(ref, 0.0):
+        if not isinstance(content, TreeContent) or now < self._rebuild_check_at.get(ref, 0.0):
             return
-        self._rebuild_look_at[ref] = now + REBUILD_LOOK_S
+        self._rebuild_check_at[ref] = now + REBUILD_CHECK_S
         # A tree that is stuck at a record is never ready, but must still drop removed records.
         is_built = content.is_ready or ref in self._failures
         is_begun = replacement_of(ref) in self._contents
@@ -312,7 +312,7 @@ class Indexer:
         elif found:
             self._digest(content, read, found)
         else:
-            self._rest(LOOK_S)
+            self._rest(CHECK_S)
 
     def _digest(self, content: Content, read: Read, batches: Sequence[Batch]) -> None:
         def digested(result: object) -> None:
@@ -349,12 +349,12 @@ class Indexer:
         result, took_s = done.result()
         pause_s = 0.0
         if isinstance(result, NoRoom):
-            self._complain(content, result)
+            self._log_once(content, result)
             pause_s = AGAIN_S
         elif isinstance(result, Exception):
             self._fail(content, result, is_usable=not isinstance(result, BadIndex))
         else:
-            self._complained.discard(content.ref)
+            self._logged.discard(content.ref)
             try:
                 then(result)
             except Exception as error:
@@ -395,9 +395,9 @@ class Indexer:
             exc_info=None if isinstance(error, BadIndex) else error,
         )
 
-    def _complain(self, content: Content, error: Exception) -> None:
-        if content.ref not in self._complained:
-            self._complained.add(content.ref)
+    def _log_once(self, content: Content, error: Exception) -> None:
+        if content.ref not in self._logged:
+            self._logged.add(content.ref)
             logger.warning(
                 "cannot write index %s of stream %s: %s",
                 *(content.name, content.stream.name, error),
@@ -407,5 +407,5 @@ class Indexer:
     def _rest(self, pause_s: float) -> None:
         self._is_busy = False
         if pause_s:
-            self._look_at = clock.now() + pause_s
-            self._jobs.call_at(self._look_at, lambda: None)
+            self._check_at = clock.now() + pause_s
+            self._jobs.call_at(self._check_at, lambda: None)

@@ -138,13 +138,13 @@ class TreeContent:
             )
         if self.tree is None:
             if self.through > end:
-                return self._begin_anew("it extends past the end of the stream")
+                return self._start_over("it extends past the end of the stream")
             if self.through <= start or self._witness is None:
                 self.tree = self._opened
             else:
                 return Read(self.through - 1, self.through)
         if not self.tree.is_open:
-            return self._begin_anew("its file could not be reopened")
+            return self._start_over("its file could not be reopened")
         if self.tree.through != self.through:  # `replace_with` has raised after the rename
             self.was_replaced()
         if self.reached < start:
@@ -187,7 +187,7 @@ class TreeContent:
         self.through = self.reached = opened.through
         self._witness = opened.witness
 
-    def _begin_anew(self, reason: str) -> Do:
+    def _start_over(self, reason: str) -> Do:
         logger.warning(
             "rebuilding unusable index %s of stream %s: %s",
             *(self.name, self.stream.name, reason),

@@ -23,7 +23,7 @@ from ...state.batch_cache import BatchCache
 from ...state.machine import StateMachine
 from ...state.stream import Stream
 from .dump import UnknownName
-from .survey import log_behind, replay
+from .survey import log_after_checkpoint, replay
 
 
 def records(
@@ -43,7 +43,7 @@ def records(
         logs = sections.restore(checkpoint.read(folder.files, path), machine)
     damages: list[str] = []
     newest = dict[int, list[Batch]]()
-    for entry in log_behind(folder, machine.applied_index, damages):
+    for entry in log_after_checkpoint(folder, machine.applied_index, damages):
         replay(machine, entry)
         for stream_id, unwritten in machine.backlog.take_unwritten().items():
             newest.setdefault(stream_id, []).extend(b for run in unwritten.runs for b in run)
@@ -65,13 +65,13 @@ def records(
 
     names = partitions_of(machine.streams, name)
     for stream in [machine.streams[each] for each in names]:
-        told_as, start = stream.name if len(names) > 1 else None, stream.log_start_offset
+        label, start = stream.name if len(names) > 1 else None, stream.log_start_offset
         for stored in batches_of(stream.id):
             start = max(start, shared_until(fence, stream, stored) if fence else 0)
             if stored.next_offset <= start:
                 continue
             for batch in referenced(stored) if is_reference(stored) else [stored]:
-                yield from ((told_as, record) for record in batch.records_from(start))
+                yield from ((label, record) for record in batch.records_from(start))
     if damages:
         raise Damaged(folder.wal_folder, 0, damages[0])
 

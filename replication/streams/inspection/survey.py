@@ -55,7 +55,7 @@ def survey(folder: StoppedFolder) -> Survey:
     path = checkpoint.path_in(folder.path)
     if folder.files.exists(path):
         snapshot.restore(checkpoint.read(folder.files, path), machine)
-    for entry in log_behind(folder, machine.applied_index, damages):
+    for entry in log_after_checkpoint(folder, machine.applied_index, damages):
         replay(machine, entry)
         machine.backlog.take_unwritten()
     return Survey(
@@ -90,7 +90,9 @@ def replay(machine: StateMachine, entry: Entry) -> None:
     machine.apply(entry.index, entry.term, command)
 
 
-def log_behind(folder: StoppedFolder, applied_index: int, damages: list[str]) -> list[Entry]:
+def log_after_checkpoint(
+    folder: StoppedFolder, applied_index: int, damages: list[str]
+) -> list[Entry]:
     """Return the entries after the checkpoint, without those that were truncated."""
     entries: dict[int, Entry] = {}
     for found in WalScan(folder.files, folder.wal_folder).run():

@@ -81,8 +81,8 @@ class Verification:
         for row in self._checkpointed.streams:
             self.tally.streams += 1
             yield from self._verify_stream(row)
-        yield from self._look_at_staging()
-        yield from self._look_behind()
+        yield from self._check_staging()
+        yield from self._report_surplus()
 
     def _count(self, size: int) -> None:
         self.tally.bytes += size
@@ -228,7 +228,7 @@ class Verification:
 
     # ---- bytes that are not known durable
 
-    def _look_at_staging(self) -> Iterator[Finding]:
+    def _check_staging(self) -> Iterator[Finding]:
         """Report on an interrupted fetch, whose pieces are verified before they count."""
         folder = self._folder
         fetching = checkpoint.path_in(folder.path) + FETCHING
@@ -243,9 +243,9 @@ class Verification:
         yield Finding(fetching, 0, reason, is_damage=False)
         for stream_folder, name in self._stream_files():
             if name.endswith(PIECE_SUFFIX):
-                yield self._look_at_piece(f"{stream_folder}/{name}")
+                yield self._check_piece(f"{stream_folder}/{name}")
 
-    def _look_at_piece(self, path: str) -> Finding:
+    def _check_piece(self, path: str) -> Finding:
         size, good = self._folder.size_of(path), 0
         scan, part = LogScan(self._folder.files), FilePart(path, 0, size)
         segment, start = parse_piece_name(path.rpartition("/")[2])
@@ -257,7 +257,7 @@ class Verification:
         reason = f"staged: {good} of {size} bytes are whole batches"
         return Finding(path, good, reason, is_damage=False)
 
-    def _look_behind(self) -> Iterator[Finding]:
+    def _report_surplus(self) -> Iterator[Finding]:
         """Report the bytes and files beyond the checkpoint, all streams in one remark."""
         folder = self._folder
         if not self._checkpointed.is_readable:
@@ -275,9 +275,9 @@ class Verification:
             for path in [f"{stream_folder}/{name}"]
             if segment_names([name.removesuffix(NEW_SUFFIX)])
         ]
-        behind = [size for size in surplus if size > 0]
-        if behind and not self._checkpointed.is_fetched:
-            reason = f"{sum(behind)} bytes in {len(behind)} files are past the checkpoint: the"
+        extra = [size for size in surplus if size > 0]
+        if extra and not self._checkpointed.is_fetched:
+            reason = f"{sum(extra)} bytes in {len(extra)} files are past the checkpoint: the"
             reason += " next start truncates them; acknowledged records are in the write-ahead log"
             yield Finding(folder.streams_folder, 0, reason, is_damage=False)
 

@@ -148,7 +148,7 @@ class Repairs:
         pending = self._pending.get((stream_id, offset))
         return pending.copies if pending is not None else {}
 
-    def places(self, count_max: int) -> list[DamagedPlace]:
+    def damaged_ranges(self, count_max: int) -> list[DamagedPlace]:
         """Describe the first `count_max` pending repairs."""
         names = {stream.id: stream.name for stream in self._machine.with_staging_streams()}
         return [
@@ -209,7 +209,7 @@ class Repairs:
             facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
             logger.warning("rejected a peer's copy of a damaged batch", extra=facts)
             pending.copies[peer] = UNFIT
-        self._put_off(pending)
+        self._defer(pending)
 
     def on_data(self, peer: str, message: RepairData) -> None:
         """Handle a peer's copy, or its refusal."""
@@ -220,32 +220,32 @@ class Repairs:
         if files.generation_at(stream_id, offset) != pending.generation:
             return Repaired(end_offset=offset)
         try:
-            behind, written = files.repair(stream_id, offset, data)
+            following, written = files.repair(stream_id, offset, data)
         except DamagedBatch as damage:
             return Repaired(damage=damage)
         except BadCopy as error:
             return Repaired(refused=str(error))
         try:
-            files.verify(stream_id, behind, PIECE_BYTES)
+            files.verify(stream_id, following, PIECE_BYTES)
         except DamagedBatch as damage:
-            return Repaired(written, behind.offset, damage)
-        return Repaired(written, behind.offset)
+            return Repaired(written, following.offset, damage)
+        return Repaired(written, following.offset)
 
     def _repaired(self, pending: PendingRepair, repaired: Repaired) -> None:
         written, end_offset, damage, _ = repaired
         pending.repaired_bytes += written
         self._measures.repaired_bytes += written
         if end_offset is None:
-            self._put_off(pending)
+            self._defer(pending)
         elif damage is not None and damage.offset == end_offset:
-            self._go_on(pending, damage)
+            self._resume(pending, damage)
             return
         else:
             self._end(pending, "repaired a damaged batch")
         if damage is not None:
             self.report(pending.stream_id, damage)
 
-    def _go_on(self, pending: PendingRepair, damage: DamagedBatch) -> None:
+    def _resume(self, pending: PendingRepair, damage: DamagedBatch) -> None:
         """Move a repair on to the next batch, which is damaged too."""
         del self._pending[pending.key]
         self._notify(pending, True)
@@ -257,7 +257,7 @@ class Repairs:
         del self._pending[pending.key]
         self._notify(pending, True)
 
-    def _put_off(self, pending: PendingRepair) -> None:
+    def _defer(self, pending: PendingRepair) -> None:
         """Retry later: no peer has a usable copy, or earlier damage must be repaired first."""
         pause_s = min(AGAIN_S * 2**pending.failures, AGAIN_S_MAX)
         pending.failures = min(pending.failures + 1, 10)

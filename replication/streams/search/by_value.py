@@ -29,7 +29,7 @@ from .terms import Terms
 TAIL_RECORDS_MAX: Final = 20_000
 """Maximum number of records by which the secondary index may lag."""
 TAIL_WAIT_S: Final = 2.0
-TAIL_LOOK_S: Final = 0.02
+TAIL_CHECK_S: Final = 0.02
 FIRST_HITS_MAX: Final = 100_000
 """Records whose first hit is remembered between pages, for all searches together."""
 
@@ -191,7 +191,7 @@ class ValueSearch(Scan):
         tree = self._tree
         return tree.through if tree is not None and tree.tree is not None else 0
 
-    def _hurry_tree(self) -> None:
+    def _wake_indexer(self) -> None:
         if self._tree is not None:
             self._tree.is_hurried = True
             self._hurry()
@@ -206,9 +206,9 @@ class ValueSearch(Scan):
                     covered=self._covered(),
                     high_watermark=self._end,
                 )
-            self._hurry_tree()
-            await asyncio.sleep(TAIL_LOOK_S)
-            waited_s += TAIL_LOOK_S
+            self._wake_indexer()
+            await asyncio.sleep(TAIL_CHECK_S)
+            waited_s += TAIL_CHECK_S
 
     async def _tail(self, start: int, low: bytes, high: bytes) -> list[Hit]:
         """Return the hits among the records that the secondary index does not cover."""
@@ -221,7 +221,7 @@ class ValueSearch(Scan):
                 if low <= entry(value, record.offset) < high:
                     hits.append(Hit(value, record.offset))
             if at is not None and self._left_bytes < -3 * SCAN_BYTES:
-                self._hurry_tree()
+                self._wake_indexer()
                 raise NotReady("the index is too far behind to return results ordered by value")
         return hits
 

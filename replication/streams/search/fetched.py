@@ -160,7 +160,7 @@ class Fetched:
             self._room -= size
 
     def _from_memory(self, offset: int) -> Batch | None:
-        batch = next(iter(self._reader.at_hand(self._stream, offset, 1)), None)
+        batch = next(iter(self._reader.cached(self._stream, offset, 1)), None)
         if batch is None or batch.codec or batch.count > ON_LOOP_ROWS:
             return None
         self._on_loop_bytes += batch.size

@@ -57,7 +57,7 @@ class Reader(Protocol):
     def swaps(self) -> int:
         """Number of times that compaction has replaced a file."""
 
-    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+    def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like `batches`, but only from memory; empty if they are not cached."""
 
     async def run(self, job: Callable[[], T]) -> T:
@@ -126,7 +126,7 @@ def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> No
         if (newest := tree.newest) is not None and newest.end < end:
             arrays = sum(each.source.is_array for each in trees)
             bytes_max = 2 * STEP_BYTES // max(2, arrays)
-            newest.add_batches(reader.at_hand(tree.stream, newest.end, bytes_max), bytes_max)
+            newest.add_batches(reader.cached(tree.stream, newest.end, bytes_max), bytes_max)
 
 
 class Scanned(NamedTuple):

@@ -205,7 +205,7 @@ class Searches:
         """Return True if a byte search of a few cached batches proves that no record matches."""
         if not offsets:
             return True
-        batches = self._reader.at_hand(stream, offsets.start, ON_LOOP_BYTES)
+        batches = self._reader.cached(stream, offsets.start, ON_LOOP_BYTES)
         if not 0 < len(batches) <= _NEEDLE_BATCHES or batches[-1].next_offset < offsets.stop:
             return False
         return not any(

@@ -87,7 +87,7 @@ class Terms:
         assert self.eq is None
         if self._prefix is not None:
             low = bytes([TEXT]) + escaped(self._prefix)
-            return low, _behind(low)
+            return low, _successor(low)
         low = encode(self._ge) if self._ge is not None else bytes([self._ranks.start])
         if self._lt is None:
             return low, bytes([self._ranks.stop])
@@ -142,7 +142,7 @@ def _ranks_like(value: Value) -> range:
     return range(FALSE, TRUE + 1) if rank in (FALSE, TRUE) else range(rank, rank + 1)
 
 
-def _behind(low: bytes) -> bytes:
+def _successor(low: bytes) -> bytes:
     """Return the smallest bytes above all that begin with `low`."""
     kept = low.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1])

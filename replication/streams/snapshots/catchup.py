@@ -95,13 +95,13 @@ class Catchup:
         known = self._offer
         same = known is not None and (known.index, known.size) == (offer.index, offer.size)
         if self._fetcher.is_busy and leader == self._leader and same:
-            self._go_on(offer)
+            self._resume(offer)
             return
         logger.info("fetching a snapshot", extra={"leader": leader, "index": offer.index})
         self._leader, self._offer = leader, offer
         self._fetcher.begin(self._fetch(offer))
 
-    def _go_on(self, offer: SnapshotOffer) -> None:
+    def _resume(self, offer: SnapshotOffer) -> None:
         """Handle overdue responses, and keep the leader from releasing the snapshot as idle."""
         if self._spares_leader:
             self._send(self._leader, SnapshotRead(0, offer.index, None, 0, 0, 1))

@@ -23,21 +23,23 @@ class SnapshotExchange:
         *,
         on_fetched: Callable[[], None],
         on_damaged: Callable[[], None],
-        on_rotten: Callable[[int, DamagedBatch], None],
+        on_damaged_read: Callable[[int, DamagedBatch], None],
         room_bytes: Callable[[], float],
     ) -> None:
         """`on_fetched`: a snapshot is complete, so this node must reopen its folder.
 
         `on_damaged`: this node's own checkpoint cannot be read, so a new one is needed.
-        `on_rotten`: bytes of a segment that another node requested are damaged here. `room_bytes`:
-        how much a fetch may write to the disk now.
+        `on_damaged_read`: bytes of a segment that another node requested are damaged here.
+        `room_bytes`: how much a fetch may write to the disk now.
         """
         files, folder = context.files, context.folder
         stream_files, jobs = context.stream_files, context.jobs
         self._core = context.core
         self._post = context.core.gate.post
         self.segments = SegmentSource(files, folder, stream_files)
-        self._source = SnapshotSource(files, folder, self.segments, jobs, on_damaged, on_rotten)
+        self._source = SnapshotSource(
+            files, folder, self.segments, jobs, on_damaged, on_damaged_read
+        )
         self._catchup = Catchup(
             Staging(files, folder),
             stream_files,

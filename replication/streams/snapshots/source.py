@@ -48,7 +48,7 @@ class Pinned:
     file: File
 
 
-class Rotten(NamedTuple):
+class DamagedRead(NamedTuple):
     """The result of reading damaged bytes."""
 
     stream_id: int
@@ -59,7 +59,7 @@ class Outdated(NamedTuple):
     """The result for a damaged segment that compaction replaced; only the checkpoint lists it."""
 
 
-SegmentBytes: TypeAlias = bytes | Rotten | Outdated | None
+SegmentBytes: TypeAlias = bytes | DamagedRead | Outdated | None
 
 
 class SegmentSource:
@@ -78,7 +78,7 @@ class SegmentSource:
         try:
             self._stream_files.check(stream_id, name, position, length)
         except DamagedBatch as damage:
-            return Rotten(stream_id, damage)
+            return DamagedRead(stream_id, damage)
         is_current = (
             self._stream_files.generation_at(stream_id, name.base_offset) == name.generation
         )
@@ -108,16 +108,16 @@ class SnapshotSource:
         segments: SegmentSource,
         jobs: Jobs,
         on_damaged: Callable[[], None],
-        on_rotten: Callable[[int, DamagedBatch], None],
+        on_damaged_read: Callable[[int, DamagedBatch], None],
     ) -> None:
-        """`on_damaged` asks for a new checkpoint, `on_rotten` for the repair of a segment."""
+        """`on_damaged` asks for a new checkpoint, `on_damaged_read` for the repair of a segment."""
         self.pinned: Pinned | None = None
         self._files = files
         self._folder = folder
         self._segments = segments
         self._jobs = jobs
         self._on_damaged = on_damaged
-        self._on_rotten = on_rotten
+        self._on_damaged_read = on_damaged_read
         self._opening = False
         self._read_at = 0.0
 
@@ -185,8 +185,8 @@ class SnapshotSource:
         if isinstance(data, Outdated):
             self._on_damaged()
             data = None
-        if isinstance(data, Rotten):
-            self._on_rotten(data.stream_id, data.damage)
+        if isinstance(data, DamagedRead):
+            self._on_damaged_read(data.stream_id, data.damage)
             return
         if data is None and is_pinned:
             self.release()

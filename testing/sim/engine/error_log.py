@@ -10,9 +10,9 @@ from .cluster import Cluster
 from .modes import DAMAGE
 
 PACKAGE = "cute_logger"
-MAY_COMPLAIN = ("cute_logger.replication.snapshots.catchup",)
+MAY_LOG_ERRORS = ("cute_logger.replication.snapshots.catchup",)
 """Loggers that may always log errors: a snapshot fetched before a power loss may be torn."""
-MAY_COMPLAIN_OF_ROT = (
+MAY_LOG_ERRORS_ON_ROT = (
     "cute_logger.replication.repair.scrub",
     "cute_logger.replication.engine.log_writer",
     "cute_logger.replication.engine.recovery",
@@ -28,16 +28,16 @@ class ErrorLog(logging.Handler):
         super().__init__(logging.ERROR)
         self._world = world
         rots = not DAMAGE.isdisjoint(world.mode.faults)
-        self._may_complain = MAY_COMPLAIN + (MAY_COMPLAIN_OF_ROT if rots else ())
+        self._may_log_errors = MAY_LOG_ERRORS + (MAY_LOG_ERRORS_ON_ROT if rots else ())
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.levelno == logging.ERROR and record.name not in self._may_complain:
+        if record.levelno == logging.ERROR and record.name not in self._may_log_errors:
             facts = getattr(record, "reason", "")
             self._world.checks.violate("damage", f"{record.getMessage()}: {facts}")
 
 
 @contextmanager
-def heard(world: Cluster) -> Iterator[None]:
+def captured_errors(world: Cluster) -> Iterator[None]:
     """Route the nodes' logged errors to `ErrorLog`, and silence the rest: there is a trace."""
     logger, handler = logging.getLogger(PACKAGE), ErrorLog(world)
     level, propagate = logger.level, logger.propagate

@@ -32,7 +32,7 @@ from .clients.remakers import Remaker
 from .clients.transactors import Transactor
 from .clients.workers import Worker
 from .cluster import Cluster
-from .error_log import heard
+from .error_log import captured_errors
 from .faults.faults import Faults
 from .modes import MODES, Mode
 from .patching import no_collection, patched
@@ -80,7 +80,7 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
     with TemporaryDirectory(prefix="cute-sim-") as scratch:
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
-        listening = heard(world)
+        listening = captured_errors(world)
         with closing(simulation), patched(world.monotonic, seed), listening, no_collection():
             simulation.run()
     return simulation.result()
@@ -185,11 +185,11 @@ class Simulation:
             node.empty_disk()
         world.begin_again()
         self._history = History()
-        self._go_on([*self._clients()], AGAIN_S)
+        self._resume([*self._clients()], AGAIN_S)
         world.is_healing = True
         self._converge_and_check()
 
-    def _go_on(self, clients: list[Client], seconds: float) -> None:
+    def _resume(self, clients: list[Client], seconds: float) -> None:
         """Start all nodes and the clients, which may have run before, and run for `seconds`."""
         for node in self._world.nodes.values():
             node.start_after(0.1)
@@ -211,7 +211,7 @@ class Simulation:
         copy, checks, copied_at = deepcopy(source.disk), world.copied_checks(), world.scheduler.now
         world.is_set_back = True
         world.begin_again(world.checks)
-        self._go_on(clients, SINCE_COPY_S)
+        self._resume(clients, SINCE_COPY_S)
         if world.checks.violations:
             return
         world.trace.add("all machines are lost, and the copy is restored")
@@ -220,9 +220,9 @@ class Simulation:
             node.new_disk(world.seed)
         self._history.forget_since(copied_at)
         source.restore(copy, cluster_id)
-        checks.go_on_after(world.checks)
+        checks.continue_after(world.checks)
         world.begin_again(checks)
-        self._go_on(clients, AGAIN_S)
+        self._resume(clients, AGAIN_S)
         world.is_healing = True
         self._converge_and_check()
 
@@ -279,9 +279,9 @@ class Simulation:
         written &= all(map(self._world.checks.ages.are_over, machines))
         is_raised = all(machine.feature_level == NEWEST_LEVEL for machine in machines)
         synced = all(process.core.synced for process in processes)
-        is_settled = last == applied and len(last) == 1 and written and is_raised and synced
+        is_converged = last == applied and len(last) == 1 and written and is_raised and synced
         faults = self._faults
-        return is_settled and faults.rot.is_repaired() and faults.folder_rot.is_repaired()
+        return is_converged and faults.rot.is_repaired() and faults.folder_rot.is_repaired()
 
     def _check_end(self) -> None:
         checks = self._world.checks

@@ -86,7 +86,7 @@ def _change_builtin(kind: type, **methods: Callable[..., object]) -> None:
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
 
 
-def _seed_anew(self: random.Random, a: Any = None, version: int = 2) -> None:
+def _reseed_objects(self: random.Random, a: Any = None, version: int = 2) -> None:
     _seed(self, _entropy.getrandbits(128) if a is None else a, version)
 
 
@@ -149,7 +149,7 @@ def install() -> None:
     _install_clocks()
     urandom = _entropy.randbytes
     vars(os).update(urandom=urandom, getpid=lambda: kernel.process.pid)
-    random.Random.seed = _seed_anew  # type: ignore[method-assign]
+    random.Random.seed = _reseed_objects  # type: ignore[method-assign]
     vars(random).update(_urandom=urandom, seed=vars(random)["_inst"].seed)
     vars(uuid).update(_generate_time_safe=None, _node=0x02_00_00_00_00_01)
     threading.Thread.__hash__ = _number_of  # type: ignore[method-assign,assignment]

@@ -123,7 +123,7 @@ class Process:
     def on_exit(self, status: int) -> None: ...
 
     def on_output(self, line: str) -> None:
-        kernel.tell(line)
+        kernel.log(line)
 
     def on_effect(self) -> None:
         """Note that the process has done something that outlives it: a good moment to kill it."""
@@ -237,7 +237,7 @@ class Kernel:
         """The process of code that runs in the main greenlet: the scenario and its checks."""
         self.process: Process
         """The process whose code runs now."""
-        self.on_tell: Callable[[str, str], None] = lambda who, text: None
+        self.on_log: Callable[[str, str], None] = lambda who, text: None
         self.on_refusal: Callable[[NotSimulated], None] = lambda refusal: None
         self._number = 0
 
@@ -271,9 +271,9 @@ class Kernel:
         """Return a random duration: mostly short, now and then several times `mean_s`."""
         return mean_s * (0.3 - 0.7 * math.log(1.0 - self.chance.random()))
 
-    def tell(self, text: str, who: str | None = None) -> None:
+    def log(self, text: str, who: str | None = None) -> None:
         """Add a line to the history, by default in the name of the running process."""
-        self.on_tell(who or self.process.machine.name, text)
+        self.on_log(who or self.process.machine.name, text)
 
     def refuse(self, what: str) -> NoReturn:
         """Raise NotSimulated, and end the seed even if the program catches it."""

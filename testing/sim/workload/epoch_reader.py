@@ -24,7 +24,7 @@ from .ledger import EVENTS, Ledger, Reader
 
 Ask: TypeAlias = Callable[..., Awaitable[Values]]
 
-ANSWER_S: Final = 3.0
+RESPONSE_S: Final = 3.0
 RETRY_S: Final = 0.1
 FETCH: Final = {
     "replica": -1,
@@ -75,22 +75,22 @@ class EpochReader(Reader):
         while True:
             epochs = {"leader_epoch": current} if self._compares else {"fetched_epoch": self._epoch}
             topics = _topics(**epochs, offset=self._offset, log_start_offset=-1, bytes_max=1 << 20)
-            told = _only(await ask("Fetch", 12, **FETCH, topics=topics))
-            if told["error"] == FENCED_LEADER_EPOCH and not self._compares:
+            reply = _only(await ask("Fetch", 12, **FETCH, topics=topics))
+            if reply["error"] == FENCED_LEADER_EPOCH and not self._compares:
                 await self._validate(ask)
-            elif told["error"] == OFFSET_OUT_OF_RANGE:
+            elif reply["error"] == OFFSET_OUT_OF_RANGE:
                 self._go_back(0, -1)
-            if told["error"]:
+            if reply["error"]:
                 return
-            self._take(bytes(told["records"]))
+            self._take(bytes(reply["records"]))
 
     async def _validate(self, ask: Ask) -> bool:
         """Go back to where the last record's epoch ended; return whether the node said so."""
         topics = _topics(leader_epoch=self._epoch)
-        told = _only(await ask("OffsetForLeaderEpoch", 4, replica=-1, topics=topics))
-        if not told["error"] and told["offset"] < self._offset:
-            self._go_back(max(0, told["offset"]), told["leader_epoch"])
-        return not told["error"]
+        reply = _only(await ask("OffsetForLeaderEpoch", 4, replica=-1, topics=topics))
+        if not reply["error"] and reply["offset"] < self._offset:
+            self._go_back(max(0, reply["offset"]), reply["leader_epoch"])
+        return not reply["error"]
 
     def _go_back(self, offset: int, epoch: int) -> None:
         assert self._ledger.is_replaced, f"it is sent back from offset {self._offset} to {offset}"
@@ -121,17 +121,17 @@ async def _connected(ledger: Ledger) -> AsyncIterator[Ask]:
 
     async def ask(name: str, version: int, **fields: Any) -> Values:
         writer.write(b"".join(bytes_of(_BY_NAME[name], version, "epochs", fields)))
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(RESPONSE_S):
             data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
         return parse_response(_BY_NAME[name], version, data)
 
-    async with asyncio.timeout(ANSWER_S):
+    async with asyncio.timeout(RESPONSE_S):
         reader, writer = await asyncio.open_connection(*address_in(random.choice(ledger.urls)))
     try:
         if ledger.token is not None:
             await ask("SaslHandshake", 1, mechanism="PLAIN")
-            told = await ask("SaslAuthenticate", 1, data=[f"\0clients\0{ledger.token}".encode()])
-            assert not told["error"], told["message"]
+            reply = await ask("SaslAuthenticate", 1, data=[f"\0clients\0{ledger.token}".encode()])
+            assert not reply["error"], reply["message"]
         yield ask
     finally:
         writer.close()

@@ -41,7 +41,7 @@ class Ledger:
         self._sim = sim
         self._writes_until = time.time() + sim.seconds
         self._count = 0
-        self._places: dict[bytes, dict[int, bytes]] = {OLD: {}, NEW: {}}
+        self._by_offset: dict[bytes, dict[int, bytes]] = {OLD: {}, NEW: {}}
         """Values by offset, for each first letter of values."""
         self._written: set[bytes] = set()
         self._refused: set[bytes] = set()
@@ -54,7 +54,7 @@ class Ledger:
     @property
     def end(self) -> int:
         """The offset after the newest record that was acknowledged or read."""
-        return max(self._places[self._letter], default=-1) + 1
+        return max(self._by_offset[self._letter], default=-1) + 1
 
     @property
     def _letter(self) -> bytes:
@@ -82,7 +82,7 @@ class Ledger:
         assert offset is not None
         assert value is not None, f"a record without a value at {offset}"
         if self.current([value]):
-            known = self._places[self._letter].setdefault(offset, value)
+            known = self._by_offset[self._letter].setdefault(offset, value)
             assert known == value, f"{known!r} was at offset {offset}, and now {value!r} is"
 
     def appended(self, offset: int, value: bytes, end_before: int) -> None:
@@ -105,7 +105,7 @@ class Ledger:
 
     async def check(self, log: AsyncClient) -> list[bytes | None]:
         """Return the stream's values, after comparing them with all responses that clients got."""
-        told, written = dict(self._places[self._letter]), self.current(self._written)
+        told, written = dict(self._by_offset[self._letter]), self.current(self._written)
         values = await values_of(log, EVENTS)
         for offset, value in told.items():
             found = values[offset] if offset < len(values) else None

@@ -49,7 +49,7 @@ LASTING_SHARE: Final = 0.5
 """Share of seeds with a lasting fault, if all faults are allowed: it weakens some checks."""
 REFILL: Final = 25
 """Records that another cluster gets at once, so that readers' old offsets exist there too."""
-LOOK_S: Final = 0.05
+CHECK_S: Final = 0.05
 EPOCH_ZERO_S: Final = 1_735_689_600
 """2025-01-01, from which a new stream's leader epoch counts the seconds.
 
@@ -83,14 +83,14 @@ def simulate(sim: Sim) -> None:
     if ledger.may_be_replaced:
         sim.run("watch", _watch, sim, ledger, replaced, crashes=False)
 
-    async def all_that_was_told_is_true(log: AsyncClient) -> None:
+    async def check_acknowledged_writes(log: AsyncClient) -> None:
         stuck = [writer.name for writer in writers if not writer.is_done]
         assert not stuck, f"{stuck[0]} does not come to an end"
         values = await ledger.check(log)
         for reader in readers:
             await reader.check(log, values)
 
-    sim.eventually(all_that_was_told_is_true)
+    sim.eventually(check_acknowledged_writes)
 
 
 def _set_up(ledger: Ledger, replaced: threading.Event) -> None:
@@ -122,7 +122,7 @@ def _watch(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
         ]
         if epochs:
             ledger.are_epochs_ahead = max(epochs) >= int(time.time() - EPOCH_ZERO_S)
-        time.sleep(LOOK_S)
+        time.sleep(CHECK_S)
     ledger.is_set_up.clear()
     replaced.set()
 

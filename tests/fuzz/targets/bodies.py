@@ -215,7 +215,7 @@ def _transact(value: Any) -> Transact:
     given = () if isinstance(value.commits, msgspec.UnsetType) else value.commits
     appends = []
     for at, part in enumerate(parts):
-        with tx._blamed_on("appends", at):
+        with tx._attributed_to("appends", at):
             checked_name("stream", part.stream, writes=True)
             appends.append(_append(part))
     commits = [

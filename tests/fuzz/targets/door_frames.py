@@ -38,7 +38,7 @@ def target(data: bytes) -> None:
     if not is_broken:
         assert [tuple(frame) for frame in frames_in(sent)[0]] == [tuple(each) for each in frames]
     for frame in frames:
-        _look_into(frame)
+        _offer_rows(frame)
     _skip(sent, choices)
 
 
@@ -75,7 +75,7 @@ def _read(pieces: list[bytes]) -> tuple[list[Frame], bool]:
     return frames, False
 
 
-def _look_into(frame: Frame) -> None:
+def _offer_rows(frame: Frame) -> None:
     try:
         sent, timeout_s = _sent(frame.payload)
     except Problem as problem:

@@ -216,7 +216,7 @@ async def test_request_during_a_leader_change_learns_the_new_leader(
     cluster: Any, monkeypatch: Any
 ) -> None:
     """Clients that hear of none wait a second before they ask again."""
-    monkeypatch.setattr(freshness, "_SECOND_LOOK_S", 60.0)
+    monkeypatch.setattr(freshness, "_SECOND_CHECK_S", 60.0)
     monkeypatch.setattr(broker, "GONE_MS", 0)
     leader, *left = node_numbers([node.config.id for node in cluster]).values()
     async with kafka(cluster[1].config.http) as end, asyncio.TaskGroup() as tasks:

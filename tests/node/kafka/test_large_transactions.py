@@ -243,7 +243,7 @@ async def test_topic_is_compacted_once_its_links_are_materialized(shop: Shop) ->
         await shop.send("states")
     assert await values_at(shop.node, "states") == VALUES
     await shop.settle()
-    shop.node.replica.reads._engine.background.compactor._look_at = 0
+    shop.node.replica.reads._engine.background.compactor._check_at = 0
     await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == COUNT)
     await shop.node.until(lambda: not shop.machine.backlog.compactions)
     assert await values_at(shop.node, "states") == VALUES[-10:]
@@ -359,7 +359,7 @@ async def test_links_are_materialized_during_a_long_compaction(
         async with shop.producer.transaction():
             await shop.send("states")
         await shop.settle()
-        worker._look_at = 0
+        worker._check_at = 0
         await shop.node.until(lambda: bool(stuck))
     monkeypatch.setattr(PassWork, "step", step)
     await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == 2 * COUNT)
@@ -382,7 +382,7 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
         return 0
 
     monkeypatch.setattr(
-        MaterializationWork, "hand_over", lambda self: self._move and abandon(self._move)
+        MaterializationWork, "detach", lambda self: self._move and abandon(self._move)
     )
     monkeypatch.setattr(Move, "step", stuck)
     monkeypatch.setattr(Move, "abandon", lambda self: (abandon(self), moves.discard(self)))

@@ -73,7 +73,7 @@ async def stored(node: Any) -> str:
     return "".join(record["value"] for record in (await node.read("orders"))["records"])
 
 
-async def make_anew(node: Any) -> None:
+async def wipe_all(node: Any) -> None:
     """Create the topic, unless the running producer's request for metadata has done so."""
     async with node.http.put(node.url("/v1/streams/orders"), json={"config": {}}) as response:
         assert response.status in (200, 201)
@@ -97,7 +97,7 @@ async def test_clients_survive_a_recreated_topic(node: Any, clients: Clients) ->
     assert await clients.read("c") == "abc"
     position = clients.consumer.position(clients.consumer.assignment())
     await node.call("DELETE", "/v1/streams/orders", status=204)
-    await make_anew(node)
+    await wipe_all(node)
     await node.append("orders", *"defg")
     with pytest.raises(KafkaException) as refused:
         await asyncio.to_thread(clients.consumer.commit, offsets=position, asynchronous=False)
@@ -110,7 +110,7 @@ async def test_clients_survive_a_recreated_cluster(node: Any, clients: Clients) 
     await clients.send("abc")
     assert await clients.read("c") == "abc"
     await while_away(node, lambda: shutil.rmtree(node.config.data))
-    await make_anew(node)
+    await wipe_all(node)
     await clients.send("defgh", clients.new_producer())
     await clients.send("ij")
     assert await stored(node) == "defghij"

@@ -44,9 +44,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(JobQueue, "has", lambda self, lease, offset: offset in self.open)
 
 
-@mutation("a silent worker keeps its records for ever", "JobQueue._put_off", WORKERS)
+@mutation("a silent worker keeps its records for ever", "JobQueue._defer", WORKERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(JobQueue, "_put_off", lambda self, free_at, offsets: None)
+    patch.setattr(JobQueue, "_defer", lambda self, free_at, offsets: None)
 
 
 @mutation("open records are not in the checkpoint", "JobTable.dump", WORKERS)
@@ -54,15 +54,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(JobTable, "load", lambda self, rows: None)
 
 
-@mutation("the leader leaves out a record", "Jobs._look_into", WORKERS)
+@mutation("the leader leaves out a record", "Jobs._offer_rows", WORKERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Jobs._look_into
+    original = Jobs._offer_rows
 
     def look_into(self: Jobs, *what: Any) -> Any:
         records, end = original(self, *what)
         return records[1:] or records, end
 
-    patch.setattr(Jobs, "_look_into", look_into)
+    patch.setattr(Jobs, "_offer_rows", look_into)
 
 
 @mutation("what a worker took ahead counts as tried", "_attempts_of", WORKERS)

@@ -64,7 +64,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
     def seek(self: Any, first: int) -> int:
         found = original(self, first)
-        is_edge = found == self._view.through and found < self._look.end
+        is_edge = found == self._view.through and found < self._search.end
         return original(self, found + 1) if is_edge else found
 
     patch.setattr(leapfrog._Term, "seek", seek)

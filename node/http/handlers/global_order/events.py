@@ -74,7 +74,7 @@ class LogEvents(OpenRead):
         )
         self._began = 0 if query.after else self._context.live_replica().reads.order.applied_index
         """For a reader without a cursor, the Raft index up to which removals are not gaps."""
-        self._told: set[tuple[str | None, int]] = set()
+        self._reported: set[tuple[str | None, int]] = set()
         """The gaps ahead that were already sent: their stream ids and end indexes."""
 
     @property
@@ -107,16 +107,16 @@ class LogEvents(OpenRead):
             if page.within is not None:
                 self._records_left = max(1, self._records_left)  # the entry is sent whole
             return not page.has_more
-        await self._wait_in_line()
+        await self._wait_for_budget()
         return False
 
     async def _send_gaps(self, wanted: Range) -> None:
         gaps = await gaps_of(self._context, self.request.caller, self._query, wanted)
-        told, self._told = self._told, {(gap.id, gap.through) for gap in gaps}
+        reported, self._reported = self._reported, {(gap.id, gap.through) for gap in gaps}
         await self._write_all(
             self._event("gap", LogGap(*gap))
             for gap in gaps
-            if gap.at > self._began and (gap.id, gap.through) not in told
+            if gap.at > self._began and (gap.id, gap.through) not in reported
         )
 
     def _records(self, page: LogPage) -> Iterator[bytes]:

@@ -89,9 +89,9 @@ class LogPage(msgspec.Struct, Generic[R]):
 
 
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:
-    place = piece.part.stream.name, piece.part.stream.identity, piece.part.index
+    origin = piece.part.stream.name, piece.part.stream.identity, piece.part.index
     for record in reversed(piece.records) if is_down else piece.records:
-        yield TextLogRecord(*astuple(as_text(record)), *place)  # type: ignore[call-arg]  # mypy cannot count them
+        yield TextLogRecord(*astuple(as_text(record)), *origin)  # type: ignore[call-arg]  # mypy cannot count them
 
 
 def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLogRecord]:

@@ -120,14 +120,14 @@ class Checks:
         """The newest Raft index applied on any node."""
         return len(self._applied)
 
-    def go_on_after(self, lost: Checks) -> None:
+    def continue_after(self, lost: Checks) -> None:
         """Continue after a restore, which adds one entry to the data that these checks know.
 
         `lost` are the checks of the lost cluster: they know what clients were given since the copy.
         """
         self._applied.append((0, b""))  # it is in the first checkpoint, and in no log
         self._committed_by.append(0)
-        self.groups.go_on_after(lost.groups)
+        self.groups.continue_after(lost.groups)
 
     def stamped(self, leader: str, wall_ms: int) -> None:
         self.ages.stamped(leader, wall_ms)
@@ -138,7 +138,7 @@ class Checks:
         term = self.promised_terms.get(self._nodes[node_id].disk_id, 0) if is_sound else 0
         self._seen[node_id] = Seen(self.acked_index, term)
 
-    def look(self, node_id: str, core: RaftCore) -> None:
+    def check(self, node_id: str, core: RaftCore) -> None:
         """Check a node's term, role and applied index, after each of its steps."""
         seen, term = self._seen[node_id], core.term()
         if term < seen.term:

@@ -114,12 +114,12 @@ class GroupModel:
         self._producer = 0
         """The newest lease number and producer id given out."""
         self._time_ms = 0
-        self._told_ms: int | None = None
+        self._stamped_ms: int | None = None
         self._log_ms: int | None = None
         """The time of the newest `Tick` in ms; None at feature level 1, which has none."""
         self._index = 0
 
-    def go_on_after(self, lost: GroupModel) -> None:
+    def continue_after(self, lost: GroupModel) -> None:
         """Continue after a restore: clients still hold the `lost` cluster's leases and ids."""
         self._lease, self._producer = lost._lease, lost._producer
         self.kafka.restored()
@@ -132,15 +132,15 @@ class GroupModel:
             for group, stream, position in table.position_table.rows()
         }
         due = {
-            place: (held.offset, held.lease)
-            for place in self._past
-            if (held := self._at(place, index)) is not None
+            pair: (held.offset, held.lease)
+            for pair in self._past
+            if (held := self._at(pair, index)) is not None
         }
         if shown != due:
             self._violate("groups differ", f"{where} at {index}: {shown} instead of {due}")
 
-    def _at(self, place: GroupAndStream, index: int) -> ModelPosition | None:
-        past = self._past[place]
+    def _at(self, pair: GroupAndStream, index: int) -> ModelPosition | None:
+        past = self._past[pair]
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
 
@@ -187,8 +187,8 @@ class GroupModel:
         else:
             del self._ends[command.name]
             self._limits.pop(command.name, None)
-            for place in [place for place in self._held if place[1] == command.name]:
-                self._put(place, None)
+            for pair in [pair for pair in self._held if pair[1] == command.name]:
+                self._put(pair, None)
 
     def _one(self, command: GroupCommand, result: Any) -> None:
         if isinstance(command, CommitOffset):
@@ -216,17 +216,17 @@ class GroupModel:
 
     def _tick(self, timestamp: int) -> None:
         timestamp = timestamp if self._log_ms is None else self._log_ms
-        if self._told_ms is not None:
-            self._time_ms += max(0, timestamp - self._told_ms)
-        self._told_ms = timestamp
+        if self._stamped_ms is not None:
+            self._time_ms += max(0, timestamp - self._stamped_ms)
+        self._stamped_ms = timestamp
 
-    def _put(self, place: GroupAndStream, held: ModelPosition | None) -> None:
+    def _put(self, pair: GroupAndStream, held: ModelPosition | None) -> None:
         if held is None or held == _NOTHING:
-            self._held.pop(place, None)
+            self._held.pop(pair, None)
             held = None
         else:
-            self._held[place] = held
-        self._past[place].append((self._index, held))
+            self._held[pair] = held
+        self._past[pair].append((self._index, held))
 
     def _is_leased(self, held: ModelPosition) -> bool:
         return held.lease is not None and held.expires_at > self._time_ms
@@ -246,16 +246,16 @@ class GroupModel:
         return BeyondHighWatermark if is_beyond else None
 
     def _commit(self, commit: CommitOffset) -> None:
-        place = (commit.group, commit.stream)
-        held = self._held.get(place, _NOTHING)
+        pair = (commit.group, commit.stream)
+        held = self._held.get(pair, _NOTHING)
         if commit.lease is None:
             held = _NOTHING
-        self._put(place, replace(held, offset=commit.offset))
-        self.committed.add((self._index, *place, commit.offset))
+        self._put(pair, replace(held, offset=commit.offset))
+        self.committed.add((self._index, *pair, commit.offset))
 
     def _acquire(self, command: AcquireLease, result: Any) -> None:
-        place = (command.group, command.stream)
-        held = self._held.get(place, _NOTHING)
+        pair = (command.group, command.stream)
+        held = self._held.get(pair, _NOTHING)
         is_others = self._is_leased(held) and held.member != command.member
         self._expect(LeaseLost if is_others else None, result, "two holders of a lease")
         if isinstance(result, Refused):
@@ -270,11 +270,11 @@ class GroupModel:
             self._violate("committed but lost", text)
         self._lease = max(self._lease, result.lease)
         ends_at = self._time_ms + command.ttl_ms
-        self._put(place, ModelPosition(held.offset, result.lease, command.member, ends_at))
+        self._put(pair, ModelPosition(held.offset, result.lease, command.member, ends_at))
 
     def _release(self, command: ReleaseLease, result: Any) -> None:
-        place = (command.group, command.stream)
-        held = self._held.get(place, _NOTHING)
+        pair = (command.group, command.stream)
+        held = self._held.get(pair, _NOTHING)
         if held.lease is None:
             self._expect(None, result, _COMMITS)
             return
@@ -282,17 +282,17 @@ class GroupModel:
         is_others = is_others or command.member not in (None, held.member)
         self._expect(LeaseLost if is_others else None, result, "a lease is taken away")
         if not isinstance(result, Refused):
-            self._put(place, ModelPosition(held.offset))
+            self._put(pair, ModelPosition(held.offset))
 
     def _delete(self, command: DeleteGroup, result: Any) -> None:
-        places = [place for place in self._held if place[0] == command.name]
-        verdict: Verdict = None if places else UnknownGroup
-        if any(self._is_leased(self._held[place]) for place in places):
+        pairs = [pair for pair in self._held if pair[0] == command.name]
+        verdict: Verdict = None if pairs else UnknownGroup
+        if any(self._is_leased(self._held[pair]) for pair in pairs):
             verdict = LeaseLost
         self._expect(verdict, result, "a lease is taken away")
         if not isinstance(result, Refused):
-            for place in places:
-                self._put(place, None)
+            for pair in pairs:
+                self._put(pair, None)
 
     def _appended(self, command: AppendBatch, result: Any) -> None:
         if isinstance(result, Receipt) and not result.duplicate:

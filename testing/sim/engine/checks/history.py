@@ -62,16 +62,16 @@ class History:
 
     def check(self, violate: Violate, contents: Mapping[str, Mapping[int, bytes]]) -> None:
         """Compare the history with the streams' final records, given by stream and offset."""
-        places: dict[str, dict[bytes, list[int]]] = {}
+        offsets: dict[str, dict[bytes, list[int]]] = {}
         for name, records in contents.items():
-            places[name] = defaultdict(list)
+            offsets[name] = defaultdict(list)
             for offset, value in records.items():
-                places[name][value].append(offset)
+                offsets[name][value].append(offset)
         for operation in self.operations:
             if operation.stream in contents:
-                found = places[operation.stream].get(operation.values[0], [])
+                found = offsets[operation.stream].get(operation.values[0], [])
                 self._check_one(violate, operation, found, contents[operation.stream])
-        for name, of_stream in places.items():
+        for name, of_stream in offsets.items():
             self._check_order(violate, name, of_stream)
 
     def _check_one(
@@ -98,11 +98,11 @@ class History:
             text = f"{name} is at {first}, only allowed at {operation.if_offset}"
             violate("condition ignored", text)
 
-    def _check_order(self, violate: Violate, stream: str, places: dict[bytes, list[int]]) -> None:
+    def _check_order(self, violate: Violate, stream: str, offsets: dict[bytes, list[int]]) -> None:
         """Check that an append begun after another was acknowledged has a higher offset."""
         events: list[tuple[float, int, int, Operation]] = []
         for operation in self.operations:
-            found = places.get(operation.values[0]) if operation.stream == stream else None
+            found = offsets.get(operation.values[0]) if operation.stream == stream else None
             if found:
                 events.append((operation.began_at, 0, found[0], operation))
                 if operation.outcome == Outcome.ACKED:

@@ -114,7 +114,7 @@ class JobModel:
         if isinstance(result, Refused):
             self._violate("refused for no reason", f"entry {index}: {result!r}")
             return
-        lost = self._told(command, now)
+        lost = self._apply_reports(command, now)
         has_suspects = result.suspects is not None
         jobs, suspects = [], []
         for offset in self._free(now)[: command.take]:
@@ -127,7 +127,7 @@ class JobModel:
         if (result.jobs, result.lost, result.offset, result.suspects) != due:
             self._violate("jobs differ", f"entry {index}: {command} gives {result}, due is {due}")
 
-    def _told(self, command: WorkJobs, now: int) -> list[int]:
+    def _apply_reports(self, command: WorkJobs, now: int) -> list[int]:
         """Apply a worker's report; return the offsets that it has lost to others."""
         lost = [offset for part in command.done for offset in self.finish(part)]
         for kept in command.kept:

@@ -39,7 +39,7 @@ class SiteChecks(Checks):
         self._leaders: dict[tuple[str | None, int], str] = {}
         self._entries: dict[tuple[str | None, int], tuple[int, bytes]] = {}
 
-    def look(self, node_id: str, core: RaftCore) -> None:
+    def check(self, node_id: str, core: RaftCore) -> None:
         members, process = core.members, self._nodes[node_id].process
         assert process is not None
         if members.fenced_by is not None and members.cluster_id != self.replaced:

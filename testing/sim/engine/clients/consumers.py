@@ -51,7 +51,7 @@ class Work:
 
 
 @dataclass(slots=True)
-class Whole:
+class RetriedTransaction:
     """A transaction with all its retries."""
 
     operations: list[Operation]
@@ -78,26 +78,26 @@ class Consumer(Caller):
         """Pause, then take a lease, commit without one, or delete a group."""
         if self.world.is_healing:
             return
-        self._look()
+        self._check_groups()
         pause_s = self.rng.expovariate(1 / self.world.mode.think_s)
         (step,) = self.rng.choices(
             (self._acquire, self._commit_plainly, self._delete_group), (12, 4, 1)
         )
         self.later(pause_s, step)
 
-    def _look(self) -> None:
+    def _check_groups(self) -> None:
         """Check a random node's groups against the model."""
         node = self.world.nodes[self.rng.choice(self.world.node_ids)]
         if node.process is not None:
             machine = node.process.recovered.machine
             self.world.checks.groups.check_node(node.id, machine.applied_index, machine.groups)
 
-    def _place(self) -> tuple[str, str]:
+    def _pair(self) -> tuple[str, str]:
         streams = (*SHARED_STREAMS, *PASSING_STREAMS[:1])
         return self.rng.choice(GROUPS), self.rng.choice(streams)
 
     def _commit_plainly(self) -> None:
-        group, stream = self._place()
+        group, stream = self._pair()
         offset = self.rng.randint(0, self.world.checks.acked_ends.get(stream, 0))
         make = partial(self._commit, group, stream, offset, None, stream_id=self._read_in(stream))
         self._until_decided(make, self._committed)
@@ -119,7 +119,7 @@ class Consumer(Caller):
         self.call(lambda node: DeleteGroup(name, node.wall_ms()), lambda outcome: self.begin())
 
     def _acquire(self) -> None:
-        group, stream = self._place()
+        group, stream = self._pair()
         ttl_ms = self.rng.choice(TTLS_MS)
 
         def make(node: SimNode) -> Command:
@@ -131,11 +131,11 @@ class Consumer(Caller):
                 return
             self.world.checks.promised(outcome.index, outcome.term)
             left = self.rng.randint(1, 6)
-            self._go_on(Work(group, stream, outcome.lease, ttl_ms, outcome.offset or 0, left))
+            self._resume(Work(group, stream, outcome.lease, ttl_ms, outcome.offset or 0, left))
 
         self.call(make, granted)
 
-    def _go_on(self, work: Work) -> None:
+    def _resume(self, work: Work) -> None:
         """Pause a little, or until the lease has expired; then take the next step."""
         if self.world.is_healing:
             return
@@ -164,7 +164,7 @@ class Consumer(Caller):
             self._check_commit(outcome)
             work.offset = max(work.offset, outcome.offset)
             work.committed.append(outcome.offset)
-            self._go_on(work)
+            self._resume(work)
         else:
             self.begin()
 
@@ -196,8 +196,8 @@ class Consumer(Caller):
         if not isinstance(outcome, CommitReceipt):
             return
         checks = self.world.checks
-        place = (outcome.index, outcome.group, outcome.stream, outcome.offset)
-        if place not in checks.groups.committed:
+        commit_key = (outcome.index, outcome.group, outcome.stream, outcome.offset)
+        if commit_key not in checks.groups.committed:
             checks.violate("acknowledged but lost", f"{self._member}: {outcome}")
         checks.promised(outcome.index, outcome.term)
 
@@ -219,7 +219,7 @@ class Consumer(Caller):
         self._transactions += 1
         operations = [self._operation() for _ in range(self.rng.choice((1, 2)))]
         key = f"{self._member} {self._transactions}" if self.rng.random() < 0.75 else None
-        self._attempt(Whole(operations, work, self._next_offset(work), key))
+        self._attempt(RetriedTransaction(operations, work, self._next_offset(work), key))
 
     def _operation(self) -> Operation:
         number = len(self._history.operations)
@@ -233,24 +233,24 @@ class Consumer(Caller):
         self._history.operations.append(operation)
         return operation
 
-    def _attempt(self, whole: Whole) -> None:
+    def _attempt(self, whole: RetriedTransaction) -> None:
         self.call(partial(self._command, whole), partial(self._ended, whole))
 
-    def _command(self, whole: Whole, node: SimNode) -> Transact:
+    def _command(self, whole: RetriedTransaction, node: SimNode) -> Transact:
         wall_ms, work = node.wall_ms(), whole.work
         appends = [batch_of(operation, wall_ms) for operation in whole.operations]
         commits = [CommitOffset(work.group, work.stream, whole.offset, work.lease, wall_ms)]
         digest = transaction_digest(appends, commits)
         return Transact(appends, commits, whole.key, digest, wall_ms)
 
-    def _ended(self, whole: Whole, outcome: Any) -> None:
+    def _ended(self, whole: RetriedTransaction, outcome: Any) -> None:
         if isinstance(outcome, TransactionReceipt):
             self._transacted(whole, outcome)
             if whole.key is not None and self.rng.random() < AGAIN_SHARE:
                 self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, whole))
                 return
             whole.work.offset = max(whole.work.offset, whole.offset)
-            self._go_on(whole.work)
+            self._resume(whole.work)
         elif is_decided(outcome):
             if whole.receipt is not None:
                 text = f"{self._member}, transaction {whole.key}: {outcome!r}"
@@ -263,7 +263,7 @@ class Consumer(Caller):
         elif not self.world.is_healing:
             self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, whole))
 
-    def _transacted(self, whole: Whole, receipt: TransactionReceipt) -> None:
+    def _transacted(self, whole: RetriedTransaction, receipt: TransactionReceipt) -> None:
         first, whole.receipt = whole.receipt or receipt, receipt
         if first.index != receipt.index:
             text = f"{self._member}: {first}, then {receipt}"
@@ -275,7 +275,7 @@ class Consumer(Caller):
             self._check_commit(commit)
         self._end(whole, Outcome.ACKED)
 
-    def _end(self, whole: Whole, outcome: Outcome) -> None:
+    def _end(self, whole: RetriedTransaction, outcome: Outcome) -> None:
         for operation in whole.operations:
             if operation.outcome == Outcome.PENDING:
                 operation.outcome = outcome

@@ -69,16 +69,16 @@ class Decider(Caller):
         self._stream_id: int | None = None
 
     def begin(self) -> None:
-        self.create(STREAM, CONFIG, self._look_soon)
+        self.create(STREAM, CONFIG, self._search_soon)
 
-    def _look_soon(self) -> None:
+    def _search_soon(self) -> None:
         # On a timer: a search never returns if its node dies.
         if not self.world.is_healing:
-            self.later(self.rng.expovariate(1 / DECIDE_EVERY_S), self._look_soon)
+            self.later(self.rng.expovariate(1 / DECIDE_EVERY_S), self._search_soon)
             node = self.world.nodes[self.rng.choice(self.world.node_ids)]
-            node.enter(partial(self._look, node))
+            node.enter(partial(self._search_node, node))
 
-    def _look(self, node: SimNode) -> None:
+    def _search_node(self, node: SimNode) -> None:
         process, rng = node.process, self.rng
         assert process is not None
         stream = process.recovered.machine.streams.get(STREAM)

@@ -127,9 +127,9 @@ class Searcher:
             return
         world.scheduler.after(self._rng.expovariate(1 / SEARCH_EVERY_S), self.begin)
         node = world.nodes[self._rng.choice(world.node_ids)]
-        node.enter(partial(self._look, node))
+        node.enter(partial(self._search_node, node))
 
-    def _look(self, node: SimNode) -> None:
+    def _search_node(self, node: SimNode) -> None:
         process = node.process
         assert process is not None
         stream = process.recovered.machine.streams.get(STREAM)

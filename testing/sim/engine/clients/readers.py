@@ -49,9 +49,9 @@ class Reader:
     def _linearizable(self, node: SimNode) -> None:
         """Read after a barrier: everything acknowledged by now must be there."""
         floor = dict(self._world.checks.acked_ends)
-        node.run(self._read_behind_barrier(node, floor))
+        node.run(self._read_after_barrier(node, floor))
 
-    async def _read_behind_barrier(self, node: SimNode, floor: dict[str, int]) -> None:
+    async def _read_after_barrier(self, node: SimNode, floor: dict[str, int]) -> None:
         assert node.process is not None
         with suppress(NoLeader, NotCaughtUp):
             await node.process.reads.barrier(timeout_s=PATIENCE_S)
@@ -62,9 +62,9 @@ class Reader:
         acked = self._history.operations[-200:]
         receipts = [each.receipt for each in acked if each.receipt is not None]
         if receipts:
-            node.run(self._read_behind(node, self._rng.choice(receipts)))
+            node.run(self._read_after(node, self._rng.choice(receipts)))
 
-    async def _read_behind(self, node: SimNode, receipt: Receipt) -> None:
+    async def _read_after(self, node: SimNode, receipt: Receipt) -> None:
         assert node.process is not None
         with suppress(NotCaughtUp):
             await node.process.reads.wait_applied(receipt.index, timeout_s=PATIENCE_S)

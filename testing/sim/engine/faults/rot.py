@@ -65,17 +65,19 @@ class Rot:
         self._world = world
         self._rng = rng
         self._struck: list[Struck] = []
-        self._sides: set[int] = set()
+        self._staging_ids: set[int] = set()
         """The ids of the staging streams that any node was seen with."""
 
     def strike_segment(self, node: SimNode) -> None:
         """Garble some durable bytes of a segment."""
         processes = (each.process for each in self._world.nodes.values() if each.process)
-        self._sides.update(*(process.recovered.machine.staging_streams for process in processes))
-        place = self._place(node, ".log")
-        if place is None:
+        self._staging_ids.update(
+            *(process.recovered.machine.staging_streams for process in processes)
+        )
+        target = self._pick_byte(node, ".log")
+        if target is None:
             return
-        path, file, position = place
+        path, file, position = target
         self._struck = [each for each in self._struck if each.is_rotten(synced_too=True)]
         if any(
             each.node is not node and self._is_near(each, path, position) for each in self._struck
@@ -87,7 +89,7 @@ class Rot:
         self._world.trace.add(f"{count} bytes rot at {position} of {node.id}{path}")
 
     def _is_staging(self, path: str) -> bool:
-        return int(path.split("/")[-2]) in self._sides
+        return int(path.split("/")[-2]) in self._staging_ids
 
     def _is_near(self, struck: Struck, path: str, position: int) -> bool:
         """Like `Struck.is_near`, but materializing a link also moves bytes between streams."""
@@ -102,9 +104,9 @@ class Rot:
         self._struck.append(Struck(node, path, position))
 
     def strike_index(self, node: SimNode) -> None:
-        place = self._place(node, ".index")
-        if place is not None:
-            path, file, position = place
+        target = self._pick_byte(node, ".index")
+        if target is not None:
+            path, file, position = target
             file.rot(position, noise(self._rng, self._rng.choice((1, 8, 100))))
             self._world.trace.add(f"an index rots at {position} of {node.id}{path}")
 
@@ -121,13 +123,13 @@ class Rot:
                 if path.endswith(".log") and each.is_rotten(synced_too=False) and each.is_wanted():
                     yield f"{node.id}{path} is rotten"
 
-    def _place(self, node: SimNode, suffix: str) -> tuple[str, FileNode, int] | None:
+    def _pick_byte(self, node: SimNode, suffix: str) -> tuple[str, FileNode, int] | None:
         files = node.disk.files_below(f"{DATA}/streams")
         found = [(path, file) for path, file in files if path.endswith(suffix) and file.still_size]
         if not found:
             return None
-        sides = [each for each in found if self._is_staging(each[0])]  # they are few, and go soon
-        path, file = self._rng.choice(sides if sides and self._rng.random() < 0.7 else found)
+        staging = [each for each in found if self._is_staging(each[0])]  # they are few, and go soon
+        path, file = self._rng.choice(staging if staging and self._rng.random() < 0.7 else found)
         return path, file, self._rng.randrange(file.still_size)
 
 

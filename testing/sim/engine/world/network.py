@@ -237,7 +237,11 @@ class Network:
         """Hand a refusal to the dialler; if that is fenced by it, it hangs up on all others."""
         source, peer, succession = connection.source, connection.target.id, refusal.succession
         is_heard = connection.is_open and not self._is_cut(peer, source.id)
-        if is_heard and succession is not None and fence.heed(source.members, peer, succession):
+        if (
+            is_heard
+            and succession is not None
+            and fence.apply_succession(source.members, peer, succession)
+        ):
             self._trace.add(f"{source.id} is fenced by {peer}")
             for (target, _), inbound in self._inbound.items():
                 if target == source.id:

@@ -287,7 +287,7 @@ class SimNode(Machine):
             world.clock = previous
             _set_running_loop(outer_loop)
         if self.process is not None:
-            world.checks.look(self.id, self.process.core)
+            world.checks.check(self.id, self.process.core)
 
     def stopped_writing(self) -> None:
         self._world.trace.add(f"{self.id} stopped while it wrote")

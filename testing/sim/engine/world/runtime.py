@@ -124,10 +124,8 @@ class SimRuntime:
         if isinstance(future.exception(), Stopped):
             self._host.stopped_writing()
             return
-        hand_back = partial(
-            self._host.enter, partial(self._finish, thread, future, done), self._life
-        )
-        self._scheduler.after(self._latency(), hand_back)
+        deliver = partial(self._host.enter, partial(self._finish, thread, future, done), self._life)
+        self._scheduler.after(self._latency(), deliver)
 
     def _done(self, job: Callable[[], Any]) -> Future[Any]:
         self._disk.is_usable = True

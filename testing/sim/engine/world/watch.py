@@ -19,7 +19,7 @@ class Watcher(Protocol):
         """Report a broken guarantee."""
 
     def started(self, node_id: str) -> None: ...
-    def look(self, node_id: str, core: RaftCore) -> None:
+    def check(self, node_id: str, core: RaftCore) -> None:
         """Check a node after each of its steps."""
 
     def stamped(self, leader: str, wall_ms: int) -> None:
