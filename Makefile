@@ -4,18 +4,23 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
+PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 LOADS  := memory catchup backup compaction millions order indexes conditions aggregates jobs sends restarts many tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications
 
-.PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
+.PHONY: up test test-fast test-all lint docs site dist contract screenshots $(LOADS) figures bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
 
 up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
 
 # Tests start hundreds of nodes: compiling their modules each time took a third of the work.
-test: export PYTHONDONTWRITEBYTECODE =
+test test-fast lint: export PYTHONDONTWRITEBYTECODE =
 test: $(STAMP)  ## every behaviour; of long campaigns (seeds, faults, floods, others' suites) a sample
-	$(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
+	$(PYTEST)
+
+test-fast: $(STAMP)  ## the tests whose nodes run in the test's own process; two minutes
+	$(PYTEST) $(addprefix tests/,common storage replication client node) \
+		$(addprefix --ignore=tests/node/,ui cli test_backups_in_object_storage.py)
 
 test-all:  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
 	TEST_ALL=1 $(MAKE) test
@@ -47,7 +52,10 @@ $(LOADS): $(STAMP)  ## one load each, see tests/benchmarks/README.md; BENCH="--q
 bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BENCH="--quick" 2
 	$(MODULE) benchmarks.bench $(BENCH)
 
-bench-peers bench-small kafka-speed event-stores: BIN := build/bench-venv/bin
+figures bench-peers bench-small kafka-speed event-stores: BIN := build/bench-venv/bin
+
+figures: peers-installed  ## measure and rewrite the tables of docs/figures.md; 10 minutes on an idle machine
+	$(MODULE) benchmarks $@ $(BENCH)
 
 bench-peers: peers-installed  ## the same loads on NATS and etcd; under an hour, BENCH="--quick" some minutes
 	$(MODULE) benchmarks.peers.peers $(BENCH)

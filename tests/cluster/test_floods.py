@@ -29,8 +29,7 @@ SAMPLE = (
     "small appends",  # turns
 )
 """A flood for each thing that strangers may use up."""
-RAFT_SAMPLE = ("slow hellos", "handshakes that stop")
-"""One flood in the clear, and one of TLS."""
+RAFT_SAMPLE = ("slow hellos",)
 
 
 @pytest.fixture(scope="module")

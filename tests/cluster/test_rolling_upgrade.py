@@ -105,7 +105,11 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
 
 @pytest.mark.parametrize(
     ("build", "level", "version"),
-    [(LEVEL_1, FIRST_LEVEL, "0.1.0"), beyond_sample(LEVEL_5, 5, "0.2.0"), (LEVEL_6, 6, "0.3.0")],
+    [
+        beyond_sample(LEVEL_1, FIRST_LEVEL, "0.1.0"),
+        beyond_sample(LEVEL_5, 5, "0.2.0"),
+        (LEVEL_6, 6, "0.3.0"),
+    ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
     make: Callable[..., MixedCluster], build: Path, level: int, version: str

@@ -12,7 +12,7 @@ from support.extent import beyond_sample
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", [0, 1, *map(beyond_sample, range(2, 10))])
+@pytest.mark.parametrize("seed", [0, *map(beyond_sample, range(1, 10))])
 async def test_cluster_and_its_restored_backup_agree_with_the_model(
     seed: int, tmp_path: Path
 ) -> None:

@@ -26,7 +26,6 @@ SAMPLE = (
     "a fetched snapshot is committed before it is synced",
     "a repeat breaks its own condition",
     "nobody helps with damaged bytes",
-    "who lost data comes back as who promised it",
     "a fenced lease still commits",
     "a lease is given while somebody holds it",
     "a transaction is done up to what is refused",
@@ -38,7 +37,6 @@ SAMPLE = (
     "only the first element of an array is indexed",
     "a silent worker keeps its records for ever",
     "the leader leaves out a record",
-    "a reader gets a link from memory",
     "the write-ahead log is not fsynced",
     "the term is not written down",
     "producers are not in the checkpoint",
@@ -51,7 +49,7 @@ SAMPLE = (
     "compaction moves records in the order",
     "a fence is not written down",
 )
-"""A bug of each module, and of each kind of violation that is reported within two seconds."""
+"""Bugs of many modules and kinds of violation, each of which is found within two seconds."""
 SEEDS = 30
 """A bug that takes more seeds is rare: it would hold up the tests for minutes."""
 COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
