@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
-from datetime import datetime
-from functools import lru_cache
+from datetime import datetime, timedelta
+from functools import lru_cache, partial
 from os import PathLike, getpid
 from socket import gethostname
 from typing import Any, get_args
 
 from msgspec import UNSET, UnsetType
 
-from ..common.moments import moment_ms, parse_place
-from .api.base import DEFAULT_TIMEOUT_S, each_record
+from ..common.moments import NOT_BEFORE, moment_ms, parse_place
+from .api.base import DEFAULT_TIMEOUT_S
 from .api.cluster import ClusterCalls
 from .api.conditions import NO_CONDITIONS, Conditions, conditions_of
 from .api.indexes import IndexCalls
 from .api.jobs import JobCalls
 from .api.read_options import PAGE_RECORDS, ReadOptions
-from .api.reads import ReadCalls
 from .api.streams import StreamCalls
 from .api.tokens import TokenCalls
 from .arguments import (
@@ -34,9 +33,11 @@ from .arguments import (
     checked_stream,
     checked_timeout,
 )
-from .consumer.consumer import Consumer
-from .errors import BatchTooLarge, InvalidRequest, Refused, UnknownStream
+from .consumer.consumer import Consumer, Start, starts_at_end
+from .delays import due_after, due_at
+from .errors import BatchTooLarge, IdempotencyConflict, InvalidRequest, Refused, UnknownStream
 from .global_order.calls import LogCalls
+from .iterators import ResumablePages, each_record
 from .models.conditions import Condition
 from .models.groups import Lease
 from .models.streams import Page, Receipt, producer_from, receipt_from
@@ -60,7 +61,7 @@ POLL_MS = 5000
 """Duration of a tail's long poll, and so the longest time that a frozen node goes unnoticed."""
 
 
-class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, ClusterCalls, TokenCalls):
+class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, TokenCalls):
     """A session with a cluster, for use on one event loop.
 
     Reads see everything that this client has written or read, whichever node serves them. If the
@@ -120,6 +121,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
+        delay: float | timedelta | None = None,
         if_offset: int | None = None,
         only_if: Condition | Sequence[Condition] | None = None,
         stream_id: str | None = None,
@@ -132,6 +134,8 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
 
         `json` takes the place of `value`, and is encoded as one record: a dict, list, dataclass,
         msgspec struct or pydantic model. A `value` of None is a tombstone; `json=None` is `null`.
+        `delay`, in seconds or as a timedelta, keeps the records from workers for that long;
+        consumers and reads ignore it.
 
         On return the batch is on the disks of a majority. `if_offset` appends only if that is the
         stream's next offset; `only_if` only if an `Unchanged` or `NoMatch` condition holds, or all
@@ -146,6 +150,9 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         """
         name = checked_stream(stream)
         records = records_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
+        if delay is not None:
+            due = due_after(delay)
+            records = [due_at(record, due) for record in records]
         if only_if is not None:
             only_if = await self._worded(name, only_if, timeout)
         conditions = conditions_of(if_offset, only_if, stream_id)
@@ -156,10 +163,18 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         packed = await _packed(records, compression)
         append = self._append_creating if create else self._append
         if idempotency_key is not None:
+            send_keyed = partial(
+                append, name, attempts=attempts, conditions=conditions, key=idempotency_key
+            )
             try:
-                return await append(
-                    name, packed.with_stamp(), attempts, conditions, idempotency_key
-                )
+                try:
+                    return await send_keyed(packed.with_stamp())
+                except IdempotencyConflict:
+                    # A retry computes a later due time: compare it with the original time instead.
+                    if delay is None or not (due := await self._first_due(name, idempotency_key)):
+                        raise
+                packed = await _packed([due_at(record, due) for record in records], compression)
+                return await send_keyed(packed.with_stamp())
             except Refused as refusal:
                 raise settled(
                     refusal, unanswered=attempts.unanswered, if_offset=conditions.settled_by
@@ -169,6 +184,14 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
             return await append(name, packed.with_stamp(stamp), attempts, conditions)
 
         return await self._pool.append(name, send, attempts, if_offset=conditions.settled_by)
+
+    async def _first_due(self, stream: str, idempotency_key: str) -> str:
+        """Return the due time of the append that used the key; empty if it cannot be read."""
+        with suppress(Refused):
+            receipt = await self.idempotency_receipt(stream, idempotency_key)
+            for record in await self.read(receipt.stream, receipt.first_offset, limit=1):
+                return record.headers.get(NOT_BEFORE, "")
+        return ""
 
     async def _append_creating(
         self,
@@ -286,32 +309,50 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         key: bytes | str | None = None,
         on_gap: OnGap = "raise",
         stream_id: str | None = None,
+        progress: bool = False,
     ) -> AsyncGenerator[Page, None]:
-        """Yield the records of `tail` as pages, as they arrive; no page is empty."""
-        if isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit()):
-            moment_ms("start", start, parse_place)
-            return self._tail_since(stream, start, key=key, on_gap=on_gap, stream_id=stream_id)
-        if start is not None:
-            start = checked_offset("start", start)
-        options = ReadOptions(limit=PAGE_RECORDS, key=key, wait_ms=POLL_MS, stream_id=stream_id)
-        name = checked_stream(stream)
+        """Yield the records of `tail` as pages, as they arrive.
 
-        async def poll(place: ReadPosition) -> Page:
-            wanted = replace(
-                options, offset=place.offset, after=place.after, stream_id=place.stream_id
-            )
-            return await self._page(name, wanted, None, is_exact=False)
+        No page is empty, except with `progress`: while no record has the `key`, an empty page then
+        reports the new `next_offset` every few seconds.
+        """
+        tail_at = partial(self._tail, checked_stream(stream), key, on_gap, stream_id)
+        if not (isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit())):
+            offset = None if start is None else checked_offset("start", start)
+            return ResumablePages(partial(tail_at(offset).pages, progress=progress))
+        moment_ms("start", start, parse_place)
+        tail: Tail | None = None
 
-        source = PushedPages(self._caller, name, stream_id, poll=poll, polls_only=key is not None)
-        return Tail(source, start, on_gap).pages()
+        async def resume() -> AsyncGenerator[Page, None]:
+            nonlocal tail
+            tail = tail or tail_at(await self.offset_at(stream, start))
+            async with aclosing(tail.pages(progress=progress)) as pages:
+                async for page in pages:
+                    yield page
 
-    async def _tail_since(
-        self, stream: str, moment: str | datetime, **options: Any
-    ) -> AsyncGenerator[Page, None]:
-        pages = self.tail_pages(stream, await self.offset_at(stream, moment), **options)
-        async with aclosing(pages):
-            async for page in pages:
-                yield page
+        return ResumablePages(resume)
+
+    def _tail(
+        self,
+        stream: str,
+        key: bytes | str | None,
+        on_gap: OnGap,
+        stream_id: str | None,
+        start: int | None,
+        *,
+        waits: bool = True,
+    ) -> Tail:
+        wait_ms = POLL_MS if waits else 0
+        options = ReadOptions(limit=PAGE_RECORDS, key=key, wait_ms=wait_ms, stream_id=stream_id)
+
+        async def poll(at: ReadPosition) -> Page:
+            wanted = replace(options, offset=at.offset, after=at.after, stream_id=at.stream_id)
+            wanted = replace(wanted, consistency=at.consistency)
+            return await self._page(stream, wanted, None, is_exact=False)
+
+        polls_only = key is not None or not waits
+        source = PushedPages(self._caller, stream, stream_id, poll=poll, polls_only=polls_only)
+        return Tail(source, start, on_gap)
 
     @takes_as(tail_pages)
     def tail(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
@@ -322,6 +363,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         `stream_id`, if given, is the id that the stream must have from the first page on.
 
         Raises Gap if records were removed before they were read, unless `on_gap` is "skip";
+        BeyondHighWatermark if `start` is beyond the stream's end;
         UnknownStream if the stream is deleted or is not `stream_id`, also if another stream has
         taken its name (`replaced_by`); SessionLost if the cluster was replaced or restored to an
         earlier state.
@@ -329,20 +371,38 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         return each_record(self.tail_pages(*args, **options))
 
     def consume(
-        self, stream: str, *, group: str, member: str | None = None, on_gap: OnGap = "raise"
+        self,
+        stream: str,
+        *,
+        group: str,
+        member: str | None = None,
+        on_gap: OnGap = "raise",
+        start: Start = "earliest",
+        until_empty: bool = False,
     ) -> Consumer:
         """Return a consumer of `stream` that starts at `group`'s committed offset; see `Consumer`.
 
         Use it in a `with` block. `member` names one process: a new consumer of the same name
         replaces the older one at once. A consumer without a name, or with another name, waits until
         the active one ends. `on_gap` is as in `tail`.
+
+        `start` applies to a group without an offset: with "latest" it skips the existing records.
+        With `until_empty` the loop ends at the end of the stream, instead of waiting there.
         """
         name = checked_stream(stream)
 
         def follow(lease: Lease) -> AsyncGenerator[Page, None]:
-            return self.tail_pages(name, lease.offset, on_gap=on_gap, stream_id=lease.stream_id)
+            tail = self._tail(
+                name, None, on_gap, lease.stream_id, lease.offset, waits=not until_empty
+            )
+            return tail.pages(until_empty=until_empty)
 
-        return Consumer(self, follow, checked_group(group), name, member)
+        async def end(lease: Lease) -> int:
+            return await self.offset_at(name, "latest")
+
+        checked_choice("on_gap", on_gap, get_args(OnGap))
+        find_end = end if starts_at_end(start) else None
+        return Consumer(self, follow, checked_group(group), name, member, end=find_end)
 
     # --- working
 
@@ -355,6 +415,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         dead_letters: str | None = None,
         ttl: float = 30.0,
         on_gap: OnGap = "skip",
+        until_empty: bool = False,
     ) -> Worker:
         """Return a worker that shares `stream` with the other workers of `group`; see `Worker`.
 
@@ -364,6 +425,10 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
 
         If retention, a trim or compaction removes unfinished jobs, one worker of the group logs a
         warning. If its `on_gap` is "raise", its loop also raises Gap.
+
+        With `until_empty` the loops end once the group has no job that is due or running. With
+        `attempts` they also wait for the retries of this worker's failed jobs; other delayed jobs
+        are left for a later run.
         """
         checked_choice("on_gap", on_gap, get_args(OnGap))
         options: dict[str, object] = {
@@ -379,7 +444,16 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
             options["dead_letters"] = checked_stream(dead_letters)
         place = ("groups", checked_group(group), "streams", checked_stream(stream), "jobs")
         exchange = Exchange(self._caller, wire.path_of("v1", *place), options, self._timeout)
-        return Worker(self, exchange, group, stream, ttl, attempts, raises_gaps=on_gap == "raise")
+        return Worker(
+            self,
+            exchange,
+            group,
+            stream,
+            ttl,
+            attempts,
+            raises_gaps=on_gap == "raise",
+            until_empty=until_empty,
+        )
 
 
 async def _packed(records: Sequence[Record], compression: str | None) -> Packed:

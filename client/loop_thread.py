@@ -10,16 +10,13 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
-from contextlib import closing, suppress
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from .client_loop import ClientLoop
 from .errors import ClientUnusable, OutcomeUnknown
-from .models.indexes import SearchPage
-from .models.log import LogPage
-from .models.streams import Page
 from .native import (
     Deliver,
     deliver_directly,
@@ -30,12 +27,10 @@ from .native import (
     threads_are_greenlets,
     wait_until_released,
 )
-from .record import Record
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-P = TypeVar("P", bound=Page | SearchPage | LogPage)
 Cleanup: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 ENDING_S = 3.0
@@ -326,90 +321,3 @@ def _leave_to_parent() -> None:
 
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_leave_to_parent)
-
-
-class _Pages(Generic[P]):
-    """An asynchronous generator of pages as an iterator, with one thread switch per page."""
-
-    def __init__(self, thread: LoopThread, pages: AsyncGenerator[P, None]) -> None:
-        self.unread: list[Record] = []
-        """The newest page's records, which `close` clears to end a loop over them."""
-        self._thread = thread
-        self._pages = pages
-        self._waiting: asyncio.Task[Any] | None = None
-        self._is_closed = False
-
-    def __iter__(self) -> Iterator[P]:
-        while True:
-            try:
-                page = self._thread.run(self._next())
-            except StopAsyncIteration:
-                return
-            yield page
-
-    async def _next(self) -> P:
-        if self._is_closed:
-            raise StopAsyncIteration
-        self._waiting = asyncio.current_task()
-        try:
-            return await anext(self._pages)
-        except asyncio.CancelledError:
-            if self._is_closed:
-                raise StopAsyncIteration from None
-            raise
-        finally:
-            self._waiting = None
-
-    def close(self) -> None:
-        self.unread.clear()
-        with suppress(ClientUnusable):  # then it has ended with its client
-            self._thread.submit(self._close())
-
-    async def _close(self) -> None:
-        self._is_closed = True
-        if self._waiting is not None:
-            self._waiting.cancel()
-            await asyncio.wait({self._waiting})
-        await self._pages.aclose()
-
-
-class SyncIterator(Generic[T]):
-    """An iterator that any thread may close: a loop over it ends, also one that is waiting."""
-
-    def __init__(self, pages: _Pages[Any], items: Generator[T, None, None]) -> None:
-        self._pages = pages
-        self._items = items
-
-    def __iter__(self) -> Iterator[T]:
-        return self._items
-
-    def __next__(self) -> T:
-        return next(self._items)
-
-    def close(self) -> None:
-        """End the iteration; a second call does nothing."""
-        self._pages.close()
-
-
-def each_page(thread: LoopThread, pages: AsyncGenerator[P, None]) -> SyncIterator[P]:
-    taken = _Pages(thread, pages)
-
-    def items() -> Generator[P, None, None]:
-        with closing(taken):
-            yield from taken
-
-    return SyncIterator(taken, items())
-
-
-def each_record(
-    thread: LoopThread, pages: AsyncGenerator[Page | SearchPage | LogPage, None]
-) -> SyncIterator[Record]:
-    taken: _Pages[Any] = _Pages(thread, pages)
-
-    def items() -> Generator[Record, None, None]:
-        with closing(taken):
-            for page in taken:
-                taken.unread = page.records
-                yield from taken.unread
-
-    return SyncIterator(taken, items())

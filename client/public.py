@@ -43,7 +43,6 @@ from .errors import (
     UnknownStream,
 )
 from .log_handler import LogHandler
-from .loop_thread import SyncIterator
 from .models.cluster import ClusterInfo, LimitInfo, NodeInfo
 from .models.conditions import NoMatch, NoMatchAny, Unchanged
 from .models.groups import (
@@ -66,7 +65,7 @@ from .models.tokens import TokenInfo
 from .producer.producer import BatchingProducer
 from .record import Record
 from .sync_client import Client
-from .sync_loops import SyncConsumer, SyncWorker
+from .sync_loops import SyncConsumer, SyncIterator, SyncWorker
 from .sync_producer import SyncProducer
 from .work.job import Job
 from .work.worker import Worker

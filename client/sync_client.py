@@ -17,14 +17,14 @@ from weakref import WeakSet
 from .api.base import DEFAULT_TIMEOUT_S, nodes_and_trust
 from .arguments import checked_token
 from .async_client import CLOSING_S, AsyncClient
-from .loop_thread import LoopThread, SyncIterator, each_page, each_record
+from .loop_thread import LoopThread
 from .models.indexes import SearchPage
 from .models.log import LogPage
 from .models.streams import Page
 from .producer.producer import BatchingProducer
 from .record import Record
 from .signatures import takes_as
-from .sync_loops import SyncConsumer, SyncWorker
+from .sync_loops import SyncConsumer, SyncIterator, SyncWorker, each_page, each_record
 from .sync_producer import SyncProducer
 
 P = ParamSpec("P")
@@ -163,6 +163,7 @@ class Client:
         return SyncWorker(self._thread, self._client.work(*args, **options))
 
     jobs = _waits_for(AsyncClient.jobs)
+    wait_for_jobs = _waits_for(AsyncClient.wait_for_jobs)
     resend = _waits_for(AsyncClient.resend)
 
     # --- the global order

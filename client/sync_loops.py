@@ -1,12 +1,16 @@
-"""The consumer and the worker for code without asyncio."""
+"""Iterators, the consumer and the worker for code without asyncio."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import suppress
+from operator import attrgetter, length_hint
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from .consumer.consumer import Consumer
+from .errors import ClientUnusable
 from .loop_thread import LoopThread
 from .models.groups import TxReceipt
 from .record import Record
@@ -15,6 +19,64 @@ from .work.job import Job
 from .work.worker import Worker
 
 T = TypeVar("T")
+
+
+class _Pages(NamedTuple):
+    """An asynchronous iterator of pages, and the thread on which it runs."""
+
+    thread: LoopThread
+    source: AsyncGenerator[Any, None]
+
+
+class SyncIterator(Generic[T]):
+    """An iterator that any thread may close: a loop over it ends, also one that is waiting.
+
+    After an interrupt or a retryable error it resumes where it was. Any other error is raised again
+    by each later call.
+    """
+
+    def __init__(self, pages: _Pages, items: Callable[[Any], list[T]]) -> None:
+        """`items` returns the items of a page."""
+        self._pages = pages
+        self._items = items
+        self._unread: Iterator[T] = iter(())
+        self._fetching = asyncio.Lock()
+        self._is_closed = False
+
+    def __iter__(self) -> Iterator[T]:
+        return self
+
+    def __next__(self) -> T:
+        while not self._is_closed:
+            # Not `next`: a signal handler may raise after any call, and would lose the item.
+            for item in self._unread:
+                return item
+            if not self._pages.thread.run(self._fetch()):
+                break
+        raise StopIteration
+
+    async def _fetch(self) -> bool:
+        """Store the next page's items, which an interrupted caller then finds; False at the end."""
+        async with self._fetching:
+            if not length_hint(self._unread):
+                if (page := await anext(self._pages.source, None)) is None:
+                    return False
+                self._unread = iter(self._items(page))
+        return True
+
+    def close(self) -> None:
+        """End the iteration; a second call does nothing."""
+        self._is_closed, self._unread = True, iter(())
+        with suppress(ClientUnusable):  # then it has ended with its client
+            self._pages.thread.submit(self._pages.source.aclose())
+
+
+def each_page(thread: LoopThread, pages: AsyncGenerator[T, None]) -> SyncIterator[T]:
+    return SyncIterator(_Pages(thread, pages), lambda page: [page])
+
+
+def each_record(thread: LoopThread, pages: AsyncGenerator[Any, None]) -> SyncIterator[Record]:
+    return SyncIterator(_Pages(thread, pages), attrgetter("records"))
 
 
 class _SyncLoop(Generic[T]):
@@ -51,6 +113,11 @@ class _SyncLoop(Generic[T]):
                 raise StopIteration
         return item
 
+    @property
+    def is_stopped(self) -> bool:
+        """True once `stop` was called, or a loop with `until_empty` has reached its end."""
+        return self._source.is_stopped
+
     def stop(self) -> None:
         """End every loop over this object when it asks for its next item, or while it waits.
 
@@ -70,6 +137,12 @@ class SyncConsumer(_SyncLoop[Record]):
     def __init__(self, thread: LoopThread, consumer: Consumer) -> None:
         super().__init__(thread, consumer, consumer.take)
         self._consumer = consumer
+
+    @takes_as(Consumer.batch)
+    def batch(self, size: int = 500, *, timeout: float | None = None) -> list[Record]:
+        # Records are taken on this thread, so that an interrupted wait loses none.
+        self._thread.run(self._consumer._wait_for_batch(size, timeout))
+        return self._consumer._take_batch(size)
 
     @takes_as(Consumer.transact)
     def transact(self, *args: Any, **options: Any) -> TxReceipt:

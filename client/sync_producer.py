@@ -6,12 +6,13 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Self
 
 from msgspec import UNSET, UnsetType
 
+from .delays import due_after, due_at
 from .errors import ClientUnusable, CuteError
 from .loop_thread import LoopThread
 from .native import thread_rlock
@@ -68,11 +69,12 @@ class SyncProducer:
         key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
+        delay: float | timedelta | None = None,
     ) -> SentFuture[int]:
         """Accept one record and return the future of its offset; wait while the buffer is full.
 
-        `json` takes the place of `value`, as in `produce`. Raises TypeError or ValueError for a
-        record that cannot be sent, RuntimeError when closed.
+        `json` and `delay` are as in `produce`. Raises TypeError or ValueError for a record that
+        cannot be sent, RuntimeError when closed.
         """
         if (
             type(value) is bytes
@@ -80,11 +82,13 @@ class SyncProducer:
             and key is None
             and headers is None
             and timestamp is None
+            and delay is None
         ):
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
-            row = row_of(record_of(value, json=json, key=key, headers=headers, timestamp=timestamp))
+            record = record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
+            row = row_of(record if delay is None else due_at(record, due_after(delay)))
             size = row_size(row)
         outcome: SentFuture[int] = SentFuture()
         while not self._hand_over(row, size, outcome):

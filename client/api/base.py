@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from operator import itemgetter
 from os import PathLike, environ
 from ssl import SSLContext
@@ -15,11 +15,8 @@ from ...common.defaults import DEFAULT_SERVERS
 from ..arguments import checked_count, checked_items, checked_timeout, checked_token
 from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
 from ..models.cluster import ClusterInfo, cluster_from
-from ..models.indexes import SearchPage
-from ..models.log import LogPage
-from ..models.streams import Page, stream_info_from
+from ..models.streams import stream_info_from
 from ..protocol import wire
-from ..record import Record
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.endpoints import Endpoints
@@ -134,13 +131,3 @@ class Calls:
                 )
                 return RecordTooLarge(detail, facts=refusal.facts | {"limit_bytes": limit})
         return refusal
-
-
-async def each_record(
-    pages: AsyncGenerator[Page | SearchPage | LogPage, None],
-) -> AsyncGenerator[Record, None]:
-    """Yield the records of all pages; closing this generator closes `pages`."""
-    async with aclosing(pages):
-        async for page in pages:
-            for record in page.records:
-                yield record

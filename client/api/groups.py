@@ -22,6 +22,7 @@ from ..errors import BatchTooLarge, CuteError, InvalidRequest, LeaseLost, Refuse
 from ..models.groups import (
     CommitReceipt,
     GroupInfo,
+    GroupPosition,
     Lease,
     TxAppend,
     TxCommit,
@@ -107,16 +108,17 @@ class GroupCalls(TermCalls):
     ) -> int | None:
         """Return `group`'s committed offset, or None if it has none. Raises UnknownStream."""
         checked_choice("consistency", consistency, ("local", "linearizable"))
-        call = Call(
-            "GET",
-            _path_of(group, stream, "offset"),
-            query=self._freshness(consistency),
-        )
+        position = await self._position(group, stream, consistency, timeout)
+        return None if position is None else position.offset
+
+    async def _position(
+        self, group: str, stream: str, consistency: str, timeout: float | None = None
+    ) -> GroupPosition | None:
+        call = Call("GET", _path_of(group, stream, "offset"), query=self._freshness(consistency))
         try:
-            found = await self._caller.call(call, self._attempts(timeout), position_from)
+            return await self._caller.call(call, self._attempts(timeout), position_from)
         except UnknownGroup:
             return None
-        return found.offset
 
     # --- leases
 
@@ -245,7 +247,7 @@ class GroupCalls(TermCalls):
             raise await self._blamed(refusal, largest) from None
         except Refused as refusal:
             unanswered = attempts.unanswered
-            raise _settled(refusal, appends, commits, unanswered=unanswered) from None
+            raise _resolved(refusal, appends, commits, unanswered=unanswered) from None
         self._caller.session.see(receipt.index)
         return receipt
 
@@ -330,7 +332,7 @@ def _shape_of_job(job: TxJob) -> dict[str, object]:
     }
 
 
-def _settled(
+def _resolved(
     refusal: Refused,
     appends: Sequence[TxAppend],
     commits: Sequence[TxCommit],

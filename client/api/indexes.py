@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 from ...common.moments import moment_ms, parse_place
 from ..arguments import checked_choice, checked_count, checked_index, checked_stream
 from ..errors import InvalidRequest, UnknownIndex
+from ..iterators import ResumablePages, each_record
 from ..models.conditions import NoMatch, QueryItem
 from ..models.indexes import (
     IndexInfo,
@@ -24,7 +25,6 @@ from ..protocol import wire
 from ..record import Record
 from ..signatures import takes_as
 from ..transport.call import Call
-from .base import each_record
 from .conditions import checked_after
 from .query_items import packed_items
 from .read_options import CONSISTENCIES, ORDERS
@@ -64,9 +64,9 @@ class IndexCalls(TermCalls):
         body = wire.json_body({"kind": kind, "on": on})
         call = Call("PUT", index_path(stream, name), body=body, writes=True, tells_timeout=True)
         if replace:
-            told = dataclasses.replace(call, query={"replace": 1})
+            replacing = dataclasses.replace(call, query={"replace": 1})
             try:
-                return await self._caller.call(told, self._attempts(timeout), index_from)
+                return await self._caller.call(replacing, self._attempts(timeout), index_from)
             except InvalidRequest as refusal:
                 if refusal.facts.get("field") != "replace":
                     raise
@@ -95,7 +95,7 @@ class IndexCalls(TermCalls):
         call = Call("GET", path, query=self._freshness())
         return await self._caller.call(call, self._attempts(timeout), indexes_from)
 
-    async def search_pages(
+    def search_pages(
         self,
         stream: str,
         index: str,
@@ -121,17 +121,38 @@ class IndexCalls(TermCalls):
             "order": None if order == "asc" else order,
             "limit": checked_count("limit", limit, least=1),
         }
-        query |= await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
         query |= self._freshness(consistency, max_lag_ms, after)
         path = wire.path_of("v1", "streams", checked_stream(stream), "search")
-        while True:
-            call = Call("GET", path, query=query | {"cursor": cursor})
-            page = await self._caller.call(call, self._attempts(timeout), search_page_from)
-            self._caller.session.see(page.index)
-            yield page
-            cursor = page.cursor
-            if cursor is None:
-                return
+        terms = None
+
+        async def call_at(cursor: str | None) -> Call:
+            nonlocal terms
+            if terms is None:
+                terms = await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
+            return Call("GET", path, query={**query, **terms, "cursor": cursor})
+
+        return self._pages_from(cursor, call_at, timeout)
+
+    def _pages_from(
+        self,
+        cursor: str | None,
+        call_at: Callable[[str | None], Awaitable[Call]],
+        timeout: float | None,
+    ) -> AsyncGenerator[SearchPage, None]:
+        """Return the pages from `cursor` on; `call_at` makes the request for a cursor."""
+
+        async def resume() -> AsyncGenerator[SearchPage, None]:
+            nonlocal cursor
+            while True:
+                call = await call_at(cursor)
+                page = await self._caller.call(call, self._attempts(timeout), search_page_from)
+                self._caller.session.see(page.index)
+                yield page
+                cursor = page.cursor
+                if cursor is None:
+                    return
+
+        return ResumablePages(resume)
 
     @takes_as(search_pages)
     async def search_page(self, *args: Any, **terms: Any) -> SearchPage:
@@ -159,7 +180,7 @@ class IndexCalls(TermCalls):
         """
         return each_record(self.search_pages(*args, **terms))
 
-    async def query_pages(
+    def query_pages(
         self,
         stream: str,
         *items: QueryItem | Sequence[QueryItem],
@@ -191,14 +212,11 @@ class IndexCalls(TermCalls):
                 body[name] = moment_ms(name, time, parse_place)
         query = self._freshness(consistency, max_lag_ms, session_token)
         path = wire.path_of("v1", "streams", checked_stream(stream), "search")
-        while True:
-            call = Call("POST", path, query=query, body=wire.json_body(body | {"cursor": cursor}))
-            page = await self._caller.call(call, self._attempts(timeout), search_page_from)
-            self._caller.session.see(page.index)
-            yield page
-            cursor = page.cursor
-            if cursor is None:
-                return
+
+        async def call_at(cursor: str | None) -> Call:
+            return Call("POST", path, query=query, body=wire.json_body(body | {"cursor": cursor}))
+
+        return self._pages_from(cursor, call_at, timeout)
 
     async def query(
         self,

@@ -1,20 +1,24 @@
-"""The calls that list jobs and resend dead letters."""
+"""The calls that list jobs, wait for them, and resend dead letters."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from time import monotonic
 
 from ..arguments import checked_count, checked_group, checked_stream
 from ..models.jobs import JobInfo, jobs_from
 from ..models.streams import Receipt, receipt_from
 from ..protocol import wire
 from ..transport.call import Call
-from .base import Calls
+from ..transport.retry import Backoff
+from .groups import GroupCalls
+from .reads import ReadCalls
 
 PAGE_JOBS = 1_000
 
 
-class JobCalls(Calls):
+class JobCalls(GroupCalls, ReadCalls):
     """The part of `AsyncClient` that inspects the jobs of workers."""
 
     async def jobs(
@@ -46,6 +50,29 @@ class JobCalls(Calls):
                 break
             offset, left = page[-1].offset + 1, left - count
         return found
+
+    async def wait_for_jobs(self, stream: str, group: str, *, timeout: float | None = None) -> None:
+        """Wait until `group` has done all jobs of `stream`, or made dead letters of them.
+
+        That includes delayed jobs, and those that are added meanwhile. It also works for a group of
+        consumers. Raises TimeoutError after `timeout` seconds, by default the client's;
+        UnknownStream.
+        """
+        deadline, backoff, rounds = self._attempts(timeout).deadline, Backoff(0.01, 0.5), 0
+        while True:
+            request_s = max(deadline - monotonic(), 1.0)
+            at = await self._position(group, stream, "linearizable", request_s)
+            bounds = at or await self.read_page(stream, -1, limit=1, timeout=request_s)
+            done_to = max(bounds.log_start_offset, at.offset or 0 if at else 0)
+            if done_to >= bounds.high_watermark:
+                return
+            if (left_s := deadline - monotonic()) <= 0:
+                raise TimeoutError(
+                    f"timed out waiting for group {group}: in stream {stream} it has done the jobs"
+                    f" below offset {done_to}, and the end is at {bounds.high_watermark}"
+                )
+            await asyncio.sleep(min(backoff.pause_s(rounds), left_s))
+            rounds += 1
 
     async def resend(self, stream: str, offset: int, *, timeout: float | None = None) -> Receipt:
         """Append the dead letter at `offset` of `stream` to the stream that it came from, with its

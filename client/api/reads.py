@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from math import ceil
@@ -21,12 +21,13 @@ from ..arguments import (
     checked_timeout,
 )
 from ..errors import BeyondHighWatermark, OffsetTrimmed, Refused, Unavailable, UnknownKey
+from ..iterators import ResumablePages, each_record
 from ..models.streams import Page, page_from
 from ..protocol import wire
 from ..record import Record
 from ..signatures import takes_as
 from ..transport.call import Call
-from .base import Calls, each_record
+from .base import Calls
 from .gathered import Gathered, filtered, page_within
 from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, ms_of, tell_of_seconds
 
@@ -40,6 +41,18 @@ _told: set[str] = set()
 """Streams for which the warning about a truncated read has been logged."""
 _out_of_order: set[str] = set()
 """Streams for which the warning about timestamps out of order has been logged."""
+
+
+@dataclass(slots=True)
+class _Range:
+    """The part of `[start, stop)` that an iterator has not yielded yet."""
+
+    start: int | None
+    stop: int | None
+    options: ReadOptions
+    since: int | None = None
+    """The `timestamp` at which the whole range starts, in ms."""
+    is_begun: bool = False
 
 
 class ReadCalls(Calls):
@@ -216,7 +229,8 @@ class ReadCalls(Calls):
             order=order,
         )
         pages = self._pages_up if order == "asc" else self._pages_down
-        return pages(stream, start, stop, options, timeout)
+        rest = _Range(start, stop, options, ms_of("timestamp", timestamp))
+        return ResumablePages(partial(pages, stream, rest, timeout))
 
     @takes_as(read_pages)
     def read_iter(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
@@ -263,7 +277,7 @@ class ReadCalls(Calls):
         )
         below = None if as_of is None else as_of + 1
         async with aclosing(
-            each_record(self._pages_down(stream, None, below, options, timeout))
+            each_record(self._pages_down(stream, _Range(None, below, options), timeout))
         ) as found:
             newest = await anext(found, None)
         if newest is None or newest.value is None:
@@ -356,70 +370,61 @@ class ReadCalls(Calls):
         tell_of_seconds(options.until, page.high_watermark)
         return page
 
+    async def _resolve_end(self, stream: str, rest: _Range, timeout: float | None) -> None:
+        if rest.options.until_ms is not None:
+            rest.stop, page = await self._end(stream, rest.options, timeout)
+            rest.options = replace(rest.options, until_ms=None, stream_id=page.stream_id)
+
     async def _pages_up(
-        self,
-        stream: str,
-        start: int | None,
-        stop: int | None,
-        options: ReadOptions,
-        timeout: float | None,
+        self, stream: str, rest: _Range, timeout: float | None
     ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of [start, stop), the oldest first."""
-        since = ms_of("timestamp", options.timestamp)
-        if options.until_ms is not None:
-            stop, page = await self._end(stream, options, timeout)
-            options = replace(options, until_ms=None, stream_id=page.stream_id)
-        offset = start
-        while stop is None or offset is None or offset < stop:
-            wanted = replace(options, offset=offset, until=stop)
+        """Yield the pages of `rest`, the oldest first, and remove each from it."""
+        await self._resolve_end(stream, rest, timeout)
+        while rest.stop is None or rest.start is None or rest.start < rest.stop:
+            wanted = replace(rest.options, offset=rest.start, until=rest.stop)
             page = await self._page(stream, wanted, timeout, is_exact=False)
-            stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
-            if since is not None:
-                _warn_of_older(stream, since, page.records)
+            if rest.stop is None or rest.stop > page.high_watermark:
+                rest.stop = page.high_watermark
+            if rest.since is not None:
+                _warn_of_older(stream, rest.since, page.records)
             # Leave out what was committed after `stop` was fixed.
-            yield page_within(page, 0, stop)
-            if page.next_offset >= stop or (not page.records and page.next_offset == offset):
+            yield page_within(page, 0, rest.stop)
+            is_stuck = not page.records and page.next_offset == rest.start
+            if page.next_offset >= rest.stop or is_stuck:
                 return
-            offset = page.next_offset
-            options = replace(options, timestamp=None, stream_id=page.stream_id)
+            rest.start = page.next_offset
+            rest.options = replace(rest.options, timestamp=None, stream_id=page.stream_id)
 
     async def _pages_down(
-        self,
-        stream: str,
-        start: int | None,
-        stop: int | None,
-        options: ReadOptions,
-        timeout: float | None,
+        self, stream: str, rest: _Range, timeout: float | None
     ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of [start, stop), the newest first."""
-        since = ms_of("timestamp", options.timestamp)
-        if options.until_ms is not None:
-            stop, page = await self._end(stream, options, timeout)
-            options = replace(options, until_ms=None, stream_id=page.stream_id)
-        if options.timestamp is not None or (start or 0) < 0:
-            start, page = await self._beginning(stream, options, start, timeout)
-            stop = page.high_watermark if stop is None else stop
-            options = replace(options, timestamp=None, stream_id=page.stream_id)
-        low, offset = start or 0, stop
+        """Yield the pages of `rest`, the newest first, and remove each from it."""
+        await self._resolve_end(stream, rest, timeout)
+        if rest.options.timestamp is not None or (rest.start or 0) < 0:
+            rest.start, page = await self._beginning(stream, rest.options, rest.start, timeout)
+            rest.stop = page.high_watermark if rest.stop is None else rest.stop
+            rest.options = replace(rest.options, timestamp=None, stream_id=page.stream_id)
+        low = rest.start or 0
         while True:
-            wanted = replace(options, offset=offset, until=low)
+            wanted = replace(rest.options, offset=rest.stop, until=low)
             try:
                 page = await self._page(stream, wanted, timeout, is_exact=True)
             except BeyondHighWatermark as beyond:
-                if offset is None or offset <= beyond.high_watermark:
+                if rest.stop is None or rest.stop <= beyond.high_watermark:
                     raise
-                offset = beyond.high_watermark
+                rest.stop, rest.is_begun = beyond.high_watermark, True
                 continue
             except OffsetTrimmed:
-                if offset == stop:
+                if not rest.is_begun:
                     raise
                 return  # the rest of the range was trimmed meanwhile
-            if since is not None:
-                _warn_of_older(stream, since, page.records)
+            if rest.since is not None:
+                _warn_of_older(stream, rest.since, page.records)
             yield page_within(page, low, page.high_watermark)
-            if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == offset:
+            if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == rest.stop:
                 return
-            offset, options = page.next_offset, replace(options, stream_id=page.stream_id)
+            rest.stop, rest.is_begun = page.next_offset, True
+            rest.options = replace(rest.options, stream_id=page.stream_id)
 
 
 def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | None:

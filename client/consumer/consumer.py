@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self, get_args
 
 from ..api.groups import GroupCalls
+from ..arguments import checked_choice, checked_count, checked_timeout
 from ..errors import ClientUnusable, ConditionFailed, CuteError
+from ..iterators import mark_retrieved
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
 from ..models.log import LogPage
 from ..models.streams import Page
@@ -24,6 +27,14 @@ COMMIT_EVERY_S = 0.1
 """Interval of commits: the most work that is repeated after a crash, besides the current record."""
 LEAVING_S = 10.0
 """Time limit of the last commit, when the block is left."""
+
+Start = Literal["earliest", "latest"]
+
+
+def starts_at_end(start: Start) -> bool:
+    """Return whether a new group skips the existing records. Raises ValueError."""
+    checked_choice("start", start, get_args(Start))
+    return start == "latest"
 
 
 class Progress(NamedTuple):
@@ -56,8 +67,13 @@ class Consumer:
         group: str,
         stream: str,
         member: str | None,
+        *,
+        end: Callable[[Lease], Awaitable[int]] | None = None,
     ) -> None:
-        """`follow` yields the stream's pages from the lease's offset on."""
+        """`follow` yields the stream's pages from the lease's offset on; the consumer stops when
+        they end. `end` returns the first offset of a group that has none.
+        """
+        self._find_end = end
         self._log = log
         self._follow = follow
         self._group = group
@@ -65,7 +81,7 @@ class Consumer:
         self._held = HeldLease(log, group, stream, member)
         self._lease: Lease
         self._pages: AsyncGenerator[Page | LogPage, None]
-        self._next_page: asyncio.Future[Page | LogPage] | None = None
+        self._next_page: asyncio.Future[Page | LogPage | None] | None = None
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
         self._done: Progress | None = None
@@ -74,23 +90,38 @@ class Consumer:
         self._upkeep: list[asyncio.Task[Any]] = []
         """The tasks that renew the lease and commit; they end only by failing."""
         self.is_stopped = False
-        """True once `stop` was called."""
+        """True once `stop` was called, or a consumer with `until_empty` has reached the end."""
 
     async def __aenter__(self) -> Self:
         self._lease = lease = await self._held.take()
+        if lease.offset is None and self._find_end is not None:
+            self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
         self._pages = self._follow(lease)
         keeping = asyncio.create_task(self._held.keep(lease))
-        self._upkeep = [keeping, asyncio.create_task(self._commit_behind(keeping))]
+        self._upkeep = [keeping, asyncio.create_task(self._commit_periodically(keeping))]
         for task in self._upkeep:
             # Mark failures as retrieved: after the client is closed, the loop may never raise them.
-            task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            task.add_done_callback(mark_retrieved)
         try:
             await self._held.until_watched(keeping)
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
         return self
+
+    async def _start_at_end(self, lease: Lease, end: Callable[[Lease], Awaitable[int]]) -> Lease:
+        """Commit the end at once, so that a restart does not skip what is appended meanwhile."""
+        try:
+            offset = await end(lease)
+            await self._log.commit_offset(
+                self._group, self._stream, offset, lease=lease, stream_id=lease.stream_id
+            )
+        except BaseException:
+            with suppress(CuteError):
+                await self._log.release_lease(lease, timeout=LEAVING_S)
+            raise
+        return replace(lease, offset=offset)
 
     async def __aexit__(
         self,
@@ -100,12 +131,15 @@ class Consumer:
     ) -> None:
         (keeping, committing), page = self._upkeep, self._next_page
         self._upkeep, self._next_page = [], None
+        is_idle = not self._unread and self._in_hand is None and not keeping.done()
         self._unread.clear()
         self._in_hand = None
         try:
             try:
                 await _end(committing, *([page] if page else []))
                 await self._pages.aclose()
+                if is_idle:
+                    await self._skip_unmatched()
                 await self._commit(LEAVING_S)
             finally:
                 await _end(keeping)  # last: a commit may take as long as the lease lasts
@@ -124,43 +158,106 @@ class Consumer:
                 raise StopAsyncIteration
         return record
 
+    async def batch(self, size: int = 500, *, timeout: float | None = None) -> list[Record]:
+        """Mark the previous records as done, and return the next `size` records.
+
+        Returns fewer, or none, after `timeout` seconds; without one it waits until it has `size`.
+        Returns an empty list once the consumer is stopped. `transact` marks the whole batch as
+        done. Raises as the loop does.
+        """
+        await self._wait_for_batch(size, timeout)
+        return self._take_batch(size)
+
+    async def _wait_for_batch(self, size: int, timeout: float | None) -> None:
+        checked_count("size", size, least=1)
+        seconds = timeout if timeout in (None, 0) else checked_timeout(timeout)
+        self._finish()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not self.is_stopped:
+                    # The records before the end or a failure are a batch, too.
+                    is_last = self._unread and self._is_at_end_or_failed()
+                    if len(self._unread) < size and not is_last:
+                        await self._fetch_page()
+                    elif self._held.left_s > 0:
+                        return
+                    else:
+                        await self.fetch()
+                    self._check_upkeep()
+
+    def _take_batch(self, size: int) -> list[Record]:
+        if self.is_stopped or self._held.left_s <= 0 or not self._unread:
+            return []
+        records = [self._unread.popleft() for _ in range(min(size, len(self._unread)))]
+        self._in_hand = records[-1]
+        return records
+
     def take(self) -> Record | None:
         """Mark the current record as done; return the next one, or None if it has not arrived."""
+        self._finish()
+        if self._unread and not self.is_stopped and self._held.left_s > 0:
+            # Not `popleft`: a signal handler may raise after any call, and would lose the record.
+            self._in_hand = self._unread[0]
+            del self._unread[0]
+        return self._in_hand
+
+    def _finish(self) -> None:
+        """Mark the current record as done. Raises the failure of the lease or the commits."""
         if self._in_hand is not None:
-            self._done = self._behind(self._in_hand)
+            self._done = self._progress_after(self._in_hand)
             self._in_hand = None
+        self._check_upkeep()
+
+    def _check_upkeep(self) -> None:
         for task in self._upkeep:
             if task.done():
                 task.result()
-        if self._unread and not self.is_stopped and self._held.left_s > 0:
-            self._in_hand = self._unread.popleft()
-        return self._in_hand
 
     async def fetch(self) -> bool:
         """Wait for more records; return False once the consumer is stopped."""
         if self.is_stopped:
             return False
+        if self._unread:
+            # This process slept past its lease: wait until the lease is renewed or lost.
+            await asyncio.wait(self._upkeep, timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
+        else:
+            await self._fetch_page()
+        return not self.is_stopped
+
+    async def _fetch_page(self) -> None:
+        """Wait for the next page. Its failure, or the end, comes after the unread records."""
         if not self._upkeep:
             raise ClientUnusable(
                 "use a consumer as a context manager: with log.consume(…) as records"
             )
-        if self._unread:
-            # This process slept past its lease: wait until the lease is renewed or lost.
-            await asyncio.wait(self._upkeep, timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
-            return not self.is_stopped
         if self._next_page is None:
-            self._next_page = asyncio.ensure_future(anext(self._pages))
+            self._next_page = asyncio.ensure_future(anext(self._pages, None))
         # `wait` does not cancel the page: a caller that gives up leaves it to the next call.
-        await asyncio.wait({self._next_page, *self._upkeep}, return_when=asyncio.FIRST_COMPLETED)
-        if self._next_page.done() and not self._next_page.cancelled():
-            self._receive(self._next_page.result())
+        if not (fetch := self._next_page).done():
+            await asyncio.wait({fetch, *self._upkeep}, return_when=asyncio.FIRST_COMPLETED)
+        if fetch is not self._next_page or not fetch.done() or fetch.cancelled():
+            return
+        if self._unread and self._is_at_end_or_failed():
+            return
+        if (page := fetch.result()) is None:
+            self.is_stopped = True
+        else:
             self._next_page = None
-        return not self.is_stopped
+            self._receive(page)
+
+    def _is_at_end_or_failed(self) -> bool:
+        fetch = self._next_page
+        if fetch is None or not fetch.done() or fetch.cancelled():
+            return False
+        return fetch.exception() is not None or fetch.result() is None
+
+    async def _skip_unmatched(self) -> None:
+        """Advance past the records that a filter leaves out, before the last commit."""
 
     def _receive(self, page: Page | LogPage) -> None:
         self._unread.extend(page.records)
 
-    def _behind(self, record: Record) -> Progress:
+    def _progress_after(self, record: Record) -> Progress:
         """Return the progress to commit once `record`, the current one, is done."""
         assert record.offset is not None
         return Progress(record.offset + 1)
@@ -174,7 +271,7 @@ class Consumer:
     async def transact(
         self, appends: Sequence[TxAppend] = (), *, timeout: float | None = None
     ) -> TxReceipt:
-        """Append the results of the current record and mark it as done, atomically.
+        """Append the results of the current record or batch and mark it as done, atomically.
 
         Without `appends` it commits the record at once. After OutcomeUnknown the same call may be
         retried, and is applied only once. Raises as the client's `transact` does; ValueError if
@@ -184,7 +281,7 @@ class Consumer:
             raise ValueError(
                 "no current record: fetch one first, and call transact once per record"
             )
-        done, lease = self._behind(self._in_hand), self._lease
+        done, lease = self._progress_after(self._in_hand), self._lease
         offset, metadata = done
         commit = TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)
         key = f"lease-{lease.number}-{offset}-{metadata}"
@@ -193,7 +290,7 @@ class Consumer:
         self._in_hand = None
         return receipt
 
-    async def _commit_behind(self, keeping: asyncio.Task[Any]) -> None:
+    async def _commit_periodically(self, keeping: asyncio.Task[Any]) -> None:
         while not keeping.done():
             await asyncio.wait({keeping}, timeout=COMMIT_EVERY_S)
             try:

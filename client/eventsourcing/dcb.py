@@ -11,7 +11,6 @@ import json
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import chain
 from typing import Final, Self, TypeVar
 
 from eventsourcing.dcb.api import (
@@ -27,6 +26,7 @@ from eventsourcing.persistence import ProgrammingError
 
 from ..api.read_options import PAGE_RECORDS
 from ..models.conditions import NoMatch, QueryItem, TermValues
+from ..models.indexes import SearchPage
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated
@@ -74,16 +74,22 @@ class CuteDCBRecorder(DCBRecorder):
                 self.stream, *items, after=offset, limit=PAGE_RECORDS, consistency=FRESH
             )
             first = next(pages)
-        records = chain.from_iterable(page.records for page in chain([first], pages))
-        return self._response(records, first.high_watermark or None, first.stream_id, after)
+        return self._response(
+            first.records, first.high_watermark or None, first.stream_id, after, pages
+        )
 
     def _response(
-        self, records: Iterable[Record], head: int | None, stream_id: str | None, after: int | None
+        self,
+        records: Iterable[Record],
+        head: int | None,
+        stream_id: str | None,
+        after: int | None,
+        pages: Iterable[SearchPage] = (),
     ) -> DCBReadResponse:
         self._provenance.note(self.stream, stream_id)
         self._check_current(after, stream_id)  # or the new head would validate a stale state
         self._note(stream_id, head)
-        return _Response(records, head, partial(self._note, stream_id))
+        return _Response(records, head, partial(self._note, stream_id), pages)
 
     def _note(self, stream_id: str | None, position: int | None) -> None:
         """Remember a position that the application gets, and may pass as `after`."""
@@ -138,8 +144,10 @@ class _Response(DCBReadResponse):
         records: Iterable[Record],
         head: int | None,
         on_end: Callable[[int | None], None] | None = None,
+        pages: Iterable[SearchPage] = (),
     ) -> None:
-        """`on_end` gets the position of the last event."""
+        """`pages` follow `records`. `on_end` gets the position of the last event."""
+        self._pages = iter(pages)  # not chained: `itertools.chain` ends silently after an error
         self._records = iter(records)
         self._on_end = on_end
         self._last: int | None = None
@@ -151,7 +159,10 @@ class _Response(DCBReadResponse):
 
     def __next__(self) -> DCBSequencedEvent:
         with translated():
-            record = next(self._records, None)
+            while (record := next(self._records, None)) is None:
+                if (page := next(self._pages, None)) is None:
+                    break
+                self._records = iter(page.records)
         if record is None:
             if self._on_end is not None:
                 self._on_end(self._last)

@@ -13,7 +13,7 @@ from typing import Final
 from eventsourcing.persistence import DataError, ProgrammingError
 
 from ..api.read_options import PAGE_RECORDS
-from ..errors import BeyondHighWatermark, ClientUnusable, Forbidden, UnknownStream
+from ..errors import BeyondHighWatermark, ClientUnusable, CuteError, Forbidden, UnknownStream
 from ..models.streams import StreamInfo
 from ..record import Record
 from ..sync_client import Client
@@ -95,8 +95,18 @@ class Feed:
     """The records after a position, as they arrive. Any thread may close it."""
 
     def __init__(self, client: Client, stream: str, after: int | None) -> None:
-        self._records = client.tail(stream, max(after or 0, 0))
+        start = max(after or 0, 0)
+        self._records = client.tail(stream, start)
         self._is_closed = False
+        self._beyond: BeyondHighWatermark | None = None
+        """The refusal of a position beyond the end; later events do not make it valid."""
+        if start:
+            try:
+                client.read_page(stream, start, limit=1, consistency=FRESH)
+            except BeyondHighWatermark as beyond:
+                self._beyond = beyond
+            except CuteError:
+                pass  # the tail reports it, or waits for the cluster
 
     def __iter__(self) -> Feed:
         return self
@@ -105,6 +115,8 @@ class Feed:
         """Wait for the next record; end once the feed, or its application, is closed."""
         with translated(), suppress(ClientUnusable):
             if not self._is_closed:
+                if self._beyond is not None:
+                    raise self._beyond
                 return next(self._records)
         raise StopIteration
 

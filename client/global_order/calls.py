@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from time import monotonic
 from typing import Any
 
-from ..api.base import each_record
 from ..api.groups import GroupCalls
 from ..api.reads import PAGE_BYTES
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
-from ..consumer.consumer import Consumer
+from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import Refused, SessionLost
+from ..iterators import ResumablePages, each_record
 from ..models.groups import Lease
 from ..models.log import LogPage, log_page_from
 from ..protocol import wire
 from ..record import Record
 from ..signatures import takes_as
-from ..tail.tail import OnGap
+from ..tail.tail import PROGRESS_S, OnGap
 from ..transport.call import Call
 from .consumer import LogConsumer
 from .options import Headers, LogOptions, Streams
@@ -132,8 +133,10 @@ class LogCalls(GroupCalls):
             max_lag_ms=max_lag_ms,
             cluster=cluster,
         ).at(after)
-        pages = LogPages(partial(self._log_page, timeout=timeout), options, on_gap).to_end()
-        return pages if limit is None else _limited(pages, limit, is_down=order == "desc")
+        resume = LogPages(partial(self._log_page, timeout=timeout), options, on_gap).to_end
+        if limit is None:
+            return ResumablePages(resume)
+        return ResumablePages(_limited(resume, limit, is_down=order == "desc"))
 
     @takes_as(read_log_pages)
     async def read_log(self, *args: Any, **options: Any) -> list[Record]:
@@ -155,10 +158,14 @@ class LogCalls(GroupCalls):
         on_gap: OnGap = "raise",
         cluster: str | None = None,
     ) -> AsyncGenerator[LogPage, None]:
-        """Yield the records of `tail_log` as pages, as they arrive; each has records or gaps."""
+        """Yield the records of `tail_log` as pages, as they arrive.
+
+        While nothing matches, a page without records comes every few seconds if the position has
+        advanced. Store its `cursor` too, or a restart may get a Gap for records that did not match.
+        """
         options = _following(streams, after, key, headers, cluster)
         pages = LogPages(self._log_page, replace(options, timestamp=timestamp), on_gap)
-        return _with_news(pages.for_ever(self._caller.leave_node))
+        return ResumablePages(lambda: _with_progress(pages.follow(self._caller.leave_node)))
 
     @takes_as(tail_log_pages)
     def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
@@ -178,23 +185,35 @@ class LogCalls(GroupCalls):
         key: bytes | str | None = None,
         headers: Headers | None = None,
         on_gap: OnGap = "raise",
+        start: Start = "earliest",
+        until_empty: bool = False,
     ) -> Consumer:
         """Return a consumer of many streams in the order of their commits; see `Consumer`.
 
         The group has one position for them all, named `@` and the sorted patterns; with other
-        patterns it starts over. `member` is as in `consume`, the rest as in `read_log_pages`.
+        patterns it starts over. `member`, `start` and `until_empty` are as in `consume`, the rest
+        as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
         position = checked_position(f"@{patterns}")
         options = _following(patterns, 0, key, headers, None)
         LogPages(self._log_page, options, on_gap)  # checks the arguments
 
-        def begin(lease: Lease, began: int, within: str | None) -> LogPages:
+        def reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
             first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
-            return LogPages(self._log_page, replace(first, began=began), on_gap)
+            first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
+            return LogPages(self._log_page, first, on_gap)
 
-        leave_node = self._caller.leave_node
-        return LogConsumer(self, begin, leave_node, checked_group(group), position, member)
+        return LogConsumer(
+            self,
+            reader,
+            self._caller.leave_node,
+            checked_group(group),
+            position,
+            member,
+            starts_at_end=starts_at_end(start),
+            until_empty=until_empty,
+        )
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
         session, wait_s = self._caller.session, options.wait_ms / 1000
@@ -232,33 +251,43 @@ def _following(
     return replace(options, wait_ms=POLL_MS, cluster=cluster).at(after)
 
 
-async def _with_news(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[LogPage, None]:
+async def _with_progress(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[LogPage, None]:
+    """Yield the pages with records or gaps, and now and then an empty one with a new cursor."""
+    reported, reported_at = None, monotonic()
     async with aclosing(pages):
         async for page in pages:
-            if page.records or page.gaps:
+            is_due = monotonic() - reported_at >= PROGRESS_S and page.cursor != reported
+            if page.records or page.gaps or is_due:
+                reported, reported_at = page.cursor, monotonic()
                 yield page
 
 
-async def _limited(
-    pages: AsyncGenerator[LogPage, None], limit: int, *, is_down: bool
-) -> AsyncGenerator[LogPage, None]:
-    """Yield pages up to the last entry that fits into `limit` records, but at least one entry."""
-    left, begun = limit, None
-    """`begun`: the entry whose first record was taken last, and that has to be finished."""
-    async with aclosing(pages):
-        async for page in pages:
-            records = page.records
-            if begun is None and left == limit and records:
-                begun = records[0].index
-            at = max(left, sum(record.index == begun for record in records))
-            if at < len(records):
-                beyond = records[at].index or 0
-                kept = [record for record in records[:at] if record.index != beyond]
-                end = beyond if is_down else beyond - 1
-                yield replace(page, records=kept, next=end, more=True, within=None)
-                return
-            yield page
-            left -= len(records)
-            begun = records[-1].index if records and page.within else begun
-            if left <= 0 and page.within is None:
-                return
+def _limited(
+    resume: Callable[[], AsyncGenerator[LogPage, None]], limit: int, *, is_down: bool
+) -> Callable[[], AsyncGenerator[LogPage, None]]:
+    """Cut a reader after the last entry that fits into `limit` records, but at least one entry."""
+    left = limit
+    begun: int | None = None
+    """The entry whose first record was taken last, and that has to be finished."""
+
+    async def resume_limited() -> AsyncGenerator[LogPage, None]:
+        nonlocal left, begun
+        async with aclosing(resume()) as pages:
+            async for page in pages:
+                records = page.records
+                if begun is None and left == limit and records:
+                    begun = records[0].index
+                at = max(left, sum(record.index == begun for record in records))
+                if at < len(records):
+                    beyond = records[at].index or 0
+                    kept = [record for record in records[:at] if record.index != beyond]
+                    end = beyond if is_down else beyond - 1
+                    yield replace(page, records=kept, next=end, more=True, within=None)
+                    return
+                yield page
+                left -= len(records)
+                begun = records[-1].index if records and page.within else begun
+                if left <= 0 and page.within is None:
+                    return
+
+    return resume_limited

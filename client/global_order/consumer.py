@@ -9,70 +9,105 @@ rest, each number with 19 digits, so that later metadata sorts higher:
 
 from __future__ import annotations
 
+import asyncio
 import re
+from collections import deque
 from collections.abc import AsyncGenerator, Callable
-from time import monotonic
+from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Any
 
 from ..api.groups import GroupCalls
 from ..consumer.consumer import Consumer, Progress
+from ..errors import CuteError
 from ..models.groups import Lease
 from ..models.log import LogPage
 from ..record import Record
 from .pages import LogPages
 
-IDLE_COMMIT_S = 60.0
-"""Interval of commits while idle; each commit is a Raft entry, and so extends the global order."""
+SKIP_S = 2.0
+"""Time limit for skipping the records that do not match, when the block is left."""
 _METADATA = re.compile(r"([0-9]{19})(?:/([0-9.]+))?")
 
 
 class LogConsumer(Consumer):
     """A `Consumer` of many streams, in the order of their commits."""
 
-    _page: LogPage
-    """The page that the current record and the unread ones belong to."""
-
     def __init__(
         self,
         log: GroupCalls,
-        begin: Callable[[Lease, int, str | None], LogPages],
+        reader: Callable[[Lease, int, str | None, bool], LogPages],
         leave_node: Callable[[], None],
         group: str,
         position: str,
         member: str | None,
+        *,
+        starts_at_end: bool,
+        until_empty: bool,
     ) -> None:
-        """Consume under the name `position`. `begin` makes the reader from the lease, and from the
-        `began` and `within` in its metadata."""
+        """Consume under the name `position`. `reader` takes the lease, the `began` and `within` in
+        its metadata, and whether requests wait for records."""
 
         def follow(lease: Lease) -> AsyncGenerator[LogPage, None]:
-            noted = _METADATA.fullmatch(lease.metadata)
-            reader = begin(lease, int(noted[1]), noted[2]) if noted else begin(lease, 0, None)
-            return reader.for_ever(leave_node)
+            pages = self._reader_at(lease, waits=not until_empty)
+            return pages.follow(leave_node, until_empty=until_empty)
 
-        super().__init__(log, follow, group, position, member)
-        self._idle_since = monotonic()
+        async def end(lease: Lease) -> int:
+            return lease.index
+
+        super().__init__(log, follow, group, position, member, end=end if starts_at_end else None)
+        self._reader = reader
+        self._received: deque[LogPage] = deque()
+        """The pages that the current record and the unread ones belong to, the newest first."""
+
+    def _reader_at(self, lease: Lease, *, waits: bool) -> LogPages:
+        found = _METADATA.fullmatch(lease.metadata)
+        began, within = (int(found[1]), found[2]) if found else (0, None)
+        return self._reader(lease, began, within, waits)
 
     def _receive(self, page: Any) -> None:
-        self._page = page
-        super()._receive(page)
+        if not self._unread and self._in_hand is None:
+            self._received.clear()
+            if not page.records and page.within is None:
+                self._done = _after_entry(page, page.next)
         if page.records:
-            self._idle_since = monotonic()
-        elif page.within is None and monotonic() - self._idle_since >= IDLE_COMMIT_S:
-            self._idle_since = monotonic()
-            self._done = self._whole(page.next)
+            held = sum(len(each.records) for each in self._received)
+            while self._received and held - len(self._received[-1].records) > len(self._unread):
+                held -= len(self._received.pop().records)
+            self._received.appendleft(page)
+        super()._receive(page)
 
-    def _behind(self, record: Record) -> Progress:
-        page, unread = self._page, self._unread
+    def _progress_after(self, record: Record) -> Progress:
         assert record.index is not None
         assert record.offset is not None
-        if not unread and page.within is None:
-            return self._whole(page.next)
-        if unread and unread[0].index != record.index:
-            return self._whole(record.index)
-        number, stream_id = page._batches[-len(unread) - 1]
-        place = record.index, number, int(stream_id.rpartition("-")[2]), record.offset + 1
-        within = ".".join([f"{each:019}" for each in place])
+        rest = len(self._unread)
+        for page in self._received:
+            if rest < len(page.records):
+                break
+            rest -= len(page.records)
+        if not rest and page.within is None:
+            return _after_entry(page, page.next)
+        if rest and page.records[-rest].index != record.index:
+            return _after_entry(page, record.index)
+        number, stream_id = page._batches[-rest - 1]
+        cursor = record.index, number, int(stream_id.rpartition("-")[2]), record.offset + 1
+        within = ".".join([f"{each:019}" for each in cursor])
         return Progress(record.index - 1, f"{page.began:019}/{within}")
 
-    def _whole(self, index: int) -> Progress:
-        return Progress(index, f"{self._page.began:019}")
+    async def _skip_unmatched(self) -> None:
+        """Advance to the next matching record: a long poll reports its progress only at its end."""
+        offset, metadata = self._done or (self._lease.offset or 0, self._lease.metadata)
+        lease = replace(self._lease, offset=offset, metadata=metadata)
+        pages = self._reader_at(lease, waits=False).to_end()
+        with suppress(CuteError, TimeoutError):  # the next consumer reads these records again
+            async with asyncio.timeout(SKIP_S), aclosing(pages):
+                async for page in pages:
+                    end = (page.records[0].index or 0) - 1 if page.records else page.next
+                    if end > offset:
+                        self._done = _after_entry(page, end)
+                    if page.records:
+                        return
+
+
+def _after_entry(page: LogPage, index: int) -> Progress:
+    return Progress(index, f"{page.began:019}")

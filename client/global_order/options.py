@@ -92,7 +92,7 @@ class LogOptions:
         """True if the reader has no position yet, and starts at the oldest retained record."""
         return not (self.after or self.began)
 
-    def behind(self, page: LogPage, *, is_endless: bool) -> LogOptions:
+    def following(self, page: LogPage, *, is_endless: bool) -> LogOptions:
         """Return the options of the page that follows; the first one has fixed the range."""
         after, until = page.next, None if is_endless else page.until
         if self.order == "desc":

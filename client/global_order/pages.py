@@ -29,7 +29,7 @@ class LogPages:
         self._read = read
         self._options = options
         self._on_gap = on_gap
-        self._told: set[LogGap] = set()
+        self._reported: set[LogGap] = set()
 
     async def to_end(self) -> AsyncGenerator[LogPage, None]:
         """Yield the pages of the range as it is when the first is read. Raises Gap."""
@@ -39,8 +39,13 @@ class LogPages:
             if not page.more:
                 return
 
-    async def for_ever(self, leave_node: Callable[[], None]) -> AsyncGenerator[LogPage, None]:
-        """Yield pages, empty ones too. Raises Gap, and every refusal that is not worth retrying."""
+    async def follow(
+        self, leave_node: Callable[[], None], *, until_empty: bool = False
+    ) -> AsyncGenerator[LogPage, None]:
+        """Yield pages, empty ones too: forever, or `until_empty`.
+
+        Raises Gap, and every refusal that is not worth retrying.
+        """
         backoff, failures = Backoff(), 0
         while True:
             try:
@@ -61,13 +66,15 @@ class LogPages:
             if not page.records and page.lag_ms > LAG_MS_MAX:
                 leave_node()
             yield page
+            if until_empty and not (page.records or page.more):
+                return
 
     async def _next(self, *, is_endless: bool) -> LogPage:
         """Read a page, and keep only the gaps that have not been reported yet."""
         options = self._options
         # A first page that waited could not tell old removals from those during its wait.
         page = await self._read(replace(options, wait_ms=0) if options.is_first else options)
-        gaps = [gap for gap in page.gaps if gap not in self._told]
+        gaps = [gap for gap in page.gaps if gap not in self._reported]
         if gaps and self._on_gap == "raise":
             error = _as_error(gaps, options.after)
             if not options.began:
@@ -78,8 +85,8 @@ class LogPages:
             raise error
         if gaps:
             _log.warning("skipping removed records: %s", _as_error(gaps, options.after).detail)
-        self._told = set(page.gaps)
-        self._options = options.behind(page, is_endless=is_endless)
+        self._reported = set(page.gaps)
+        self._options = options.following(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
 
 

@@ -9,7 +9,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from time import monotonic
 from types import TracebackType
 from typing import Self
@@ -17,6 +17,7 @@ from typing import Self
 from msgspec import UNSET, UnsetType
 
 from ..arguments import checked_compression, checked_count
+from ..delays import due_after, due_at
 from ..errors import ClientUnusable, CuteError, Refused
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
 from ..record import Data, Record, record_of
@@ -127,11 +128,12 @@ class BatchingProducer:
         key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
+        delay: float | timedelta | None = None,
     ) -> asyncio.Future[int]:
         """Accept one record and return the future of its offset; wait while the buffer is full.
 
-        `json` takes the place of `value`, as in `produce`. Raises TypeError or ValueError for a
-        record that cannot be sent, RuntimeError when closed.
+        `json` and `delay` are as in `produce`. Raises TypeError or ValueError for a record that
+        cannot be sent, RuntimeError when closed.
         """
         if (
             type(value) is bytes
@@ -139,12 +141,14 @@ class BatchingProducer:
             and key is None
             and headers is None
             and timestamp is None
+            and delay is None
         ):
             # Fast path for a bare value, the most common record: this runs millions of times.
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
-            row = row_of(record_of(value, json=json, key=key, headers=headers, timestamp=timestamp))
+            record = record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
+            row = row_of(record if delay is None else due_at(record, due_after(delay)))
             size = row_size(row)
         if self._is_turn_due or self._buffered_bytes + size > self._buffer_bytes:
             await self.wait_for_room(size)

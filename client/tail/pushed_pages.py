@@ -33,6 +33,7 @@ class ReadPosition:
     """Id of the stream; None for whichever stream has the name."""
     after: int | None
     """Raft index that the node must have applied; None for the session token."""
+    consistency: str = "local"
 
 
 class PushedPages:
@@ -60,11 +61,12 @@ class PushedPages:
         self._rest: tuple[PageHead, bytes] | None = None
         """The pushed page of which only a part was decoded, with the offset of the rest."""
 
-    async def page(self, offset: int | None) -> Page:
+    async def page(self, offset: int | None, consistency: str = "local") -> Page:
         """Return the page at `offset`: the next one pushed, or the first of a new subscription."""
-        page = None if self._polls_only else await self._pushed(offset)
+        page = None if self._polls_only or consistency != "local" else await self._pushed(offset)
         if page is None:
-            page = await self._poll(ReadPosition(offset, self._stream_id, self._after()))
+            position = ReadPosition(offset, self._stream_id, self._after(), consistency)
+            page = await self._poll(position)
         self._stream_id = page.stream_id
         self._seen = page.index
         return page

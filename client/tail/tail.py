@@ -25,8 +25,8 @@ OnGap = Literal["raise", "skip"]
 
 LAG_MS_MAX = 5000
 """Time without leader contact after which a node that has nothing new is abandoned for another."""
-BEYOND_S_MAX = 30.0
-"""Time for which an offset beyond the high watermark is attributed to a lagging node."""
+PROGRESS_S = 2.5
+"""Time without records after which an empty page reports a new position; below one long poll."""
 
 
 class Tail:
@@ -39,14 +39,17 @@ class Tail:
         self._offset = start
         self._on_gap = on_gap
         self._backoff = Backoff()
-        self._beyond_since: float | None = None
+        self._consistency = "local"
 
-    async def pages(self) -> AsyncGenerator[Page, None]:
-        """Yield pages with records, in order and without gaps, forever.
+    async def pages(
+        self, *, progress: bool = False, until_empty: bool = False
+    ) -> AsyncGenerator[Page, None]:
+        """Yield pages with records, in order and without gaps: forever, or `until_empty`.
 
+        With `progress`, also yield an empty page when the position has advanced without records.
         Raises Gap, and every refusal that is not worth retrying.
         """
-        failures = 0
+        failures, reported, reported_at = 0, self._offset, monotonic()
         try:
             while True:
                 page = await self._page()
@@ -55,10 +58,13 @@ class Tail:
                     failures += 1
                     continue
                 failures = 0
-                self._beyond_since = None
-                self._offset = page.next_offset
-                if page.records:
+                self._offset, self._consistency = page.next_offset, "local"
+                is_due = progress and monotonic() - reported_at >= PROGRESS_S
+                if page.records or (is_due and page.next_offset != reported):
+                    reported, reported_at = page.next_offset, monotonic()
                     yield page
+                elif until_empty and page.next_offset >= page.high_watermark:
+                    return
                 elif page.lag_ms > LAG_MS_MAX:
                     self._source.leave_node()
         finally:
@@ -67,11 +73,14 @@ class Tail:
     async def _page(self) -> Page | None:
         """Return the next page, or None if the request must be retried."""
         try:
-            return await self._source.page(self._offset)
+            return await self._source.page(self._offset, self._consistency)
         except OffsetTrimmed as trimmed:
             self._skip_gap(trimmed)
-        except BeyondHighWatermark as beyond:
-            self._check_beyond(beyond)
+        except BeyondHighWatermark:
+            if self._consistency != "local":
+                raise
+            self._consistency = "linearizable"  # the node may be lagging
+            return await self._page()
         except Refused as failure:
             if not is_worth_repeating(failure):
                 raise
@@ -100,11 +109,3 @@ class Tail:
             self._source.stream,
         )
         self._offset = end
-
-    def _check_beyond(self, beyond: BeyondHighWatermark) -> None:
-        """Raise `beyond` once no node has caught up for too long."""
-        now = monotonic()
-        if self._beyond_since is None:
-            self._beyond_since = now
-        elif now - self._beyond_since > BEYOND_S_MAX:
-            raise beyond

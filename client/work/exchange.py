@@ -22,7 +22,7 @@ from ..transport.retry import Attempts
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class Report:
     """A worker's report on one job."""
 
     offset: int
@@ -54,7 +54,7 @@ class _LeasedJob(msgspec.Struct):
     record: Any
 
 
-class _Answer(msgspec.Struct):
+class _Response(msgspec.Struct):
     lease: int | None
     jobs: list[_LeasedJob]
     lost: list[int]
@@ -78,7 +78,7 @@ class Exchange:
 
     async def say(
         self,
-        said: Iterable[Said],
+        reports: Iterable[Report],
         *,
         take: int = 0,
         is_ahead: bool = False,
@@ -92,7 +92,7 @@ class Exchange:
         """
         if is_ahead and self.knows_ahead is None:
             take = 0  # without `ahead`, a job counts as attempted even if the response is lost
-        body = self._options | _members_of(said)
+        body = self._options | _fields_of(reports)
         if take:
             body |= {"take": take, "wait_ms": int(wait_s * 1000)}
             if is_ahead and self.knows_ahead:
@@ -110,10 +110,12 @@ class Exchange:
         return await self._caller.call(call, Attempts(deadline), self._taken_from)
 
     def _taken_from(self, shape: Any) -> Taken:
-        answer = checked(_Answer, shape)
-        self.knows_ahead = answer.suspects is not None
-        jobs = [(job.attempt, wire.record_from(job.record)) for job in answer.jobs]
-        return Taken(answer.lease or 0, jobs, answer.lost, answer.suspects or [], answer.removed)
+        response = checked(_Response, shape)
+        self.knows_ahead = response.suspects is not None
+        jobs = [(job.attempt, wire.record_from(job.record)) for job in response.jobs]
+        return Taken(
+            response.lease or 0, jobs, response.lost, response.suspects or [], response.removed
+        )
 
     async def pause(self, seconds: float) -> None:
         """Wait. Raises ClientUnusable as soon as the client is closed."""
@@ -122,16 +124,16 @@ class Exchange:
             raise ClientUnusable("the client is closed")
 
 
-def _members_of(said: Iterable[Said]) -> dict[str, object]:
+def _fields_of(reports: Iterable[Report]) -> dict[str, object]:
     leases: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     failed = []
-    for each in said:
+    for each in reports:
         if each.kind == "failed":
-            told = {"delay_ms": each.delay_ms, "error": each.error}
-            failed.append({"lease": each.lease, "offsets": [each.offset]} | told)
+            failure = {"delay_ms": each.delay_ms, "error": each.error}
+            failed.append({"lease": each.lease, "offsets": [each.offset]} | failure)
         else:
             leases[each.kind, each.lease].append(each.offset)
-    members: defaultdict[str, list[object]] = defaultdict(list)
+    fields: defaultdict[str, list[object]] = defaultdict(list)
     for (kind, lease), offsets in leases.items():
-        members[kind].append({"lease": lease, "offsets": offsets})
-    return {**members, **({"failed": failed} if failed else {})}
+        fields[kind].append({"lease": lease, "offsets": offsets})
+    return {**fields, **({"failed": failed} if failed else {})}

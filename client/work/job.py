@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from time import monotonic
@@ -11,7 +12,8 @@ from typing import Any, Self, TypeVar, overload
 from ..errors import LeaseLost
 from ..record import Record
 from ..uptime import uptime_s
-from .exchange import Said
+from .exchange import Report
+from .shutdown import is_cancellation, is_from_stop_signal
 
 T = TypeVar("T")
 
@@ -26,14 +28,17 @@ class Job:
     """A `record` to process inside `with job` or `async with job`; a normal exit marks it as done.
 
     An exception in the block is logged and suppressed, and the record is redelivered to any free
-    worker: after one second, then two, four …, five minutes at most. `attempt` counts from 1. If
-    the worker itself ends meanwhile, by `KeyboardInterrupt` or a cancelled task, others get the
-    record at once, and the attempt does not count.
+    worker: after one second, then two, four …, five minutes at most. `attempt` counts from 1.
+    `sys.exit` and a cancellation, as by a timeout, are not suppressed, but count as failures too.
+    If the worker itself is being stopped, as by Ctrl-C, others get the record at once, and the
+    attempt does not count.
     """
 
     __slots__ = (
+        "_cancelled",
         "_end",
         "_stream",
+        "_taker",
         "attempt",
         "ends_at",
         "is_begun",
@@ -50,11 +55,14 @@ class Job:
         attempt: int,
         lease: int,
         ends_at: float,
-        end: Callable[[Job, Said], None],
+        end: Callable[[Job, Report], None],
         *,
         stream: str = "",
+        cancelled: Callable[[Job, BaseException], None] | None = None,
     ) -> None:
-        """`end` is called with the job's outcome, on any thread. `stream` is for log messages."""
+        """`end` is called with the job's outcome, on any thread; after a cancellation, `cancelled`
+        is called instead, and decides the outcome. `stream` is for log messages.
+        """
         self.record = record
         self.attempt = attempt
         """Number of this attempt, from 1; it may count one in which a crashed worker never began.
@@ -69,6 +77,9 @@ class Job:
         """True once the cluster knows the job's outcome."""
         self.taken_at = monotonic()
         self._end = end
+        self._cancelled = cancelled
+        self._taker: asyncio.Task[Any] | None = None
+        """The task whose loop took the job."""
         self._stream = stream
 
     @overload
@@ -79,9 +90,9 @@ class Job:
         """Return `record.json(kind)`. Call it inside `with job`, so that bad JSON fails the job."""
         return self.record.json(kind)
 
-    def said(self, kind: str, delay_s: int = 0, error: str = "") -> Said:
+    def said(self, kind: str, delay_s: int = 0, error: str = "") -> Report:
         assert self.record.offset is not None
-        return Said(self.record.offset, self.lease, kind, delay_s * 1000, error)
+        return Report(self.record.offset, self.lease, kind, delay_s * 1000, error)
 
     def __enter__(self) -> Self:
         """Begin the job. Raises LeaseLost if its lease has ended: another worker may have it."""
@@ -99,23 +110,29 @@ class Job:
         if error is None:
             self._end(self, self.said("done"))
         elif isinstance(error, Exception):
-            pause_s = min(2 ** min(self.attempt - 1, 16), LONGEST_PAUSE_S)
-            reason = _described(error)
-            facts = {"offset": self.record.offset, "attempt": self.attempt}
-            _log.warning(
-                "job at offset %s of stream %s failed (attempt %d): %s",
-                self.record.offset,
-                self._stream,
-                self.attempt,
-                reason,
-                extra=facts,
-                exc_info=error,
-            )
-            self._end(self, self.said("failed", pause_s, reason))
+            self._end(self, self._failure(error))
             return True
-        else:
+        elif is_from_stop_signal(error):
             self._end(self, self.said("returned"))
+        elif is_cancellation(error) and self._cancelled is not None:
+            self._cancelled(self, error)
+        else:
+            self._end(self, self._failure(error))
         return False
+
+    def _failure(self, error: BaseException) -> Report:
+        """Log the failure of this attempt, and return its report."""
+        reason = _described(error)
+        _log.warning(
+            "job at offset %s of stream %s failed (attempt %d): %s",
+            self.record.offset,
+            self._stream,
+            self.attempt,
+            reason,
+            extra={"offset": self.record.offset, "attempt": self.attempt},
+            exc_info=error,
+        )
+        return self.said("failed", min(2 ** min(self.attempt - 1, 16), LONGEST_PAUSE_S), reason)
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -129,8 +146,10 @@ class Job:
         return self.__exit__(kind, error, trace)
 
 
-def _described(error: Exception) -> str:
+def _described(error: BaseException) -> str:
     """Return a job's exception as short, valid Unicode: its text may quote any record."""
+    if isinstance(error, asyncio.CancelledError) and not error.args:
+        return "CancelledError: the job timed out, or its task was cancelled"
     try:
         text = f"{type(error).__name__}: {error}"
     except Exception:

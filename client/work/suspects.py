@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Set
 
 from ..uptime import uptime_s
-from .exchange import Said
+from .exchange import Report
 from .job import Job
 
 TOGETHER = 100
@@ -24,13 +24,13 @@ class Suspects:
         attempts: int | None,
         wanted: Callable[[], int],
         held: Callable[[], Set[Job]],
-        ended: deque[tuple[Job, Said]],
-        say_begun: Callable[[list[Job]], Awaitable[list[Job]]],
+        ended: deque[tuple[Job, Report]],
+        report_begun: Callable[[list[Job]], Awaitable[list[Job]]],
         hand_out: Callable[[list[Job]], None],
     ) -> None:
         """`attempts` is the number after which a record becomes a dead letter. `wanted` counts the
         waiting loops. `held` returns the worker's jobs, and `ended` has its unsent reports.
-        `say_begun` reports jobs as begun, and returns those that the worker still holds.
+        `report_begun` reports jobs as begun, and returns those that the worker still holds.
         """
         self.waiting: deque[Job] = deque()
         self.are_there = False
@@ -39,7 +39,7 @@ class Suspects:
         self._wanted = wanted
         self._held = held
         self._ended = ended
-        self._say_begun = say_begun
+        self._report_begun = report_begun
         self._hand_out = hand_out
         self._moved = asyncio.Event()
 
@@ -67,10 +67,10 @@ class Suspects:
         if self._wanted() == 0:
             return False
         return not self._is_last_try(job) or not any(
-            each.is_begun for each in self._held() - self._unsaid()
+            each.is_begun for each in self._held() - self._unreported()
         )
 
-    def _unsaid(self) -> set[Job]:
+    def _unreported(self) -> set[Job]:
         """Return the jobs that have ended, and will be reported with the next request."""
         return {job for job, _ in [*self._ended]}
 
@@ -94,15 +94,15 @@ class Suspects:
 
     async def _begin(self, jobs: list[Job]) -> None:
         if any(job.is_suspect for job in jobs):
-            jobs = await self._say_begun(jobs)
+            jobs = await self._report_begun(jobs)
         self._hand_out(jobs)
         if jobs and self._is_last_try(jobs[0]):
             await self._until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
 
     def _is_over(self, job: Job) -> bool:
         """Return whether `job`'s outcome is reported, or goes with the next report of `begun`."""
-        is_next_said = bool(self.waiting) and self.waiting[0].is_suspect
-        return job.is_noted or (is_next_said and job in self._unsaid())
+        is_next_reported = bool(self.waiting) and self.waiting[0].is_suspect
+        return job.is_noted or (is_next_reported and job in self._unreported())
 
     async def _until(self, holds: Callable[[], bool]) -> None:
         while not holds():

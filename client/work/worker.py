@@ -13,13 +13,14 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
-from ..api.groups import GroupCalls
+from ..api.jobs import JobCalls
 from ..errors import ClientUnusable, CuteError, Gap
 from ..models.groups import TxAppend, TxJob, TxReceipt
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
-from .exchange import Exchange, Said, Taken
+from .exchange import Exchange, Report, Taken
 from .job import Job
+from .shutdown import is_cancellation, is_from_stop_signal
 from .suspects import Suspects
 
 _log = logging.getLogger(__name__)
@@ -55,7 +56,7 @@ class Worker:
 
     def __init__(
         self,
-        log: GroupCalls,
+        log: JobCalls,
         exchange: Exchange,
         group: str,
         stream: str,
@@ -63,6 +64,7 @@ class Worker:
         attempts: int | None = None,
         *,
         raises_gaps: bool = False,
+        until_empty: bool = False,
     ) -> None:
         self._log = log
         self._exchange = exchange
@@ -72,17 +74,27 @@ class Worker:
         self._attempts = attempts
         """Number of attempts after which a record becomes a dead letter."""
         self._raises_gaps = raises_gaps
+        self._until_empty = until_empty
+        self._first_failed: int | None = None
+        """Lowest offset of a job that has failed in this worker."""
+        self._cancelled: deque[tuple[Job, BaseException, float]] = deque()
+        """Cancelled jobs, each with its error and time. They have failed if the worker goes on."""
+        self._last: Job | None = None
+        """The job that a loop took last."""
+        self._passed: tuple[Job, float] | None = None
+        """A job that was not begun when a loop asked for another, and the time of that."""
+        self._has_warned = False
         self._gaps: deque[Gap] = deque(maxlen=GAPS_MAX)
         self._ready: deque[Job] = deque()
         self._held: dict[Job, None] = {}
         """All jobs whose outcome has not been reported."""
-        self._ended: deque[tuple[Job, Said]] = deque()
+        self._ended: deque[tuple[Job, Report]] = deque()
         self._suspects = Suspects(
             attempts,
             lambda: 0 if self._ready else self._fetching,
             lambda: self._held.keys(),
             self._ended,
-            self._say_begun,
+            self._report_begun,
             self._hand_out,
         )
         self._ahead = 1
@@ -94,15 +106,15 @@ class Worker:
         self._loop: asyncio.AbstractEventLoop
         self._has_left = False
         """True once the block is left: no later outcome is reported."""
-        self._is_told = False
-        """True while a call of `_look` is scheduled."""
+        self._is_scheduled = False
+        """True while a call of `_update` is scheduled."""
         self._wanted = asyncio.Event()
         self._arrived = asyncio.Event()
-        self._news = asyncio.Event()
+        self._has_reports = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
         """The background task, which ends only by failing."""
         self.is_stopped = False
-        """True once `stop` was called."""
+        """True once `stop` was called, or a worker with `until_empty` has run out of jobs."""
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
@@ -119,11 +131,20 @@ class Worker:
         assert self._running is not None
         self._running.cancel()
         await asyncio.gather(self._running, return_exceptions=True)
+        is_shutdown = is_cancellation(error) or is_from_stop_signal(error)
+        for job, cause, _ in _emptied(self._cancelled):
+            # A timeout leaves the task of the job's loop running; a shutdown cancels it.
+            task = job._taker
+            is_returned = is_shutdown or (task and (task.cancelled() or task.cancelling()))
+            is_returned = is_returned and not isinstance(error, TimeoutError)
+            self._end(job, job.said("returned") if is_returned else job._failure(cause))
+        if error is None:
+            self._check_passed(older_than_s=0.0)
         self._give_back([job for job in self._held if not job.is_begun])
         self._has_left = True
         try:
             if self._ended:
-                await self._say(timeout_s=LEAVING_S)
+                await self._send(timeout_s=LEAVING_S)
         except CuteError as failure:
             if error is None:
                 raise
@@ -136,6 +157,7 @@ class Worker:
         while (job := self.take()) is None:
             if not await self.fetch():
                 raise StopAsyncIteration
+        job._taker = asyncio.current_task()
         return job
 
     def stop(self) -> None:
@@ -166,8 +188,14 @@ class Worker:
 
     def take(self) -> Job | None:
         """Return a job if one is ready, else None. Raises Gap, or the worker's fatal error."""
+        if self._last is not None and not self._last.is_begun:
+            if self._passed is None or not self._is_unbegun(self._passed[0]):
+                self._passed = self._last, monotonic()
+            self._last = None
         if self.is_stopped:
             return None
+        if self._cancelled:
+            self._fail_cancelled()
         if self._running is None:
             raise ClientUnusable("use a worker as a context manager: with log.work(…) as jobs")
         if self._running.done():
@@ -180,45 +208,65 @@ class Worker:
                 job = self._ready.popleft()
                 if uptime_s() < job.ends_at:
                     if 2 * len(self._ready) <= self._ahead:
-                        self._tell()
+                        self._schedule_update()
+                    self._last = job
                     return job
                 # This process slept, or lost the cluster: another worker may have it.
                 self._end(job, job.said("returned"))
         return None
 
-    def _end(self, job: Job, said: Said) -> None:
+    def _is_unbegun(self, job: Job) -> bool:
+        return not job.is_begun and job in self._held
+
+    def _cancel(self, job: Job, cause: BaseException) -> None:
+        """Hold a cancelled job until it is clear whether it timed out or the worker is stopping."""
+        if self.is_stopped:
+            self._end(job, job.said("returned"))
+        else:
+            self._cancelled.append((job, cause, monotonic()))
+
+    def _fail_cancelled(self) -> None:
+        for job, cause, _ in _emptied(self._cancelled):
+            if job in self._held:  # else `transact` has reported it
+                self._end(job, job._failure(cause))
+
+    def _end(self, job: Job, report: Report) -> None:
         if job not in self._held:
             return  # `transact` has reported it
-        end = (job, said)
+        if report.kind == "failed" and (
+            self._first_failed is None or report.offset < self._first_failed
+        ):
+            self._first_failed = report.offset
+        end = (job, report)
         self._ended.append(end)
         if not self._has_left:
-            self._tell()
-        elif said.kind == "done":
+            self._schedule_update()
+        elif report.kind == "done":
             with suppress(ValueError):  # it went with the last report
                 self._ended.remove(end)
                 raise ClientUnusable(
-                    f"the job at offset {said.offset} outlived its worker: it will be redelivered"
+                    f"the job at offset {report.offset} outlived its worker: it will be redelivered"
                 )
 
-    def _tell(self) -> None:
-        """Schedule `_look` on the event loop."""
-        if not self._is_told:
-            self._is_told = True
+    def _schedule_update(self) -> None:
+        """Schedule `_update` on the event loop."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
             try:
-                self._loop.call_soon_threadsafe(self._look)
+                self._loop.call_soon_threadsafe(self._update)
             except RuntimeError as error:
-                self._is_told = False
+                self._is_scheduled = False
                 raise ClientUnusable(
                     "the client is closed: its last jobs will be redelivered"
                 ) from error
 
     # ---- the event loop
 
-    def _look(self) -> None:
-        self._is_told = False
+    def _update(self) -> None:
+        self._is_scheduled = False
         self._suspects.look()
         if self._ended:
-            self._news.set()
+            self._has_reports.set()
         if self._room():
             self._wanted.set()
 
@@ -243,10 +291,11 @@ class Worker:
     async def _run(self) -> None:
         """Run the background tasks until one fails."""
         works = (
-            self._take_on(),
+            self._fetch_jobs(),
             self._suspects.run(self._wanted.set),
             self._report(),
             self._keep(),
+            *([self._stop_when_empty()] if self._until_empty else []),
         )
         tasks = [self._loop.create_task(work) for work in works]
         try:
@@ -268,7 +317,7 @@ class Worker:
             return max(missing, self._fetching)
         return missing if 1 < self._ahead <= 2 * missing else 0
 
-    async def _take_on(self) -> None:
+    async def _fetch_jobs(self) -> None:
         """Fetch jobs whenever there is room for them."""
         backoff, failures = Backoff(), 0
         while True:
@@ -279,14 +328,22 @@ class Worker:
                 continue
             ends_at = uptime_s() + self._ttl_s
             try:
-                taken = await self._say(take=count)
+                taken = await self._send(take=count)
                 failures = 0
             except CuteError as failure:
                 await self._wait_or_raise(failure, backoff.pause_s(failures))
                 failures += 1
                 continue
             jobs = [
-                Job(record, attempt, taken.lease, ends_at, self._end, stream=self._stream)
+                Job(
+                    record,
+                    attempt,
+                    taken.lease,
+                    ends_at,
+                    self._end,
+                    stream=self._stream,
+                    cancelled=self._cancel,
+                )
                 for attempt, record in taken.jobs
             ]
             for job in jobs:
@@ -302,11 +359,11 @@ class Worker:
         self._ready.extend(jobs)
         self._arrived.set()
 
-    async def _say_begun(self, jobs: list[Job]) -> list[Job]:
+    async def _report_begun(self, jobs: list[Job]) -> list[Job]:
         """Report `jobs` as begun; return those that no other worker has taken."""
         while True:
             try:
-                lost = (await self._say(begun=jobs)).lost
+                lost = (await self._send(begun=jobs)).lost
             except CuteError as failure:
                 await self._wait_or_raise(failure, GATHER_S)
                 continue
@@ -318,10 +375,10 @@ class Worker:
     async def _report(self) -> None:
         """Report outcomes that were not sent with a request for more jobs."""
         while True:
-            await self._news.wait()
+            await self._has_reports.wait()
             await asyncio.sleep(GATHER_S)
-            self._news.clear()
-            await self._say_on()
+            self._has_reports.clear()
+            await self._send_pending()
 
     async def _keep(self) -> None:
         """Renew leases in time, and give back prefetched jobs that others could do sooner."""
@@ -333,25 +390,76 @@ class Worker:
             if waiting and waiting[0].taken_at < now - IDLE_S:
                 self._ahead, self._may_be_more = 1, False
                 self._give_back(_emptied(self._ready) + _emptied(self._suspects.waiting))
-                self._news.set()
+                self._has_reports.set()
+            with suppress(IndexError):
+                if self._cancelled[0][2] < now - IDLE_S:
+                    self._fail_cancelled()
+            self._check_passed(older_than_s=min(IDLE_S, self._ttl_s / 3))
             if now >= keep_at:
                 keep_at = now + self._ttl_s / 3
-                await self._say_on(keeps=True)
+                await self._send_pending(keeps=True)
+
+    def _check_passed(self, *, older_than_s: float) -> None:
+        """Warn if a loop went on without beginning its job.
+
+        The loop may have queued it for a thread or task, so wait a moment, and for running jobs.
+        """
+        job, passed_at = self._passed or (None, 0.0)
+        if job is None or not self._is_unbegun(job) or monotonic() - passed_at < older_than_s:
+            return
+        if not any(each.is_begun for each in self._held):
+            self._warn_of_unbegun(job)
+
+    def _warn_of_unbegun(self, job: Job) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "job at offset %s of stream %s was taken but never entered, so it is not done and"
+                " will be redelivered: process each job inside `with job:` or `async with job:`",
+                job.record.offset,
+                self._stream,
+                extra={"offset": job.record.offset},
+            )
+
+    async def _stop_when_empty(self) -> None:
+        """Stop the worker once no job of the group is due or running."""
+        backoff, rounds = Backoff(), 0
+        while not self.is_stopped:
+            await self._exchange.pause(backoff.pause_s(rounds) / 2)
+            if self._held or not self._fetching:
+                rounds = 0
+                continue
+            rounds += 1
+            try:
+                if await self._is_empty() and not (self._held or self._gaps):
+                    self.stop()
+            except CuteError as failure:
+                await self._wait_or_raise(failure, GATHER_S)
+
+    async def _is_empty(self) -> bool:
+        position = await self._log._position(self._group, self._stream, "linearizable")
+        # There is no position until this worker's first request is applied.
+        if position is None or position.lag or (position.jobs and position.jobs.taken):
+            return False
+        if self._attempts is None or self._first_failed is None:
+            return True
+        jobs = await self._log.jobs(self._stream, self._group, offset=self._first_failed)
+        return not any(job.attempts for job in jobs)
 
     def _give_back(self, jobs: list[Job]) -> None:
         self._ended.extend((job, job.said("returned")) for job in jobs)
 
-    async def _say_on(self, *, keeps: bool = False) -> None:
+    async def _send_pending(self, *, keeps: bool = False) -> None:
         """Send the pending reports; after a failure they stay pending."""
         if not (self._ended or (keeps and self._held)):
             return
         try:
-            await self._say(kept=self._kept() if keeps else [])
+            await self._send(kept=self._kept() if keeps else [])
         except CuteError as failure:
-            self._news.set()
+            self._has_reports.set()
             await self._wait_or_raise(failure, GATHER_S)
 
-    async def _say(
+    async def _send(
         self,
         *,
         kept: Sequence[Job] = (),
@@ -362,8 +470,8 @@ class Worker:
         ended = _emptied(self._ended)
         for job, _ in ended:
             self._held.pop(job, None)
-        said = [each for _, each in ended]
-        said += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
+        reports = [each for _, each in ended]
+        reports += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
         # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
         # jobs are held: one of those might crash this process, and this job would be blamed.
         is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
@@ -371,7 +479,7 @@ class Worker:
         wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
         try:
             taken = await self._exchange.say(
-                said, take=take, is_ahead=is_ahead, wait_s=wait_s, timeout_s=timeout_s
+                reports, take=take, is_ahead=is_ahead, wait_s=wait_s, timeout_s=timeout_s
             )
         except BaseException:
             self._ended.extendleft(reversed(ended))
@@ -405,7 +513,10 @@ class Worker:
     def _kept(self) -> list[Job]:
         """Return the jobs to renew. Forget expired ones that a loop took and never began."""
         now, waiting = uptime_s(), {*self._ready, *self._suspects.waiting}
-        self._held = {job: None for job in self._held if job.is_begun or now < job.ends_at}
+        for job in [job for job in self._held if not job.is_begun and now >= job.ends_at]:
+            del self._held[job]
+            if job not in waiting and not job.is_noted:
+                self._warn_of_unbegun(job)
         return [job for job in self._held if job.is_begun or job in waiting]
 
     async def _wait_or_raise(self, failure: CuteError, pause_s: float) -> None:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...client.api.groups import GroupCalls
 from ...client.api.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
@@ -28,10 +27,6 @@ AT_A_TIME = 32
 """Number of concurrent group deletions."""
 
 
-class GroupClient(GroupCalls, JobCalls):
-    """A client with the group and job calls."""
-
-
 @click.group(epilog="Example: cute group ls")
 def group() -> None:
     """List, show and remove consumer groups; commit offsets; resend dead letters."""
@@ -43,7 +38,7 @@ def group() -> None:
 @on_loop
 async def ls(server: str | None, as_json: bool) -> None:
     """List all groups with their position in each stream."""
-    async with reaching(GroupClient, server) as client:
+    async with reaching(JobCalls, server) as client:
         groups = await client.groups()
     if as_json:
         print_json({"groups": [asdict(each) for each in groups]})
@@ -58,7 +53,7 @@ async def ls(server: str | None, as_json: bool) -> None:
 @on_loop
 async def info(name: str, server: str | None, as_json: bool) -> None:
     """Show the group NAME: offset, lag and lease in each of its streams."""
-    async with reaching(GroupClient, server) as client:
+    async with reaching(JobCalls, server) as client:
         found = await client.group(name)
     if as_json:
         print_json(asdict(found))
@@ -74,7 +69,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 @on_loop
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
     """Show the unfinished jobs of the workers of the group NAME."""
-    async with reaching(GroupClient, server) as client:
+    async with reaching(JobCalls, server) as client:
         streams = (await client.group(name)).streams
         found = {each.stream: await client.jobs(each.stream, name, limit=count) for each in streams}
     if as_json:
@@ -190,7 +185,7 @@ async def rm(
 
     NAME can be a quoted pattern: 'console-*' matches all groups with that prefix.
     """
-    async with reaching(GroupClient, server) as client:
+    async with reaching(JobCalls, server) as client:
         if idle_ms is not None or any(each in name for each in "*?["):
             return await _remove(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
         await client.delete_group(name)
@@ -199,7 +194,7 @@ async def rm(
 
 
 async def _remove(
-    client: GroupClient, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
+    client: JobCalls, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
 ) -> int:
     """Remove the matching groups and print the count; groups with consumers are kept."""
     found = [each for each in await client.groups() if fnmatchcase(each.name, pattern)]

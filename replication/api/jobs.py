@@ -43,6 +43,9 @@ READ_BYTES = 1 << 18
 AHEAD_MIN = 200
 """Smallest offer, in records, if the stream has as many."""
 AHEAD_MAX = 5_000
+CLOCK_LAG_MS = int(TICK_S * 1000) + 3
+"""Margin that keeps a delayed job from coming early: apply counts the delay from the last `Tick`,
+and the clocks are rounded down to ms."""
 
 
 class _Dispatcher:
@@ -384,9 +387,10 @@ class Jobs:
     def _delay_ms(self, not_before: object) -> int:
         """Return the ms until `not_before`; 0 if it is invalid, which the front end handles."""
         try:
-            return max(0, due_ms(not_before) - self._writes.wall_ms())
+            left_ms = due_ms(not_before) - self._writes.wall_ms()
         except ValueError:
             return 0
+        return left_ms + CLOCK_LAG_MS if left_ms >= 0 else 0
 
 
 def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:

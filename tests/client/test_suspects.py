@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger.client import Record
 from cute_logger.client.work import worker as worker_module
-from cute_logger.client.work.exchange import Exchange, Said, Taken
+from cute_logger.client.work.exchange import Exchange, Report, Taken
 from cute_logger.client.work.worker import Worker
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, TakenJobs
 from cute_logger.replication.state.commands import OfferJobs, WorkJobs
@@ -38,7 +38,7 @@ class Cluster:
     def is_over(self) -> bool:
         return self.feed.committed() == JOBS
 
-    def work(self, said: Iterable[Said], take: int, *, is_ahead: bool) -> TakenJobs:
+    def work(self, said: Iterable[Report], take: int, *, is_ahead: bool) -> TakenJobs:
         parts: dict[str, list[Any]] = {"done": [], "kept": [], "returned": [], "begun": []}
         for each in said:
             if each.kind == "returned":
@@ -58,7 +58,9 @@ class Cluster:
         taken = cast("TakenJobs", self.feed(command))
         if over := [offset for offset, attempt in taken.jobs if attempt > self.attempts]:
             self.dead.update(over)
-            self.work([Said(offset, taken.lease or 0, "done") for offset in over], 0, is_ahead=True)
+            self.work(
+                [Report(offset, taken.lease or 0, "done") for offset in over], 0, is_ahead=True
+            )
         return taken
 
 
@@ -80,7 +82,7 @@ class Process:
         self.loops = loops
 
     async def say(
-        self, said: Iterable[Said], *, take: int = 0, is_ahead: bool = False, **_: Any
+        self, said: Iterable[Report], *, take: int = 0, is_ahead: bool = False, **_: Any
     ) -> Taken:
         """Stand in for `Exchange.say`."""
         await self.some_time()

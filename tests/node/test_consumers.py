@@ -21,6 +21,7 @@ from cute_logger.client import (
     Lease,
     LeaseLost,
     OutcomeUnknown,
+    Record,
     TxAppend,
     UnknownStream,
 )
@@ -391,3 +392,63 @@ async def test_stream_deletion_ends_the_consumer(log: AsyncClient, is_made_again
         await outlive()
     assert (gone.value.replaced_by is not None) is is_made_again
     assert ("restored" in str(gone.value)) is is_made_again
+
+
+def values_of(records: list[Record]) -> bytes:
+    return b"".join(record.value or b"" for record in records)
+
+
+@pytest.mark.parametrize("method", ["consume", "consume_log"])
+async def test_batch_spans_pages_and_is_done_when_the_next_is_asked_for(
+    log: AsyncClient, method: str
+) -> None:
+    consume = getattr(log, method)
+    async with asyncio.timeout(SOON_S):
+        async with consume("orders", group="billing") as orders:
+            assert values_of(await orders.batch(2)) == b"ab"
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(orders.batch(4), 0.02)
+            await log.produce("orders", ["f", "g"])
+            assert values_of(await orders.batch(4)) == b"cdef"
+        async with consume("orders", group="billing") as orders:
+            assert values_of(await orders.batch(1)) == b"c"
+            assert values_of(await orders.batch(100, timeout=0.02)) == b"defg"
+            await orders.transact()
+            assert await orders.batch(timeout=0) == []
+        async with consume("orders", group="billing", until_empty=True) as orders:
+            assert await orders.batch() == []
+
+
+@pytest.mark.parametrize("method", ["consume", "consume_log"])
+async def test_new_group_starts_at_the_end_once(node, log: AsyncClient, method: str) -> None:
+    def run() -> bytes:
+        with Client(node.config.http_url) as client:
+            consume, found = getattr(client, method), []
+            with consume("orders", group="billing", start="latest", until_empty=True) as orders:
+                while batch := orders.batch(2):
+                    found += batch
+                assert orders.is_stopped
+            return values_of(found)
+
+    assert await asyncio.to_thread(run) == b""
+    await log.produce("orders", ["f", "g", "h"])
+    assert await asyncio.to_thread(run) == b"fgh"
+    assert await asyncio.to_thread(run) == b""
+    with pytest.raises(ValueError, match="start: expected one of earliest, latest"):
+        getattr(log, method)("orders", group="billing", start="soon")
+
+
+async def test_filtered_consumer_commits_what_it_skipped_on_leaving(log: AsyncClient) -> None:
+    await log.produce("orders", "x", key="rare")
+    async with asyncio.timeout(SOON_S):
+        async with log.consume_log("orders", group="billing", key="rare") as orders:
+            await anext(orders)
+            await log.produce("orders", "not for it")
+            assert await orders.batch(timeout=0.02) == []
+        assert (await log.group("billing")).streams[0].lag == 0
+        await log.trim("orders", 7)
+        await log.produce("orders", "y", key="rare")
+        async with log.consume_log("orders", group="billing", key="rare"):
+            pass  # leaving does not skip a record that matches
+        async with log.consume_log("orders", group="billing", key="rare", until_empty=True) as rest:
+            assert [record.value async for record in rest] == [b"y"]

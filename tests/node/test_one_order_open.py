@@ -20,7 +20,6 @@ from cute_logger.client import (
     TxAppend,
     TxCommit,
 )
-from cute_logger.client.global_order import consumer
 from cute_logger.node.http.handlers import events as stream_events
 from cute_logger.node.http.handlers.global_order import events as log_events
 
@@ -148,8 +147,7 @@ async def test_a_lease_fences_and_a_late_commit_does_not_go_back(node, log):
     await node.refused("POST", f"{path}/jobs", "unknown_stream", json={"member": "w", "take": 1})
 
 
-async def test_consumer_sees_a_gap_and_advances_while_nothing_matches(node, log, monkeypatch):
-    monkeypatch.setattr(consumer, "IDLE_COMMIT_S", 0)
+async def test_consumer_sees_a_gap_and_advances_while_nothing_matches(node, log):
     index = (await log.produce("o-a", "filtered out")).index
     async with log.consume_log("o-*", group="g", key="none") as taken:
         assert await taken.fetch()

@@ -6,7 +6,6 @@ import asyncio
 import io
 import json
 import logging
-import sys
 
 import pytest
 from kafka.partitioner.default import murmur2
@@ -18,14 +17,6 @@ from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute, cute_here, start_cute
 
 NAMES = ["clicks", "clicks@1", "clicks@2"]
-IMPATIENT_CUTE = """
-from cute_logger.client.tail import tail
-from cute_logger.node.cli.main import main
-assert tail.BEYOND_S_MAX
-tail.BEYOND_S_MAX = 0.5
-main()
-"""
-"""`cute` whose `tail` does not wait half a minute for an offset that a lagging node may lack."""
 
 
 @pytest.fixture
@@ -96,9 +87,7 @@ async def test_key_is_found_in_every_partition(clicks) -> None:
     assert "the key was deleted" in (await cute("get", "clicks", "c7", *server)).stderr
 
 
-async def test_offset_is_read_from_the_partitions_that_have_it(
-    clicks, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_offset_is_read_from_the_partitions_that_have_it(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     for value in "cd":
         await clicks.append("clicks@1", value)
@@ -108,7 +97,6 @@ async def test_offset_is_read_from_the_partitions_that_have_it(
         assert options or "skipping clicks@2: offset 3 does not exist yet" in read.stderr
     refused = await cute("read", "clicks", "--from", "9", *server)
     assert (refused.code, "offset 9 does not exist yet" in refused.stderr) == (1, True)
-    monkeypatch.setattr("support.command.CUTE", [sys.executable, "-P", "-c", IMPATIENT_CUTE])
     refused = await cute("tail", "clicks", "--from", "3", *server)
     assert refused.code == 1
     assert "an offset belongs to one partition: cute tail clicks@1 --from 3" in refused.stderr

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import signal
+import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -15,6 +19,7 @@ from cute_logger.client import (
     AsyncClient,
     Client,
     ClientUnusable,
+    IdempotencyConflict,
     LeaseLost,
     Record,
     TxAppend,
@@ -22,6 +27,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.work import job as jobs_module
 from cute_logger.client.work import worker as worker_module
+from cute_logger.client.work.exchange import Report
 
 
 @pytest.fixture
@@ -327,3 +333,158 @@ async def test_unstarted_jobs_are_forgotten(log: AsyncClient) -> None:
             await asyncio.sleep(0.01)
         with pytest.raises(LeaseLost), job:
             pass
+
+
+async def test_until_empty_does_due_jobs_and_retries_and_leaves_delayed_ones(
+    log: AsyncClient,
+) -> None:
+    async with asyncio.timeout(60):
+        async with log.work("jobs", group="g", until_empty=True) as jobs:
+            assert [job async for job in jobs] == []
+        await log.wait_for_jobs("jobs", "g")
+        await log.produce("jobs", ["bad", "first"])
+        waiting, seen = asyncio.create_task(log.wait_for_jobs("jobs", "g")), []
+        options: dict[str, Any] = {"attempts": 2, "dead_letters": "dead", "until_empty": True}
+        async with log.work("jobs", group="g", **options) as jobs:
+            async for job in jobs:
+                async with job:
+                    seen.append(job.record.value)
+                    assert job.record.value != b"bad"
+                    if job.record.value == b"first":
+                        await jobs.transact(job, [TxAppend("jobs", "second")])
+        assert sorted(seen) == [b"bad", b"bad", b"first", b"second"]
+        await waiting
+        await log.produce("jobs", "tomorrow", delay=timedelta(days=1))
+        async with log.work("jobs", group="g", **options) as jobs:
+            assert [job async for job in jobs] == []
+    for group in ("g", "unknown"):
+        with pytest.raises(TimeoutError, match="the end is at 4"):
+            await log.wait_for_jobs("jobs", group, timeout=0.02)
+
+
+async def test_delayed_jobs_never_come_early(log: AsyncClient) -> None:
+    """The leader offers the jobs 30 ms after the `Tick` from which apply counts their delay."""
+    async with log.producer("jobs") as producer:
+        for number in range(60):
+            await producer.send(b"", delay=0.3 + number / 300)
+    await asyncio.sleep(0.06)
+    await log.produce("dead", "tick")
+    await asyncio.sleep(0.03)
+    early_ms: list[float] = []
+    exchange = log.work("jobs", group="g")._exchange
+    async with asyncio.timeout(60):
+        while len(early_ms) < 60:
+            # A report is always proposed, so apply looks for due jobs at every `Tick`.
+            taken = await exchange.say([Report(0, 0, "kept")], take=100)
+            now_ms = time.time() * 1000
+            early_ms += [int(each.headers["cute-not-before"]) - now_ms for _, each in taken.jobs]
+    assert max(early_ms) <= 0
+
+
+async def test_delay_replaces_the_header_and_is_idempotent(log: AsyncClient) -> None:
+    record = Record(b"x", headers={"Cute-Not-Before": "2030-01-01T00:00:00Z", "a": "b"})
+    before_ms = time.time() * 1000
+    await log.produce("jobs", [record, "y"], delay=60, idempotency_key="k")
+    first, second = await log.read("jobs")
+    assert first.headers == {"a": "b", **second.headers}
+    assert before_ms <= int(second.headers["cute-not-before"]) - 60_000 <= time.time() * 1000 + 1
+    assert (await log.produce("jobs", [record, "y"], delay=61, idempotency_key="k")).duplicate
+    with pytest.raises(IdempotencyConflict):
+        await log.produce("jobs", [record, "z"], delay=60, idempotency_key="k")
+    for wrong in ("5m", True, float("nan"), float("inf")):
+        with pytest.raises((TypeError, ValueError), match="delay: expected"):
+            await log.produce("jobs", "x", delay=wrong)
+
+
+async def _hang(job: Any) -> None:
+    async with job:
+        await asyncio.Event().wait()
+
+
+async def _by_wait_for(job: Any) -> None:
+    await asyncio.wait_for(_hang(job), 0.01)
+
+
+async def _by_timeout(job: Any) -> None:
+    async with asyncio.timeout(0.01):
+        await _hang(job)
+
+
+async def _by_exit(job: Any) -> None:
+    with job:
+        sys.exit(2)
+
+
+@pytest.mark.parametrize("end", [_by_wait_for, _by_timeout, _by_exit])
+async def test_timeout_or_exit_counts_as_an_attempt(
+    log: AsyncClient, impatient: None, end: Any
+) -> None:
+    await log.produce("jobs", "slow")
+    attempts = []
+    async with asyncio.timeout(60):
+        with pytest.raises((TimeoutError, SystemExit)):
+            async with log.work("jobs", group="g", attempts=3, dead_letters="dead") as jobs:
+                await end(await anext(jobs))
+        async with log.work("jobs", group="g", attempts=3, dead_letters="dead") as jobs:
+            async for job in jobs:
+                attempts.append(job.attempt)
+                with suppress(TimeoutError, SystemExit):
+                    await end(job)
+                if len(attempts) == 2:
+                    break
+    assert (attempts, len(await log.read("dead"))) == ([2, 3], 1)
+
+
+async def test_shutdown_does_not_count_as_an_attempt(log: AsyncClient) -> None:
+    await log.produce("jobs", "slow")
+    begun = asyncio.Event()
+    options: dict[str, Any] = {"group": "g", "attempts": 1, "dead_letters": "dead"}
+
+    async def loop(jobs: Any) -> None:
+        async for job in jobs:
+            begun.set()
+            await _hang(job)
+
+    async def work() -> None:
+        async with log.work("jobs", **options) as jobs:
+            await loop(jobs)
+
+    async def cancel(running: Any) -> None:
+        task = asyncio.create_task(running)
+        await begun.wait()
+        begun.clear()
+        task.cancel()
+        await asyncio.wait([task])
+
+    def leave_once(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        sys.exit(0)
+
+    async with asyncio.timeout(60):
+        await cancel(work())
+        async with log.work("jobs", **options) as jobs:
+            await cancel(loop(jobs))
+        for handler in (lambda *_: sys.exit(0), leave_once):
+            before = signal.signal(signal.SIGTERM, handler)
+            with pytest.raises(SystemExit):
+                async with log.work("jobs", **options) as jobs, await anext(jobs):
+                    signal.raise_signal(signal.SIGTERM)
+            signal.signal(signal.SIGTERM, before)
+        async with log.work("jobs", **options) as jobs:
+            assert (await anext(jobs)).attempt == 1
+
+
+async def test_loop_without_with_is_warned_before_its_job_repeats(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(worker_module, "IDLE_S", 0.02)
+    await log.produce("jobs", ["transacted", "forgotten"])
+    async with asyncio.timeout(20), log.work("jobs", group="g") as jobs:
+        await jobs.transact(await anext(jobs), [])
+        await anext(jobs)
+        waiting = asyncio.ensure_future(anext(jobs, None))
+        while "with job" not in caplog.text:
+            await asyncio.sleep(0.01)
+    assert await waiting is None
+    assert caplog.text.count("was taken but never entered") == 1
+    assert "job at offset 1 of stream jobs" in caplog.text

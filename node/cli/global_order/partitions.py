@@ -6,8 +6,8 @@ import sys
 from collections.abc import AsyncGenerator, Mapping
 
 from cute_logger.client import Page, Record
-from cute_logger.client.api.base import each_record
 from cute_logger.client.errors import BeyondHighWatermark
+from cute_logger.client.iterators import each_record
 
 
 async def by_time(

@@ -7,14 +7,17 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
+from unittest.mock import AsyncMock
 
 import pytest
 from eventsourcing.dcb.api import DCBAppendCondition, DCBEvent, DCBQuery, DCBQueryItem, DCBRecorder
 from eventsourcing.dcb.popo import InMemoryDCBRecorder
-from eventsourcing.persistence import IntegrityError, ProgrammingError
+from eventsourcing.persistence import IntegrityError, OperationalError, ProgrammingError
 from eventsourcing.utils import Environment
 
-from cute_logger.client.eventsourcing import CuteDCBRecorder, Factory
+from cute_logger import Unavailable
+from cute_logger.client.eventsourcing import CuteDCBRecorder, Factory, dcb
+from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.testing import CuteCluster
 from support.extent import extent
 
@@ -109,3 +112,26 @@ def test_dcb_boundary_holds_across_leader_failure(
             *range(1, seats + 1)
         ]
     assert [int(each.event.data) for each in recorder.read()] == [*range(seats)]
+
+
+def test_subscription_beyond_the_end_is_refused_even_after_new_events(
+    recorder: CuteDCBRecorder,
+) -> None:
+    with recorder.subscribe(after=2) as subscription:
+        recorder.append([DCBEvent("a", b"", [])] * 3)
+        for _ in range(2):
+            with pytest.raises(OperationalError, match="beyond_high_watermark"):
+                next(subscription)
+
+
+def test_read_resumes_after_an_outage(
+    recorder: CuteDCBRecorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dcb, "PAGE_RECORDS", 2)
+    recorder.append([DCBEvent("a", b"", [])] * 5)
+    events, found = recorder.read(), []
+    with monkeypatch.context() as outage:
+        outage.setattr(ClusterCaller, "call", AsyncMock(side_effect=Unavailable("timed out")))
+        with pytest.raises(OperationalError):
+            found.extend(events)
+    assert [event.position for event in [*found, *events]] == [1, 2, 3, 4, 5]

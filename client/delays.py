@@ -1,0 +1,33 @@
+"""Delayed jobs: the argument `delay` as the header `cute-not-before`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from math import ceil
+from time import time
+
+from ..common.headers import mapping_of, pairs_of
+from ..common.moments import NOT_BEFORE, is_not_before
+from .record import Record
+
+_DELAY_S_MAX = 100 * 366 * 86_400
+
+
+def due_after(delay: float | timedelta) -> str:
+    """Return the header's value for a delay from now; a negative one is over already.
+
+    Raises TypeError, ValueError.
+    """
+    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    if not isinstance(seconds, int | float) or isinstance(seconds, bool):
+        raise TypeError(f"delay: expected seconds or a timedelta, got {type(delay).__name__}")
+    if not seconds <= _DELAY_S_MAX:
+        raise ValueError(f"delay: expected at most 100 years, got {seconds} s")
+    return str(ceil(1000 * (time() + max(seconds, 0))))
+
+
+def due_at(record: Record, due: str) -> Record:
+    """Return a checked record with `due` in place of any due time that it has."""
+    others = [pair for pair in pairs_of(record.headers) if not is_not_before(pair[0])]
+    headers = mapping_of([*others, (NOT_BEFORE, due)])
+    return Record(record.value, record.key, headers, record.timestamp)

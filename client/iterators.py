@@ -1,0 +1,121 @@
+"""Asynchronous iterators over pages and records that survive errors and cancellation.
+
+A generator that raises, or whose caller is cancelled, is finished, and from then on looks like one
+that has yielded everything. These iterators end only at the end of their range, or when closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import suppress
+from types import TracebackType
+from typing import Any, NoReturn, TypeVar
+
+from .errors import CuteError
+from .models.indexes import SearchPage
+from .models.log import LogPage
+from .models.streams import Page
+from .record import Record
+
+T = TypeVar("T")
+
+
+class _Generator(AsyncGenerator[T, None]):
+    """The methods that complete the protocol of a generator, given `__anext__` and `aclose`."""
+
+    async def asend(self, value: None, /) -> T:
+        return await anext(self)
+
+    async def athrow(self, kind: Any, error: Any = None, trace: Any = None, /) -> NoReturn:
+        await self.aclose()
+        raise kind if error is None else error
+
+
+class ResumablePages(_Generator[T]):
+    """An iterator over the pages of a reader.
+
+    A page is fetched in a task of its own, so a caller that is cancelled leaves it to the next
+    call. After a retryable error the next call resumes; any other error is raised by every call.
+    """
+
+    def __init__(self, resume: Callable[[], AsyncGenerator[T, None]]) -> None:
+        """`resume` returns a generator of the pages that its earlier generators did not yield."""
+        self._resume = resume
+        self._pages = resume()
+        self._fetch: asyncio.Task[T | None] | None = None
+        self._failure: tuple[BaseException, TracebackType | None] | None = None
+        self._is_closed = False
+
+    async def __anext__(self) -> T:
+        while not self._is_closed:
+            if self._failure is not None:
+                raise self._failure[0].with_traceback(self._failure[1])
+            if self._fetch is None:
+                self._fetch = asyncio.create_task(_next_page(self._pages))
+                self._fetch.add_done_callback(mark_retrieved)
+            if not self._fetch.done():
+                await asyncio.wait([self._fetch])
+                continue  # `aclose` or another caller may have come first
+            fetch, self._fetch = self._fetch, None
+            try:
+                page = fetch.result()
+            except BaseException as error:
+                if fetch.cancelled() or (isinstance(error, CuteError) and error.retryable):
+                    self._pages = self._resume()
+                else:
+                    self._failure = error, error.__traceback__
+                raise
+            if page is not None:
+                return page
+            self._is_closed = True
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """End the iteration, also for a caller that is waiting."""
+        self._is_closed = True
+        if self._fetch is not None and self._fetch.cancel():
+            await asyncio.wait([self._fetch])
+        await self._pages.aclose()
+
+    def __del__(self) -> None:
+        if self._fetch is not None and not self._fetch.done():
+            with suppress(RuntimeError):  # its loop is closed
+                self._fetch.get_loop().call_soon_threadsafe(self._fetch.cancel)
+
+
+async def _next_page(pages: AsyncGenerator[T, None]) -> T | None:
+    return await anext(pages, None)
+
+
+def mark_retrieved(task: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of a task whose result may never be asked for."""
+    if not task.cancelled():
+        task.exception()
+
+
+class _Records(_Generator[Record]):
+    def __init__(self, pages: AsyncGenerator[Page | SearchPage | LogPage, None]) -> None:
+        self._pages = pages
+        self._unread: Iterator[Record] = iter(())
+
+    async def __anext__(self) -> Record:
+        while True:
+            for record in self._unread:
+                return record
+            page = await anext(self._pages)
+            self._unread = iter([*self._unread, *page.records])  # another task may have added some
+
+    async def aclose(self) -> None:
+        self._unread = iter(())
+        await self._pages.aclose()
+
+
+def each_record(
+    pages: AsyncGenerator[Page | SearchPage | LogPage, None],
+) -> AsyncGenerator[Record, None]:
+    """Return an iterator of the records of all pages, which resumes if `pages` does.
+
+    Closing it closes `pages`.
+    """
+    return _Records(pages)
