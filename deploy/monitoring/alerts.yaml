@@ -1,6 +1,6 @@
 # Alerts for Prometheus. Nodes are scraped as job `cute`; each alert names its page in docs/runbooks.
-# Nodes say who is a member, who is heard and who leads: Prometheus need not know all of them, and may
-# know some twice. What lasts as long as a restart, a new node or an import of some hours raises none.
+# Nodes report the members, their reachability and the leader, so Prometheus may miss some nodes or
+# scrape some twice. A restart, the addition of a node or an import of a few hours raises no alert.
 groups:
   - name: cute
     rules:

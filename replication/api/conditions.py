@@ -112,7 +112,7 @@ def _is_shared(machine: StateMachine, stream: Stream, start: int) -> bool:
     size, is_compressed = 0, False
     for batch in islice(reversed(machine.cache.of(stream.id)), _SHARED_BATCHES_MAX):
         size, is_compressed = size + batch.size, is_compressed or batch.codec != 0
-        if not batch.count or size >= _SHARED_BYTES.stop:  # a link has no records in memory
+        if not batch.count or size >= _SHARED_BYTES.stop:  # a reference has no records in memory
             return False
         if batch.base_offset <= start:
             return is_compressed or size in _SHARED_BYTES

@@ -1,1 +1,1 @@
-"""A node's main loop: each turn makes waiting commands one entry, one write and one send."""
+"""A node's main loop: each iteration makes waiting commands one entry, one write and one send."""

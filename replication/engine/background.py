@@ -141,7 +141,7 @@ class Background:
         self.reports.settings = shared_settings(self._core.timing, limits)
 
     def hurry(self) -> None:
-        """Make the next turn poll all components."""
+        """Make the next iteration poll all components."""
         self.poll_at = float("-inf")
 
     def poll(self, now: float, *, log_hangs: bool) -> None:

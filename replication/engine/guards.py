@@ -4,9 +4,9 @@ Apply cannot check these: it only touches memory, and secondary indexes are loca
 leader can, and its result is final: an entry commits only after exactly the log that preceded it
 when the leader proposed it. So a condition is checked at proposal time, against everything before
 the command, in two steps. First, with time to read indexes and files, against the records applied
-so far (`Watch.checked_to`). Then, in the turn that proposes it, against the records applied since
-and the entries in flight. Apply may still accept or refuse those entries, so if one has a matching
-record the command waits until it is applied. `matching.py` bounds and shares that work.
+so far (`Watch.checked_to`). Then, in the iteration that proposes it, against the records applied
+since and the entries in flight. Apply may still accept or refuse those entries, so if one has a
+matching record the command waits until it is applied. `matching.py` bounds and shares that work.
 
 Other refusals before proposal take the same path (`UnlessDuplicate`), because the command may be a
 duplicate of one in flight.

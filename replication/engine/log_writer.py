@@ -48,7 +48,7 @@ class LogWriter:
     ) -> None:
         """`guard(step, *args)` runs a step of the engine.
 
-        `on_flushed`: a flush that was not waited for has ended; True if a turn is due.
+        `on_flushed`: a flush that was not waited for has ended; True if an iteration is due.
         `on_damaged`: the log cannot be read from this entry on.
         """
         self.is_flushing = False

@@ -154,7 +154,7 @@ class BatchCache:
         return self._streams.get(stream_id, ())
 
     def newest(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """Like `read`, but only from the newest batches. The result ends before a link."""
+        """Like `read`, but only from the newest batches. The result ends before a reference."""
         batches = self._streams.get(stream_id)
         if not batches or offset < batches[0].base_offset:
             return None

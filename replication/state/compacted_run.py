@@ -37,7 +37,7 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     keeps_positions: bool = msgspec.field(default=False, name="keeps_places")
     """True if merged records keep their global order positions. From feature level 6 on."""
     staging_id: Number = msgspec.field(default=0, name="side")
-    """Id of the staging stream if the run materializes a link (no bitmap). From level 6 on."""
+    """Id of the staging stream if the run materializes a reference (no bitmap). From level 6 on."""
 
     @property
     def base_offset(self) -> int:

@@ -14,7 +14,7 @@ from .stream import Stream
 PendingRun: TypeAlias = tuple[int, CompactedRun]
 """A stream's id, and a compaction run that is not yet applied to its files."""
 COMPACTIONS_MAX = 64
-"""Number of pending compaction runs at which apply pauses; runs that materialize links are exempt.
+"""Number of pending compaction runs at which apply pauses; materializations are exempt.
 """
 
 
@@ -51,7 +51,7 @@ class DiskBacklog:
         """Applied batches and trims that are not yet written, by stream id."""
         self.unwritten_bytes = 0
         self.has_unwritten_reference = False
-        """True if an unwritten batch is a link, which can only be resolved from the files."""
+        """True if an unwritten batch is a reference, which can only be resolved from the files."""
         self.created: list[Stream] = []
         self.deleted: list[int] = []
         """Ids of deleted streams whose files still exist."""
@@ -70,7 +70,7 @@ class DiskBacklog:
     @property
     def has_too_many_runs(self) -> bool:
         """True if so many compaction runs are pending that apply must pause."""
-        # Materializing a link may wait for disk space, which only an applied trim or deletion
+        # Materializing a reference may wait for disk space, which only an applied trim or deletion
         # frees.
         runs = self.compactions
         return len(runs) >= COMPACTIONS_MAX and (

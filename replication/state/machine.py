@@ -260,7 +260,8 @@ class StateMachine:
         at = self.log_time if is_timed else timestamp
         newest = command.max_timestamp
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
-        # A commit records a link just before its batch. Any command could claim the link codec.
+        # A commit records a reference just before its batch. Any command could claim the reference
+        # codec.
         is_reference = stream.references and stream.references[-1].base_offset == stream.next_offset
         batch = build_batch(
             command.body,
@@ -492,7 +493,7 @@ class StateMachine:
     def _drop(self, stream: Stream, *, keeps_newest: bool = True) -> None:
         if stream.segments.drop_below(stream.log_start_offset, keeps_newest=keeps_newest):
             self.backlog.dropped = True
-        # A link's segment is never the newest, so `keeps_newest` does not keep it.
+        # A reference's segment is never the newest, so `keeps_newest` does not keep it.
         while stream.references and stream.references[0].end_offset <= stream.log_start_offset:
             del stream.references[0]
             self._note_unused_staging()
@@ -739,7 +740,7 @@ class StateMachine:
         return replace(written[0], count=summary.count)
 
     def _materialize(self, stream: Stream, run: CompactedRun) -> bool:
-        """Materialize the stream's oldest link; return False if the run does not match it."""
+        """Materialize the stream's oldest reference; return False if the run does not match it."""
         reference = SegmentReference(
             run.base_offset, run.end_offset, run.staging_id, run.size_bytes
         )
@@ -753,7 +754,7 @@ class StateMachine:
         self._has_unused_staging = True
 
     def needed_staging_ids(self) -> set[int]:
-        """Return the ids of the staging streams of open transactions, links and pending runs."""
+        """Return the staging stream ids of open transactions, references and pending runs."""
         referenced = {
             reference.staging_id
             for stream in self.streams.values()
@@ -768,7 +769,8 @@ class StateMachine:
     def drop_unused_staging(self) -> None:
         """Queue unused staging streams for removal.
 
-        Call it between commands only: a commit drops its transaction before it creates the links.
+        Call it between commands only: a commit drops its transaction before it creates the
+        references.
         """
         self._has_unused_staging = False
         needed = self.needed_staging_ids() if self.staging_streams else set()

@@ -73,7 +73,7 @@ class Stream:
         self.epochs = Epochs()
         self.segments = Segments()
         self.references: list[SegmentReference] = []
-        """The links that are not yet materialized, by ascending offset."""
+        """The references that are not yet materialized, by ascending offset."""
         self.cleaned_until = 0
         """Offset below which each key has one record, once the pending compactions are done."""
         self.cleanings: list[tuple[int, int]] = []
@@ -213,16 +213,16 @@ class Stream:
 
     @property
     def size_bytes(self) -> int:
-        """Size of all batches, including those that links refer to."""
+        """Size of all batches, including the staged ones that it references."""
         return self.segments.size_bytes + sum(reference.size_bytes for reference in self.references)
 
     @property
     def materialized_until(self) -> int:
-        """Offset below which there is no link."""
+        """Offset below which there is no reference."""
         return self.references[0].base_offset if self.references else self.next_offset
 
     def has_reference_edge(self, offset: int) -> bool:
-        """Return whether a link begins or ends at `offset`."""
+        """Return whether a reference begins or ends at `offset`."""
         return any(
             offset in (reference.base_offset, reference.end_offset) for reference in self.references
         )

@@ -7,7 +7,7 @@ it is built, so the checksum covers everything but itself.
        0     4  crc             CRC-32C of bytes 4 … size
        4     2  magic           "CL"
        6     1  version         1
-       7     1  codec           of the body: 0 none, 1 zstd, 2 lz4, 8 a Kafka batch, 9 a link;
+       7     1  codec           of the body: 0 none, 1 zstd, 2 lz4, 8 a Kafka batch, 9 a reference;
                                 plus 16 if a position table comes first (position_table.py)
        8     4  size            bytes of the whole batch, header included
       12     4  count           records in the body

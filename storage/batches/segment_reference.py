@@ -1,8 +1,8 @@
 """A segment reference: a batch that stands for one segment of a staging stream.
 
 It has no records, a `span` of as many offsets as that segment has, and codec 9. Its body is two
-little-endian u64: the staging stream's id, and the segment's base offset there. A link is alone in
-its own segment, so that the staged batches can replace it like a compacted segment.
+little-endian u64: the staging stream's id, and the segment's base offset there. A reference is
+alone in its own segment, so that the staged batches can replace it like a compacted segment.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ def is_reference(batch: Batch) -> bool:
 
 
 def source_of(reference: Batch) -> tuple[int, int]:
-    """Return the id of the link's staging stream, and the offset of its first record there."""
+    """Return the id of the reference's staging stream, and the offset of its first record there."""
     staging_id, start = _BODY.unpack(reference.body)
     return staging_id, start
 
 
 def rebased_to(reference: Batch, batch: Batch, chain: bytes) -> Batch:
-    """Return a staged batch as if the link's entry had appended it."""
+    """Return a staged batch as if the reference's entry had appended it."""
     return build_batch(
         batch.body,
         count=batch.count,
@@ -49,7 +49,7 @@ def rebased_to(reference: Batch, batch: Batch, chain: bytes) -> Batch:
 
 
 def resolved(reference: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
-    """Yield the staged segment's `batches` at the link's offsets, each with the link's chain.
+    """Yield the staged segment's `batches` at the reference's offsets, each with its chain.
 
     Raises CorruptBatch if they do not fill its span.
     """

@@ -217,9 +217,10 @@ class Log:
         """Return whole batches from the one that holds `offset`; none at the log end.
 
         Returns at least one batch, and more while all together stay within `bytes_max`. The read
-        crosses segments, but enters none that begins at or after `end`, and ends with a link. It
-        reads, and pins in memory, little more than it returns. With `below_start` it may begin at
-        `first_offset`. Raises OffsetOutOfRange, DamagedBatch where a batch is not what was written.
+        crosses segments, but enters none that begins at or after `end`, and ends with a reference.
+        It reads, and pins in memory, little more than it returns. With `below_start` it may begin
+        at `first_offset`. Raises OffsetOutOfRange, DamagedBatch where a batch is not what was
+        written.
         """
         self._check()
         start = self.first_offset if below_start else self.log_start_offset
@@ -354,8 +355,8 @@ class Log:
     def swap(self, new: SealedSegment, *, settles: bool = False) -> None:
         """Replace segments by their compacted one; the old files stay until `remove_trimmed`.
 
-        With `settles` it materializes a link, and cursors stay valid: a link is one batch, so none
-        lies inside.
+        With `settles` it materializes a reference, and cursors stay valid: a reference is one
+        batch, so none lies inside.
         """
         self._check()
         assert new.seam is not None, "only a compacted segment may replace others"

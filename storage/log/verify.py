@@ -52,6 +52,7 @@ def read_verified(
             raise log.distrust(blamed, reason)
         at = VerifyCursor(batch.next_offset, batch.base_offset, log.chain.after(batch), log.swaps)
         if log.chain.is_seam(batch.next_offset):
-            # `behind` has checked this batch against the seam: a broken link is the next one's.
+            # `chain.after` has checked this batch against the seam: a broken link is the next
+            # one's.
             at = at._replace(last_offset=None)
     return at, batches

@@ -74,7 +74,7 @@ class Observations:
     appends: defaultdict[str, list[Append]] = field(default_factory=lambda: defaultdict(list))
     reads: defaultdict[str, list[Read]] = field(default_factory=lambda: defaultdict(list))
     leaders: dict[int, tuple[float, str]] = field(default_factory=dict)
-    """The leader of each term, and when a client first heard of it."""
+    """The leader of each term, and when a client first learned of it."""
     _began: float = field(default_factory=time.monotonic)
 
     def now(self) -> float:

@@ -141,7 +141,7 @@ class Play:
                 if check.function() is False:
                     self._end(Verdict.FAIL, failure_of(check, None))
             except CannotWait:
-                pass  # as for a database that a program has locked: the judge can wait
+                pass  # as for a database that a program has locked: the checker can wait
             except Exception as error:
                 self._end(Verdict.FAIL, failure_of(check, error))
 

@@ -1,7 +1,7 @@
-"""Open transactions of Kafka producers, whose writes (*parts*) are held until the commit.
+"""Open transactions of Kafka producers, whose writes  are held until the commit.
 
-The first part opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
-of all parts, so no reader sees a partial transaction, and an aborted one leaves nothing in a
+The first write opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
+of all writes, so no reader sees a partial transaction, and an aborted one leaves nothing in a
 stream.
 
 A transaction keeps up to `MEMORY_BYTES` here, or less while many are open. Beyond that, the batches
@@ -66,7 +66,7 @@ TRANSACTION_BYTES_MAX = 8 << 20
 STAGING_RECORDS_MAX = 2**31
 """Maximum number of records in a staging stream; a batch counts them in 32 bits."""
 REFUSED_MAX = 1_000
-"""Maximum number of refused parts that a transaction may retry; with more it fails."""
+"""Maximum number of refused writes that a transaction may retry; with more it fails."""
 TIMEOUT_MS = 60_000
 """Transaction timeout of a producer that registered below feature level 6."""
 
@@ -79,8 +79,8 @@ class OpenTransactionTable:
     """The uncommitted writes and offsets of all open Kafka transactions, by producer id.
 
     A producer has at most one open transaction, and `size` is the sum of their sizes in memory.
-    Nothing held here is visible to readers. A transaction with a refused part cannot commit until
-    that part is sent again.
+    Nothing held here is visible to readers. A transaction with a refused write cannot commit until
+    that write is sent again.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class OpenTransactionTable:
             return refusal("kafka_transactions", NEWEST_LEVEL, {}, Throttled)
         return None
 
-    # ---- parts
+    # ---- writes
 
     def hold_batch(self, command: HoldBatch, index: int, term: int, now: int) -> Refused | None:
         """Hold a batch, unless it is a duplicate. `now` is the log time."""
@@ -244,7 +244,7 @@ class OpenTransactionTable:
         return None
 
     def refuse(self, command: RefuseParts, now: int) -> None:
-        """Make the transaction fail unless the parts are sent again; if final, unconditionally."""
+        """Make the transaction fail unless the writes are sent again; if final, unconditionally."""
         holder = command.producer
         state = self._producers.transaction(holder)
         if state is TransactionState.COMMITTED and all(
@@ -263,7 +263,7 @@ class OpenTransactionTable:
             transaction.refused = list(dict.fromkeys((*transaction.refused, *command.parts)))
             if len(transaction.refused) <= REFUSED_MAX:
                 return
-        # It cannot commit, so free its parts. If the error does not fit in memory, it is lost.
+        # It cannot commit, so free its writes. If the error does not fit in memory, it is lost.
         self._producers.mark(holder, TransactionState.OPEN, now)
         self.drop(holder[0])
         size = WRITE_BYTES + len(command.error[1])
@@ -273,7 +273,7 @@ class OpenTransactionTable:
             )
 
     def _was_accepted(self, producer_id: int, write: WriteId) -> bool:
-        """Return whether the part is a batch whose sequence has already been accepted."""
+        """Return whether the write is a batch whose sequence has already been accepted."""
         stream, sequence = self._streams.get(write[0]), write[1]
         if stream is None or not isinstance(sequence, int):
             return False
@@ -336,7 +336,7 @@ class OpenTransactionTable:
         return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
 
     def _clear_refused(self, producer_id: int, writes: set[WriteId]) -> None:
-        """Note that these parts are held now, in case they were refused before."""
+        """Note that these writes are held now, in case they were refused before."""
         transaction = self.by_producer.get(producer_id)
         if transaction is not None and transaction.refused:
             transaction.refused = [write for write in transaction.refused if write not in writes]
@@ -350,7 +350,7 @@ class OpenTransactionTable:
         if isinstance(state, Refused):
             return state
         if command.is_begun and state is not TransactionState.OPEN:
-            self._open(holder, now)  # it has no parts
+            self._open(holder, now)  # it has no writes
         elif command.commits and state is TransactionState.COMMITTED:
             return None  # a retry after a lost response
         transaction = self.drop(holder[0])
@@ -361,7 +361,7 @@ class OpenTransactionTable:
             if refused is None:
                 self._producers[holder[0]].gaps_before = index
             return refused
-        # If it is empty and began under an earlier leader, its parts may never have been logged.
+        # If it is empty and began under an earlier leader, its writes may never have been logged.
         if transaction is None or not (transaction.size or transaction.staged or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if transaction.failure is not None or transaction.refused:
@@ -390,7 +390,7 @@ class OpenTransactionTable:
                 self.drop(transaction.producer_id)
 
     def lose_all(self) -> None:
-        """Drop every open transaction, since this data may lack some of its parts."""
+        """Drop every open transaction, since this data may lack some of its writes."""
         for producer_id in list(self.by_producer):
             self.drop(producer_id)
 

@@ -1,4 +1,4 @@
-"""One open Kafka transaction, and its parts; `open_transactions.py` has the table of them."""
+"""One open Kafka transaction, and its writes; `open_transactions.py` has the table of them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...model.kafka_ids import is_later
 from ..commands import AppendBatch, CommitOffset, Transact, WriteId
 
 WRITE_BYTES = 256
-"""Overhead counted for each part, so that many small ones are bounded too."""
+"""Overhead counted for each write, so that many small ones are bounded too."""
 
 
 class StagedWrites(NamedTuple):
@@ -40,16 +40,16 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
     appends: list[AppendBatch] = []
     commits: list[CommitOffset] = []
     refused: list[WriteId] = []
-    """Parts that were refused and not yet sent again; it cannot commit without them."""
+    """Writes that were refused and not yet sent again; it cannot commit without them."""
     failure: tuple[int, str] | None = None
-    """Kafka's error code and text for a permanently refused part; later parts get it too."""
+    """Kafka's error code and text for a permanently refused write; later writes get it too."""
     staged: dict[str, StagedWrites] = msgspec.field(default_factory=dict, name="asides")
     """The partitions whose batches are in staging streams, by name."""
     staged_bytes: int = msgspec.field(default=0, name="aside_bytes")
 
 
 def overtakes(refused: Iterable[WriteId], stream: str, sequence: int) -> bool:
-    """Return whether an earlier batch of the stream is among the refused parts."""
+    """Return whether an earlier batch of the stream is among the refused writes."""
     firsts = (at for name, at in refused if name == stream and isinstance(at, int))
     return any(is_later(sequence, at) for at in firsts)
 

@@ -7,9 +7,9 @@
 The leader already has the new segment and only swaps it in. All steps are short, rate-limited jobs
 on the streams thread, so that neither reads nor appends wait for them.
 
-Links are materialized in the same way (`materialization.py`). A pass may take hours, so the leader
-alternates between its steps and those of a link. A link that waits for disk space blocks its
-stream's runs, and on the leader new passes.
+Segment references are materialized in the same way (`materialization.py`). A pass may take hours,
+so the leader alternates between its steps and those of a reference. A reference that waits for disk
+space blocks its stream's runs, and on the leader new passes.
 
 A node whose result differs (a bug, or a library that compresses differently), that cannot read its
 input, or whose merge raises, fetches the new segment from another node (`fetched_segment.py`), and
@@ -70,7 +70,7 @@ FIRST_REQUEST = 1 << 32
 
 @dataclass(eq=False)
 class _Draft:
-    """The leader's work on new segments: a compaction pass, or the materialization of a link."""
+    """The leader's work on new segments: a compaction pass, or a reference's materialization."""
 
     work: PassWork | MaterializationWork
     proposed: CompactedRun | None = None
@@ -82,7 +82,7 @@ class _Draft:
 class Compactor:
     """Runs compaction on this node: plans it on the leader, and applies committed runs everywhere.
 
-    It owns the run in progress and, on the leader, the drafts: at most one pass and one link.
+    It owns the run in progress and, on the leader, the drafts: at most one pass and one reference.
     Invariants:
 
     - One step runs at a time, on the streams thread.
@@ -112,10 +112,10 @@ class Compactor:
         self._check_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
         self._drafts: deque[_Draft] = deque()
-        """At most one pass and one link; the one to step next comes first."""
+        """At most one pass and one reference; the one to step next comes first."""
         self._materialize_at = 0.0
         self._materialized_last = 0
-        """Id of the stream whose link this node most recently started to materialize."""
+        """Id of the stream whose reference this node most recently started to materialize."""
         self._failed_at: dict[int, float] = {}
         """Time of the last error in a step of the leader, by stream id."""
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
@@ -126,7 +126,7 @@ class Compactor:
         return any(isinstance(each.work, PassWork) for each in self._drafts)
 
     def no_room(self) -> NoRoom | None:
-        """Return a link whose materialization is waiting for disk space, or None."""
+        """Return a reference whose materialization is waiting for disk space, or None."""
         machine = self._machine
         waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
         references = [
@@ -386,7 +386,7 @@ class Compactor:
     def _due_reference(self, now: float) -> MaterializationWork | None:
         if not self._machine.staging_streams or now < self._materialize_at:
             return None
-        self._materialize_at = now + AGAIN_S  # reset once this link is materialized
+        self._materialize_at = now + AGAIN_S  # reset once this reference is materialized
         plan = due_reference(self._workable(now), self._materialized_last)
         if plan is None or not self._has_room(plan.reference.size_bytes):
             return None

@@ -1,4 +1,4 @@
-"""Materializes links: copies staged batches into a segment that replaces the link.
+"""Materializes segment references: copies the staged batches into a segment that replaces each.
 
 It works like a compaction that keeps every record and decodes none. Everything except
 `due_reference` blocks and runs on the streams thread, one short step at a time.
@@ -24,11 +24,11 @@ STEP_BYTES = 1 << 20
 PACE_FACTOR = 8
 """Copy rate as a multiple of `compaction_bytes_per_s`; it is higher as nothing is decoded."""
 ROOM_FACTOR = 2
-"""Free space needed, as a multiple of the link's size: once for the copy, once for the log."""
+"""Free space needed, as a multiple of the reference's size: once for the copy, once for the log."""
 
 
 class NoRoom(NamedTuple):
-    """A link that waits for space on this node's disk."""
+    """A reference that waits for space on this node's disk."""
 
     stream: str
     needed_bytes: int
@@ -44,9 +44,9 @@ class DueReference(NamedTuple):
 
 
 def due_reference(streams: Iterable[Stream], last_id: int) -> DueReference | None:
-    """Return the oldest link, preferring a stream other than the one tried last.
+    """Return the oldest reference, preferring a stream other than the one tried last.
 
-    That way a link that cannot be materialized does not block those of other streams.
+    That way a reference that cannot be materialized does not block those of other streams.
     """
     due = (
         DueReference(each.name, each.id, each.references[0]) for each in streams if each.references
@@ -57,7 +57,7 @@ def due_reference(streams: Iterable[Stream], last_id: int) -> DueReference | Non
 
 
 class Move:
-    """Writes the segment that replaces one link; used in place of a `Merge`."""
+    """Writes the segment that replaces one reference; used in place of a `Merge`."""
 
     def __init__(self, files: StreamFiles, log: Log, base_offset: int) -> None:
         """Create the segment's temporary files. Raises DamagedBatch, OffsetOutOfRange, OSError."""
@@ -101,7 +101,7 @@ class Move:
 
 
 def run_for(reference: SegmentReference, made: Made) -> CompactedRun:
-    """Return the run that replaces the link with the leader's segment."""
+    """Return the run that replaces the reference with the leader's segment."""
     inputs = [SegmentName(reference.base_offset, 0)]
     return CompactedRun(
         inputs,

@@ -246,7 +246,7 @@ class MaterializationWork:
         self._move: Move | None = None
 
     def step(self) -> Step | None:
-        """Take a step; None if the link is gone, or not written yet. Raises DamagedBatch."""
+        """Take a step; None if the reference is gone, or not written yet. Raises DamagedBatch."""
         log, reference = self._files.log(self.plan.stream_id), self.plan.reference
         if log is None or not log.first_offset <= reference.base_offset < log.log_end_offset:
             return None

@@ -49,7 +49,7 @@ def pass_over(stream: Stream, now_ms: int) -> Pass | None:
     """Return the pass that is due for one stream, if any.
 
     Segments whose newest record is younger than `min.compaction.lag.ms` are excluded, as are those
-    from the first link on. Uncompacted bytes must make up `min.cleanable.dirty.ratio` of the
+    from the first reference on. Uncompacted bytes must make up `min.cleanable.dirty.ratio` of the
     included segments, or be older than `max.compaction.lag.ms`.
     """
     if not policy.compacts(stream.config) or policy.is_immutable(stream.config):

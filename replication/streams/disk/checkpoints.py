@@ -147,7 +147,7 @@ class Persistence:
     # ---- checkpoints
 
     def _maybe_checkpoint(self) -> None:
-        # A staging stream is deleted when its last link is materialized, without a new entry.
+        # A staging stream is deleted when its last reference is materialized, without a new entry.
         has_changed = (
             self._machine.applied_index != self._checkpoint_index or self._machine.backlog.deleted
         )

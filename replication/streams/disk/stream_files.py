@@ -1,6 +1,6 @@
 """The streams' logs on disk. Everything here blocks, and runs on the streams thread.
 
-Only `read` resolves links: its callers get the staged batches, and never a link.
+Only `read` resolves references: its callers get the staged batches, and never a reference.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class StreamFiles:
         return found
 
     def _read_referenced(self, reference: Batch, offset: int, bytes_max: int) -> list[Batch]:
-        """Return the link's staged batches, which are written no later and removed no earlier."""
+        """Return a reference's staged batches: they are written no later, removed no earlier."""
         staging_id, start = source_of(reference)
         with attributed_to_staging(staging_id):
             at, end = start + offset - reference.base_offset, start + reference.span

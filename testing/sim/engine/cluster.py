@@ -26,13 +26,13 @@ class Cluster(World):
             self.network.add(node)
 
     def begin_again(self, checks: Checks | None = None) -> None:
-        """Drop all scheduled steps, and go on with `checks` or new ones. No process may run."""
+        """Drop all scheduled steps, and continue with `checks` or new ones. No process may run."""
         self.scheduler.clear()
         self.checks = checks or Checks(self, self.nodes)
         self.is_healing = False
 
     def copied_checks(self) -> Checks:
-        """Return a copy of the checks, to go on with after a restore of the present data."""
+        """Return a copy of the checks, for use after a restore of the present data."""
         return deepcopy(self.checks, {id(each): each for each in (self, self.nodes)})
 
     def leader(self) -> SimNode | None:

@@ -199,7 +199,7 @@ class Simulation:
     def _restore(self, clients: list[Client]) -> None:
         """Copy one node's disk, work on, lose all machines, and restore a cluster from the copy.
 
-        The clients go on with whatever they remember.
+        The clients continue with their state.
         """
         world, (source, *_) = self._world, self._members()
         assert source.process is not None

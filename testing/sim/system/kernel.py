@@ -192,7 +192,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
 
 
 class Signal:
-    """A condition variable: threads wait on it, and whoever changes the state calls `notify`."""
+    """A condition variable: threads wait on it, and code that changes the state calls `notify`."""
 
     __slots__ = ("_waiting",)
 
@@ -210,7 +210,7 @@ class Signal:
         return bool(is_met() or self.wait(is_met, timeout_s))
 
     def wait(self, look: Callable[[], T], timeout_s: float | None) -> T:
-        """Wait for a change after which `look()` is true, or `timeout_s`; return the last look."""
+        """Wait for a change that makes `look()` true, or `timeout_s`; return its last result."""
         fiber = kernel.fiber()
         deadline = math.inf if timeout_s is None else fiber.process.now() + timeout_s
         while True:

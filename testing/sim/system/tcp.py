@@ -4,7 +4,7 @@
 - A sender is at most `WINDOW_BYTES` ahead of what the other end has read.
 - Packets that cannot arrive are sent again at growing intervals, until `TCP_USER_TIMEOUT`.
 - The kernel of a dead process closes its connections. A machine without power says nothing, and
-  answers with a reset once it is back; keepalive probes notice both.
+  responds with a reset once it is back; keepalive probes notice both.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Like `group_model.py`, which feeds it, it implements the rules in their simplest
 - A commit writes each batch and offset that was accepted since the last end, once and in order,
   whether it was in memory or in a staging stream.
 - No transaction is committed while a part is refused, after its timeout, or after a restore.
-- A node keeps a staging stream until its own files have no link to it.
+- A node keeps a staging stream until its own files have no reference to it.
 """
 
 from __future__ import annotations

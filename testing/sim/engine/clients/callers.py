@@ -107,7 +107,7 @@ class Caller:
         self.later(self.delay(), partial(self._arrive, node, node.life, make, callback))
 
     def create(self, name: str, config: dict[str, int | str | bool], then: Step) -> None:
-        """Create a stream, trying again until that is acknowledged, and go on with `then`."""
+        """Create a stream, retrying until that is acknowledged, and then call `then`."""
 
         def created(outcome: Any) -> None:
             if isinstance(outcome, tuple):

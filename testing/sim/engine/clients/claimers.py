@@ -22,7 +22,7 @@ STREAM = "claims"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
 KEYS = (b"p", b"q")
 PLAIN_SHARE = 0.2
-"""The share of appends without a condition, which take a key from whoever had it."""
+"""The share of appends without a condition, which take a key from its current owner."""
 CLAIM_EVERY_S = 0.2
 
 

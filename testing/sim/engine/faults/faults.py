@@ -272,7 +272,7 @@ class Faults:
         if keeper.process is None or not keeper.process.core.applied_index():
             return  # it may not know of the cluster yet, and then no node would
         if len(self._intact(keeper.process.core.members.newest)) < len(nodes):
-            return  # with fewer voters the keeper could go on, and take in the empty disks
+            return  # with fewer voters the keeper could continue, and admit the empty disks
         others = [node for node in nodes if node is not keeper]
         for node in self._rng.sample(others, self._rng.randint(len(nodes) // 2 + 1, len(others))):
             node.kill(power=True)

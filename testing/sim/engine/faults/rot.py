@@ -92,7 +92,7 @@ class Rot:
         return int(path.split("/")[-2]) in self._staging_ids
 
     def _is_near(self, struck: Struck, path: str, position: int) -> bool:
-        """Like `Struck.is_near`, but materializing a link also moves bytes between streams."""
+        """Like `Struck.is_near`, but materializing a reference also moves bytes between streams."""
         is_moved = any(
             self._is_staging(source) and generation_of(target)
             for source, target in ((path, struck.path), (struck.path, path))

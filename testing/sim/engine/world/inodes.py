@@ -69,7 +69,7 @@ class FileNode:
     def rot(self, position: int, mask: bytes) -> None:
         """XOR durable bytes with `mask`, up to `still_size`.
 
-        This is no write: neither a power loss nor a sync undoes it.
+        This is not a write: neither a power loss nor a sync undoes it.
         """
         end = min(position + len(mask), self.still_size)
         for at, flips in zip(range(position, end), mask, strict=False):
@@ -86,7 +86,7 @@ class FileNode:
             try:
                 self._bytes += room
             except BufferError:
-                # A map keeps the old bytes where they are; whoever grew the file maps it again.
+                # A map keeps the old bytes where they are; the writer that grew the file remaps it.
                 self._bytes = self._bytes + room
 
     def synced_only(self, without: str = "") -> FileNode:
@@ -153,7 +153,7 @@ class FolderNode:
         self._unsynced.clear()
 
     def put_back(self, name: str, node: FileNode | FolderNode) -> None:
-        """Replace the entry `name` durably, behind the back of any process."""
+        """Replace the entry `name` durably, unnoticed by any process."""
         self.names[name] = self._synced[name] = node
         self._unsynced = [change for change in self._unsynced if name not in change]
 

@@ -36,7 +36,7 @@ class Scheduler:
         heappush(self._queue, (self.now + delay_s, self._number, step))
 
     def skip_to(self, when: float) -> bool:
-        """Go on to `when` within the running step; return False if another step is due first."""
+        """Advance to `when` within the running step; return False if another step is due first."""
         if self._queue and self._queue[0][0] <= when:
             return False
         self.now = when
