@@ -66,11 +66,11 @@ class StreamFiles:
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
         """Open the logs up to their checkpointed lengths; a short file is opened for repair.
 
-        Other folders are removed as leftovers, unless `keeps_others` is set because a snapshot is
-        being fetched into them.
+        Other streams' folders are removed as leftovers, unless `keeps_others` is set because a
+        snapshot is being fetched into them. Other programs' files, such as `.DS_Store`, stay.
         """
         known = {self._folder.stream_folder(stream_id) for stream_id in logs}
-        for name in self._files.listdir(self._folder.streams_folder):
+        for name in filter(str.isdecimal, self._files.listdir(self._folder.streams_folder)):
             path = f"{self._folder.streams_folder}/{name}"
             if path not in known and not keeps_others:
                 self._files.remove_folder(path)

@@ -283,7 +283,7 @@ class Verification:
 
     def _stream_files(self) -> Iterator[tuple[str, str]]:
         folder = self._folder
-        for stream in folder.list_inside(folder.streams_folder):
+        for stream in filter(str.isdecimal, folder.list_inside(folder.streams_folder)):
             stream_folder = f"{folder.streams_folder}/{stream}"
             for name in folder.list_inside(stream_folder):
                 yield stream_folder, name

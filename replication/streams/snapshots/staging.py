@@ -298,7 +298,7 @@ def finish_install(files: FileSystem, folder: DataFolder) -> None:
         return
     for path in _pieces(files, folder):
         _install_piece(files, path)
-    for stream in files.listdir(folder.streams_folder):
+    for stream in filter(str.isdecimal, files.listdir(folder.streams_folder)):
         # Also for pieces that an interrupted start has installed already.
         files.sync_folder(f"{folder.streams_folder}/{stream}")
     files.rename(fetched, checkpoint.path_in(folder.path))
@@ -306,7 +306,7 @@ def finish_install(files: FileSystem, folder: DataFolder) -> None:
 
 
 def _pieces(files: FileSystem, folder: DataFolder) -> Iterator[str]:
-    for stream in files.listdir(folder.streams_folder):
+    for stream in filter(str.isdecimal, files.listdir(folder.streams_folder)):
         path = f"{folder.streams_folder}/{stream}"
         for name in files.listdir(path):
             if name.endswith(PIECE_SUFFIX):
