@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -29,6 +31,9 @@ REMIND_S: Final = 60.0
 """Time between two log lines about unusable files, or about a certificate that peers refuse."""
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
+_PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+_MISMATCHES: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+"""OpenSSL's reasons for another certificate's key, of the same or of another algorithm."""
 
 
 class BadCertificate(ValueError):
@@ -224,12 +229,30 @@ class Certificates:
             with plain_file(cert) as cert_file, plain_file(key) as key_file:
                 context.load_cert_chain(cert_file, key_file, passphrase)
         except ssl.SSLError as error:
-            if error.reason == "KEY_VALUES_MISMATCH":
+            if (number := self._number_with_key()) > 1:
+                raise BadCertificate(
+                    f"tls_cert: {cert} is in the wrong order: expected this node's certificate"
+                    f" first, then its issuers, but the key belongs to certificate {number}"
+                ) from error
+            if error.reason in _MISMATCHES:
                 raise BadCertificate(f"tls_key: {key} does not match certificate {cert}") from error
             has_certificate = b"-----BEGIN CERTIFICATE-----" in _read("tls_cert", cert)
             setting, path = ("tls_key", key) if has_certificate else ("tls_cert", cert)
             raise BadCertificate(f"{setting}: {path} is not in PEM format") from error
         return context
+
+    def _number_with_key(self) -> int:
+        """Return which certificate in the file belongs to the key, from 1; 0 if none does."""
+        from tempfile import NamedTemporaryFile  # here, to keep it out of every command's start
+
+        chain = _PEM_CERTIFICATE.findall(_read("tls_cert", self._files.cert))
+        for number, certificate in enumerate(chain, 1):
+            with suppress(OSError), NamedTemporaryFile() as one, plain_file(self._files.key) as key:
+                one.write(certificate)
+                one.flush()
+                ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(one.name, key, b"")
+                return number
+        return 0
 
     def _trust(self, context: ssl.SSLContext) -> None:
         try:

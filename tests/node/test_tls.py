@@ -248,6 +248,12 @@ WRONG: dict[str, tuple[Callable[[Path], object], str]] = {
     "no key": (lambda at: _spoil(at, "n1-key.pem", b"x"), "tls_key: .*n1-key.pem is not in PEM"),
     "no CA": (lambda at: _spoil(at, "ca.pem", b"x"), "tls_ca: .*ca.pem has no certificate"),
     "another key": (_swap_keys, "tls_key: .*n1-key.pem does not match certificate .*n1.pem"),
+    "wrong order": (
+        lambda at: _spoil(
+            at, "n1.pem", (at / "ca.pem").read_bytes() + (at / "n1.pem").read_bytes()
+        ),
+        "tls_cert: .*n1.pem is in the wrong order: .* certificate 2",
+    ),
     "another node": (_swap_both, "tls_cert: .*n1.pem is for n2, but this is n1"),
     "another CA": (_change_ca, "tls_cert: .*n1.pem would be refused: "),
     "another host": (
