@@ -76,6 +76,11 @@ class NodeProcess:
 
 def check_ports(places: Sequence[NodePlace]) -> None:
     """Raise click.ClickException that names the first port in use and its option."""
+    if shared := {each.http_port for each in places} & {each.raft_port for each in places}:
+        raise click.ClickException(
+            f"port {min(shared)} would serve both HTTP and Raft: expected --http-port and"
+            f" --raft-port to be at least {len(places)} apart"
+        )
     for place in places:
         for kind, port in (("http", place.http_port), ("raft", place.raft_port)):
             with socket.socket() as probe:

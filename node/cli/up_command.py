@@ -8,7 +8,7 @@ import os
 import shlex
 import signal
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from time import monotonic
 
@@ -73,7 +73,8 @@ async def up(
 
     Prints the URLs and, once all nodes are ready, one JSON line with "ready": true, then the
     bootstrap servers for Kafka clients. If some nodes cannot become ready while the others are
-    serving, prints the reasons in a line with "ready": false.
+    serving, prints the reasons in a line with "ready": false. If nodes exit so that the cluster
+    cannot start, prints such a line too, and exits with 1.
     """
     if os.environ.get("CUTE_TLS_CERT"):
         raise click.UsageError("CUTE_TLS_CERT is set, but `cute up` does not support TLS")
@@ -165,7 +166,13 @@ async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_js
     The code is 0 if all nodes exited cleanly after a stop request.
     """
     places = [node.place for node in nodes]
-    ready = asyncio.create_task(_print_ready(nodes, as_json=as_json))
+
+    def stop() -> None:
+        stopping.set()
+        for node in nodes:
+            node.signal(signal.SIGTERM)
+
+    ready = asyncio.create_task(_print_ready(nodes, stop, as_json=as_json))
     try:
         ends = [asyncio.create_task(_tell_end(node, places, stopping)) for node in nodes]
         are_well = await asyncio.gather(*ends)
@@ -194,9 +201,15 @@ async def _tell_end(
     return False
 
 
-async def _print_ready(nodes: Sequence[NodeProcess], *, as_json: bool) -> None:
-    """Print the JSON line once all nodes are ready; earlier, with reasons, if some are stuck."""
+async def _print_ready(
+    nodes: Sequence[NodeProcess], stop: Callable[[], None], *, as_json: bool
+) -> None:
+    """Print the JSON line once all nodes are ready; earlier, with reasons, if some are stuck.
+
+    Stops the remaining nodes if they cannot elect a leader without those that have exited.
+    """
     served_since: float | None = None
+    hopeful_at = monotonic()
     while True:
         found = await readiness_of(nodes)
         if found.leader is not None and not found.waiting:
@@ -206,6 +219,15 @@ async def _print_ready(nodes: Sequence[NodeProcess], *, as_json: bool) -> None:
                 print(f"Kafka's clients: bootstrap.servers={addresses}", flush=True)
             return
         now = monotonic()
+        alive = sum(node.is_alive for node in nodes)
+        is_blocked = alive < len(nodes) and (found.is_stuck or 2 * alive <= len(nodes))
+        if found.leader is not None or not is_blocked:
+            hopeful_at = now
+        elif now - hopeful_at > STUCK_S:
+            _print_state(nodes, found)
+            click.echo("cute: the cluster cannot start without the nodes that exited", err=True)
+            stop()
+            return
         if found.leader is None or not found.is_stuck:
             served_since = None
         elif served_since is None:
