@@ -12,7 +12,7 @@ import click
 import msgspec
 import xxhash
 
-from cute_logger.client import AsyncClient, IdempotencyConflict, Record
+from cute_logger.client import AsyncClient, IdempotencyConflict, Record, UnknownIdempotencyKey
 from cute_logger.client.protocol.wire import MalformedAnswer, record_from
 from cute_logger.client.record import record_of
 from cute_logger.common.moments import is_doubtful, moment_text, parse_moment
@@ -35,7 +35,11 @@ class NoRecord(ValueError):
 class Importing:
     """An import. A line that names a partition goes to the target's partition of that number."""
 
-    def __init__(self, client: AsyncClient, stream: str, count_more: Counter) -> None:
+    def __init__(
+        self, client: AsyncClient, stream: str, count_more: Counter, *, is_again: bool = False
+    ) -> None:
+        """With `is_again`, start over if an earlier import's first record has been removed."""
+        self._is_again = is_again
         self._client = client
         self._stream = stream
         self._count_more = count_more
@@ -48,13 +52,18 @@ class Importing:
 
     @property
     def count(self) -> int:
-        """Count of records that are in the stream."""
+        """Count of records that this or an earlier import appended."""
         return sum(target.count for target in self._targets.values())
 
     @property
     def repeated(self) -> int:
-        """Count of records that an earlier import appended."""
-        return sum(target.repeated for target in self._targets.values())
+        """Count of records that an earlier import appended, and that the stream still has."""
+        return sum(target.repeated for target in self._targets.values()) - self.removed
+
+    @property
+    def removed(self) -> int:
+        """Count of records that an earlier import appended, and that were removed since."""
+        return sum(target.removed for target in self._targets.values())
 
     @contextmanager
     def accounted(self) -> Iterator[None]:
@@ -82,7 +91,7 @@ class Importing:
         record, said, source = record_in(line)
         name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
-            self._targets[name] = _Target(self._client, name, self._count_more)
+            self._targets[name] = _Target(self._client, name, self._count_more, self._is_again)
         target = self._targets[name]
         self._held_bytes -= target.size
         await target.add(record, said, len(line))
@@ -126,11 +135,18 @@ class _Target:
     Each batch's idempotency key is a digest of the partition's lines up to its first record. So a
     rerun finds each batch again, even if it ends earlier or later this time: a batch ends when the
     input pauses or ends.
+
+    An import that starts over, because the earlier one's records were removed, adds that one's
+    first offset to its keys. So it can be resumed in turn.
     """
 
-    def __init__(self, client: AsyncClient, stream: str, count_more: Counter) -> None:
+    def __init__(
+        self, client: AsyncClient, stream: str, count_more: Counter, is_again: bool
+    ) -> None:
         self.count = 0
         self.repeated = 0
+        self.removed = 0
+        """Count of the `repeated` records that the stream no longer has."""
         self.size = 0
         """Bytes of the lines that are not sent yet."""
         self._client = client
@@ -142,6 +158,11 @@ class _Target:
         self._batch: list[Record | bytes | str] = []
         self._ahead = range(0)
         """Offsets that an earlier import appended beyond the last record matched so far."""
+        self._is_again = is_again
+        self._suffix = ""
+        """End of the keys of an import that started over."""
+        self._kept_from: int | None = None
+        """Offset below which earlier imports' records are removed; None until one is met."""
 
     async def add(self, record: Record, said: bytes, size: int) -> None:
         """Add a record whose line has `size` bytes; `said` is that line as `record_in` gives it."""
@@ -163,37 +184,78 @@ class _Target:
 
     async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
         known = await self._alike(batch, self._ahead)
+        self._count_repeated(self._ahead[:known])
         self._ahead = self._ahead[known:] if known == len(batch) else range(0)
         batch, keys = batch[known:], keys[known:]
-        self.repeated += known
-        key = keys[0] if keys else ""
+        key = keys[0] + self._suffix if keys else ""
         while batch:
             try:
-                receipt = await self._client.produce(self._stream, batch, idempotency_key=key)
+                there = await self._client.produce(self._stream, batch, idempotency_key=key)
             except IdempotencyConflict:
-                there = await self._client.idempotency_receipt(self._stream, key)
-                offsets = range(there.first_offset, there.first_offset + there.count)
-                known = await self._alike(batch, offsets)
-                if known < min(len(batch), len(offsets)):  # another import had the same prefix
-                    key += f"-{keys[-1]}"
-                    continue
-                self._ahead = offsets[known:]
-                self.repeated += known
-                batch, keys = batch[known:], keys[known:]
-                key = keys[0] if keys else ""
+                there, is_same = await self._client.idempotency_receipt(self._stream, key), False
             else:
-                self.repeated += len(batch) if receipt.duplicate else 0
-                return
+                if not there.duplicate:
+                    return
+                is_same = True
+            if self._kept_from is None and await self._starts_over(key, there.first_offset):
+                key = keys[0] + self._suffix
+                continue
+            offsets = range(there.first_offset, there.first_offset + there.count)
+            known = len(batch) if is_same else await self._alike(batch, offsets)
+            if known < min(len(batch), len(offsets)):  # another import had the same prefix
+                key += f"-{keys[-1]}"
+                continue
+            self._count_repeated(offsets[:known])
+            self._ahead = offsets[known:]
+            batch, keys = batch[known:], keys[known:]
+            key = keys[0] + self._suffix if keys else ""
+
+    async def _starts_over(self, key: str, first: int) -> bool:
+        """Choose the keys, once `key` was found at offset `first`; return whether they change.
+
+        Records that are appended again would follow newer ones, so without `is_again` an import
+        starts over only in an empty stream.
+        """
+        info = await self._client.stream(self._stream)
+        is_empty = info.log_start_offset == info.high_watermark
+        # Compaction removes only records that newer ones replace.
+        is_compacted = "compact" in str(info.config.get("cleanup.policy"))
+        self._kept_from = 0 if is_compacted and not is_empty else info.log_start_offset
+        while first < info.log_start_offset and not self.count:
+            suffix = f"-after-{first}"
+            try:
+                first = (
+                    await self._client.idempotency_receipt(self._stream, key + suffix)
+                ).first_offset
+            except UnknownIdempotencyKey:
+                if is_empty or self._is_again:
+                    self._suffix = suffix
+                    told = f"an earlier import into {self._stream} was removed; importing again"
+                    click.echo(f"cute: {told}", err=True)
+                break
+            self._suffix = suffix
+        return bool(self._suffix)
+
+    def _count_repeated(self, offsets: range) -> None:
+        self.repeated += len(offsets)
+        self.removed += len(offsets) - len(self._kept(offsets))
+
+    def _kept(self, offsets: range) -> range:
+        return range(max(offsets.start, self._kept_from or 0), offsets.stop)
 
     async def _alike(self, batch: list[Record | bytes | str], offsets: range) -> int:
-        """Return how many leading records of `batch` equal the stream's records at `offsets`."""
-        wanted, known = batch[: len(offsets)], 0
-        if not wanted:
-            return 0
-        pages = self._client.read_pages(self._stream, offsets[0], offsets[0] + len(wanted))
-        async for page in pages:
+        """Return how many leading records of `batch` equal the stream's records at `offsets`.
+
+        Removed records cannot be compared, and count as equal.
+        """
+        offsets = offsets[: len(batch)]
+        kept = self._kept(offsets)
+        known = len(offsets) - len(kept)
+        if not kept:
+            return known
+        async for page in self._client.read_pages(self._stream, kept.start, kept.stop):
             for record in page.records:
-                if _content(record) != _content(wanted[known]):
+                if _content(record) != _content(batch[known]):
                     return known
                 known += 1
         return known

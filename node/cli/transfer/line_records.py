@@ -41,6 +41,8 @@ class LineRecords:
         """Whether empty lines become records, and the first is still to be reported."""
         self._count = 0
         self._keyless = 0
+        self._blank = 0
+        """Count of blank lines skipped with a separator."""
 
     def of(self, lines: list[bytes]) -> list[Record | bytes | str]:
         if not self._is_raw:
@@ -57,6 +59,8 @@ class LineRecords:
         """Report what can be counted only at the end."""
         if self._keyless > 1:
             _say(f"{self._keyless} lines had no separator: their records have no key")
+        if self._blank:
+            _say(f"skipped {self._blank} blank line{'s' if self._blank > 1 else ''}")
 
     def _as_text(self, lines: list[bytes]) -> list[bytes]:
         if self._is_windows is None:
@@ -100,6 +104,8 @@ class LineRecords:
                 if self._keyless == 1:
                     _say(f"line {self._count} has no separator: its record has no key")
                 records.append(line)
+            else:
+                self._blank += 1
         return records
 
 

@@ -70,15 +70,24 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
 @click.argument("stream")
 @click.argument("file", type=LocalPath(exists=True, dir_okay=False, allow_dash=True), default="-")
 @rows_option
+@click.option(
+    "is_again",
+    "--again",
+    is_flag=True,
+    help="Append all records again if the beginning of an earlier import has been removed.",
+)
 @server_option
 @json_option
 @on_loop
-async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_json: bool) -> None:
+async def import_(
+    stream: str, file: str, is_rows: bool, is_again: bool, server: str | None, as_json: bool
+) -> None:
     """Append the records in FILE (or stdin), in the format of `cute export`, to STREAM.
 
     Records keep their key, value, headers and timestamp, and get new offsets. To resume an
     interrupted import, run the same command again: records already imported are skipped, as long as
-    the stream retains their idempotency keys (dedupe.window.ms, one day by default).
+    the stream retains their idempotency keys (dedupe.window.ms, one day by default). If a trim or
+    retention has removed some of them since, the exit code is 1; an empty stream gets them again.
 
     A line that names a partition goes to the partition of STREAM with the same number.
     """
@@ -89,7 +98,8 @@ async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_
             rows_of(descriptor) if is_rows else nullcontext(descriptor) as source,
             progress("imported") as count_more,
         ):
-            importing, numbers = Importing(client, stream, count_more), count(1)
+            importing = Importing(client, stream, count_more, is_again=is_again)
+            numbers = count(1)
             found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
             async with aclosing(found) as lines:
                 with importing.accounted():
@@ -100,11 +110,18 @@ async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_
                         if not some:
                             await importing.send()
                     await importing.send()
+    removed = importing.removed
     if as_json:
         told = {"count": importing.count, "repeated": importing.repeated}
-        print_json({"stream": stream, **told})
+        print_json({"stream": stream, **told, **({"removed": removed} if removed else {})})
     else:
         print(f"{importing.count} records, {importing.repeated} of them were in already")
+    if removed:
+        raise click.ClickException(
+            f"{removed} of the records are not in {stream}: they were imported earlier, and a trim"
+            " or retention has removed them. Use --again to append all records after the"
+            " existing ones"
+        )
 
 
 async def _add(

@@ -32,6 +32,10 @@ _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
 _HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
 _FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
 """Excel's line in front of the column names, which names the separator."""
+_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
+_LITERAL: Final = re.compile(
+    r"true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
+)
 _BETWEEN: Final = re.compile(r"[ \t\r\n]*")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
 _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
@@ -100,7 +104,21 @@ def _save(source: int, saved: IO[bytes]) -> str:
 def _rows(text: IO[str]) -> Iterator[str]:
     beginning = text.read(CHUNK_BYTES).lstrip()
     text.seek(0)
-    return _values(text) if beginning.startswith(("{", "[")) else _csv_rows(text)
+    return _values(text) if _is_json(beginning) else _csv_rows(text)
+
+
+def _is_json(beginning: str) -> bool:
+    """Return whether the input is JSON values, not CSV.
+
+    A string that more lines follow is the quoted name of a single column.
+    """
+    if beginning.startswith(("{", "[")):
+        return True
+    first, _, rest = beginning.partition("\n")
+    if first.startswith('"'):
+        return not rest.strip() and bool(_STRING.fullmatch(first.strip()))
+    words = first.split()
+    return bool(words) and all(map(_LITERAL.fullmatch, words)) and "\t" not in first
 
 
 def _values(text: IO[str]) -> Iterator[str]:
@@ -142,6 +160,7 @@ def _csv_rows(text: IO[str]) -> Iterator[str]:
         text.seek(0)
     csv.field_size_limit(LINE_BYTES_MAX)
     rows = csv.reader(text, delimiter=separator, strict=True)
+    count = empty = 0
     try:
         heading = next(rows, [])
         names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
@@ -152,6 +171,15 @@ def _csv_rows(text: IO[str]) -> Iterator[str]:
                 told = f"the row that ends in line {rows.line_num} has {len(row)} fields"
                 raise click.ClickException(f"{told}, but the header has {len(names)}")
             if any(row):  # Excel saves rows that were once used as `;;;`
+                count += 1
                 yield json.dumps(dict(zip(names, row, strict=False)), ensure_ascii=False)
+            elif row or len(names) == 1:
+                empty += 1
     except csv.Error as error:
         raise click.ClickException(f"line {rows.line_num} is not valid CSV: {error}") from error
+    if len(names) == 1 and count:
+        click.echo(f"cute: read as CSV with the one column {names[0]!r:.100}", err=True)
+    if names and not count:
+        click.echo(f"cute: no rows: the input is only the CSV header {names!r:.100}", err=True)
+    if empty:
+        click.echo(f"cute: skipped {empty} empty row{'s' if empty > 1 else ''}", err=True)
