@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
+from math import ceil
 from typing import Final
 
 from .units import parse_span_ms, plain, shown
@@ -106,12 +107,18 @@ def due_header(headers: Mapping[str, object]) -> str | None:
 def due_ms(text: object) -> int:
     """Return the ms since the epoch of a time that is stored as text. Raises ValueError.
 
-    Only ms and ISO 8601 with a zone are accepted: a relative time would move with every read.
+    Only ms and ISO 8601 with a zone are accepted: a relative time would move with every read. An
+    empty text is 0. A fraction is rounded up; as `time.time()` writes it, it counts seconds.
     """
     if not isinstance(text, str):
         raise ValueError(f"expected a string, got {text!r}")
-    if re.fullmatch("[0-9]{1,19}", text, re.ASCII):
+    if not text.strip():
+        return 0
+    if re.fullmatch("-?[0-9]{1,19}", text, re.ASCII):
         ms = int(text)
+    elif re.fullmatch(r"-?[0-9]{1,19}\.[0-9]{0,30}", text, re.ASCII):
+        number = float(text)
+        ms = ceil(number * 1000 if looks_like_seconds(int(number)) else number)
     elif (moment := _iso(plain(text), text, f"{_ISO} or ms since the epoch")).tzinfo is not None:
         ms = to_ms(moment)
     else:

@@ -87,6 +87,13 @@ def parse_span_ms(text: str) -> int:
     return duration_ms
 
 
+def parse_period_ms(text: str) -> int:
+    """Like `parse_span_ms`, but a whole number of a minute or more needs no unit: it is ms."""
+    if re.fullmatch("[0-9]{1,19}", plain(text)) and int(plain(text)) >= DURATIONS["min"]:
+        return parse_duration_ms(text)
+    return parse_span_ms(text)
+
+
 def parse_count(text: str) -> int:
     """Return a plain whole number; raises ValueError with the expected format."""
     if not re.fullmatch("-?[0-9]{1,19}", plain(text), re.ASCII):

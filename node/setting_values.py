@@ -41,12 +41,15 @@ def parse_text(value: object) -> str:
 _ELSEWHERE: Final = re.compile(r"[\w.@+-]+:[/\\]|\\\\|[\w.+-]+@[\w.-]+:")
 """The start of a remote or Windows path: s3:/bucket, nas:/backups, C:\\backups, \\\\nas\\backups,
 me@nas:backups."""
+_CLOCK_COLON: Final = re.compile(r"(?<=[0-9]):(?=[0-5][0-9](?![0-9]))")
+"""A colon in a time of day, as in backup-2026-01-31T12:00:00+01:00; it does not end a host name."""
 
 
 def parse_path(value: object) -> str:
     """Return a local path with `~` expanded. Raises ValueError for one that looks remote."""
     path = os.path.expanduser(parse_text(value))
-    if _ELSEWHERE.match(path) or (re.match(r"[\w.-]+:", path) and not os.path.exists(path)):
+    name = _CLOCK_COLON.sub("", path)
+    if _ELSEWHERE.match(name) or (re.match(r"[\w.-]+:", name) and not os.path.exists(path)):
         raise ValueError(f"{path} is not a local path; for a relative path, write ./{path}")
     if path.startswith("~/") or path == "~":
         raise ValueError(f"{path}: this user has no home folder")

@@ -105,8 +105,10 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
                     " or use NoMatch.any"
                 )
             return "no_match", {"any": packed_items([{name: eq}]), "after": after}
-        shape = {"index": name, "eq": eq, "after": after}
-        return "no_match", shape | ({"type": "text"} if is_mistakable(condition.eq) else {})
+        if is_mistakable(condition.eq):  # the text, and on a `value:` index the literal it spells
+            either = [[{"index": name, "eq": eq, "type": each}] for each in ("text", "auto")]
+            return "no_match", {"any": either, "after": after}
+        return "no_match", {"index": name, "eq": eq, "after": after}
     if isinstance(condition, NoMatchAny):
         after = checked_after(condition.after)
         return "no_match", {"any": packed_items(condition.items), "after": after}

@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 
 from ...common.moments import looks_like_seconds, moment_ms, parse_place
+from ...common.partitions import only_in_first
 from ..arguments import (
     checked_choice,
     checked_count,
@@ -22,7 +23,7 @@ from ..arguments import (
 )
 from ..errors import BeyondHighWatermark, OffsetTrimmed, Refused, Unavailable, UnknownKey
 from ..iterators import ResumablePages, each_record
-from ..models.streams import Page, page_from
+from ..models.streams import Page, page_from, stream_info_from
 from ..protocol import wire
 from ..record import Record
 from ..signatures import takes_as
@@ -251,7 +252,8 @@ class ReadCalls(Calls):
         """Return the newest record of a key, at or below offset `as_of` if that is given.
 
         A btree index on `key` makes this fast. Raises UnknownKey, also if that record is a
-        tombstone; UnknownStream, OffsetTrimmed.
+        tombstone; UnknownStream, OffsetTrimmed. On a topic with partitions it searches one of
+        them: `partition` says which one Kafka's clients use for a key.
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
@@ -281,7 +283,12 @@ class ReadCalls(Calls):
         ) as found:
             newest = await anext(found, None)
         if newest is None or newest.value is None:
-            raise UnknownKey("the key was deleted" if newest else "no record has this key")
+            detail = "the key was deleted" if newest else "no record has this key"
+            call = Call("GET", wire.path_of("v1", "streams", stream), query=self._freshness())
+            info = await self._caller.call(call, self._attempts(timeout), stream_info_from)
+            if names := list(info.partitions):
+                raise UnknownKey(f"{detail} {only_in_first(names)}", facts={"partitions": names})
+            raise UnknownKey(detail)
         return newest
 
     async def offset_at(

@@ -10,6 +10,7 @@ from ..errors import StreamExists, UnknownStream
 from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
 from ..partitions import partition_of
 from ..protocol import wire
+from ..record import utf8
 from ..transport.call import Call
 from ..transport.retry import Attempts
 from .base import Calls
@@ -69,7 +70,7 @@ class StreamCalls(Calls):
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
         names = (await self.stream(stream, timeout=timeout)).partitions or [stream]
-        return names[partition_of(key.encode() if isinstance(key, str) else key, len(names))]
+        return names[partition_of(utf8("key", key) if isinstance(key, str) else key, len(names))]
 
     async def alter_stream(
         self,

@@ -37,6 +37,8 @@ _SCALAR = re.compile(
 """A JSON number, boolean or null. A decoder would reject huge numbers, and fail on deep arrays."""
 TYPES_LEVEL = 6
 """Lowest feature level at which all nodes accept the `type` of a term."""
+CONDITION_LISTS_LEVEL = 5
+"""Lowest feature level at which all nodes accept several conditions of one kind."""
 
 
 class TypedTerm(str):
@@ -68,16 +70,19 @@ class TermCalls(Calls):
     async def _worded(
         self, stream: str, only_if: Condition | Sequence[Condition], timeout: float | None
     ) -> Sequence[Condition]:
-        """Return the conditions, with terms quoted where an older node would mistake their type."""
-        listed = only_if if isinstance(only_if, Sequence) else [only_if]
-        worded = list(listed)
-        for at, each in enumerate(listed):
-            if not isinstance(each, NoMatch) or not is_mistakable(each.eq):
+        """Return the conditions, with terms that spell a JSON literal in an older node's form."""
+        worded: list[Condition] = []
+        for each in only_if if isinstance(only_if, Sequence) else [only_if]:
+            if not (
+                isinstance(each, NoMatch) and is_mistakable(each.eq)
+            ) or await self._takes_types(timeout):
+                worded.append(each)
                 continue
-            if await self._takes_types(timeout):
-                break
-            is_json = await self._holds_json(stream, each.index, timeout)
-            worded[at] = replace(each, eq=TypedTerm(_quoted(each.eq) if is_json else each.eq))
+            terms = [each.eq]
+            if await self._holds_json(stream, each.index, timeout):
+                takes_both = self._caller.session.feature_level >= CONDITION_LISTS_LEVEL
+                terms = [_quoted(each.eq), *(terms if takes_both else ())]
+            worded += [replace(each, eq=TypedTerm(term)) for term in terms]
         return worded
 
     async def _check_stream_ids(

@@ -34,8 +34,9 @@ class NoMatch:
     """A condition of an append: searching the secondary index `index` for `eq` finds no record
     after offset `after`; with -1, none at all.
 
-    As in a search, a str matches text and an int matches a number. On a `value:` index a str that
-    is a JSON string, such as '"ann"', loses its quotes: pass `json.dumps(text)` for users' input.
+    An int matches a number, and a str matches text. On a `value:` index a str that spells a JSON
+    literal, such as "4711", matches that literal too, and a JSON string such as '"ann"' loses its
+    quotes: `json.dumps(text)` matches exactly that text.
 
     On a topic with partitions, -1 covers all of them only in an append to the topic's own name
     without a `stream_id`. Any other condition covers only the partition that is appended to.

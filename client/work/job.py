@@ -9,6 +9,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
+from ...common.dead_letters import ERROR_CHARS_MAX
 from ..errors import LeaseLost
 from ..record import Record
 from ..uptime import uptime_s
@@ -20,8 +21,6 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 LONGEST_PAUSE_S = 300
-ERROR_CHARS_MAX = 500
-"""Maximum length of the error text that a dead letter keeps."""
 
 
 class Job:

@@ -16,7 +16,7 @@ from ...client.api.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
 from .global_order.log import index_at
-from .output import print_json, print_result, print_table
+from .output import can_ask, print_json, print_result, print_table
 from .positions import Position, PositionType, span_ms
 
 if TYPE_CHECKING:
@@ -199,7 +199,7 @@ async def _remove(
     """Remove the matching groups and print the count; groups with consumers are kept."""
     found = [each for each in await client.groups() if fnmatchcase(each.name, pattern)]
     names = [each.name for each in found if idle_ms is None or _is_idle(each, idle_ms)]
-    if names and not is_sure and sys.stdin.isatty():
+    if names and not is_sure and can_ask():
         some = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
         click.confirm(f"Remove {len(names):,} groups ({some})?", abort=True, err=True)
     left, deleted, kept = iter(names), list[str](), list[str]()

@@ -99,6 +99,11 @@ class Timestamp(int):
     """A time in ms since the Unix epoch: a number for programs, a date for people."""
 
 
+def can_ask() -> bool:
+    """Return whether a person would see a question on stderr, and could answer it."""
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
 def print_json(value: object) -> None:
     print(json.dumps(value, ensure_ascii=False), flush=True)
 

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from ...common.moments import Local, looks_like_seconds, moment_text, parse_place
-from ...common.units import DURATIONS, parse_size, parse_span_ms
+from ...common.units import DURATIONS, parse_period_ms, parse_size, parse_span_ms
 from ..setting_values import parse_path
 
 _OFFSET = re.compile("-?[0-9]{1,12}", re.ASCII)
@@ -107,9 +107,9 @@ class Amount(click.ParamType[Any]):
 
 
 def span_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | None:
-    """Parse an option's duration, which needs a unit; a callback for click."""
+    """Parse an option's duration, which needs a unit below a minute; a callback for click."""
     try:
-        return None if value is None else parse_span_ms(value)
+        return None if value is None else parse_period_ms(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
 

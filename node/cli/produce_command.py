@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import shlex
@@ -25,6 +26,15 @@ from .transfer.rows import rows_of, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
+_FILE_NAME = re.compile(
+    r"""/ | \.\w{1,5}$                              # a folder, or a short extension
+    | ^\S*(?: \.[^\W\d][\w-]*~?                     # one word: any extension,
+            | [*\\]\S* | \[\S+\]\S* | \?\S+ | [\W\d_]\?  # or a pattern, but not "why?"
+          )$""",
+    re.VERBOSE,
+)
+_DATA_FILE = re.compile(r"\w\.(?:[ct]sv|(?:nd)?jsonl?|txt|log|gz|zst|parquet|avro|xml)$", re.I)
+"""A word that is a file name even among other words, as in an unquoted `sales report.csv`."""
 
 
 @dataclass(slots=True)
@@ -108,6 +118,13 @@ class Tally:
 @click.argument("file", type=LocalPath(dir_okay=False, allow_dash=True), default="-")
 @click.argument("words", metavar="| TEXT...", nargs=-1)
 @click.option(
+    "values",
+    "--value",
+    metavar="TEXT",
+    multiple=True,
+    help="Append TEXT as one record, whatever it looks like; can be repeated.",
+)
+@click.option(
     "--key-sep",
     metavar="SEP",
     help="Split each line into key and value at the first SEP, such as '\\t'; skip empty lines.",
@@ -149,6 +166,7 @@ async def produce(
     stream: str,
     file: str,
     words: tuple[str, ...],
+    values: tuple[str, ...],
     key_sep: str | None,
     is_raw: bool,
     is_rows: bool,
@@ -163,7 +181,8 @@ async def produce(
     as_json: bool,
 ) -> None:
     """Append each line of FILE (or stdin) to STREAM. A line can contain any byte except newline.
-    Arguments that do not name a file are the TEXT of one record.
+    Other arguments are the TEXT of one record, unless they look like a file name or a pattern.
+    Scripts should pass text with --value.
 
     Input can be gzipped or UTF-16, and can have a byte-order mark or Windows line ends. These are
     decoded or removed, with a note on stderr; --raw keeps every byte.
@@ -181,23 +200,24 @@ async def produce(
             raise click.UsageError("--key-field and --time-field cannot be used with --key-sep")
         fields = Fields(key_field, time_field, is_rows=is_rows)
     check = None if fields is None else fields.record_of
-    text = text_of(file, words)
+    if values and (file != "-" or words or is_rows):
+        raise click.UsageError("--value cannot be used with FILE, TEXT or --rows")
+    text = None if values else text_of(file, words, is_rows=is_rows)
+    texts = values if text is None else (text,)
     separator = None if key_sep is None else separator_of(key_sep)
-    records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows)
+    records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows or bool(values))
     tally = Tally(stream)
     async with connected(server) as client:
         with (
-            opened("-" if text else file) as descriptor,
+            nullcontext(-1) if texts else opened(file) as descriptor,
             rows_of(descriptor, check)
-            if is_rows and not text
+            if is_rows and not texts
             else nullcontext(descriptor) as source,
             progress("produced") as count_more,
         ):
             try:
                 found = (
-                    lines_of(source, is_raw=is_raw, forms=records.forms)
-                    if text is None
-                    else _said(text)
+                    _given(texts) if texts else lines_of(source, is_raw=is_raw, forms=records.forms)
                 )
                 async with aclosing(found) as lines:
                     if is_atomic:
@@ -226,33 +246,41 @@ async def produce(
         raise tally.failure
 
 
-def text_of(file: str, words: Sequence[str]) -> str | None:
+def text_of(file: str, words: Sequence[str], *, is_rows: bool = False) -> str | None:
     """Return the arguments as the text of one record; None if they name a file or stdin.
 
     Notes the interpretation on stderr. Raises click.UsageError if the arguments are ambiguous.
     """
-    if not words and (file == "-" or os.path.exists(file)):
+    if not words and (file == "-" or os.path.lexists(file)):
         if file == "-" and sys.stdin.isatty():
             click.echo("cute: type one record per line; press Ctrl-D to finish", err=True)
         return None
-    if named := [word for word in (file, *words) if os.path.exists(word)]:
+    given = (file, *words)
+    if named := [word for word in given if os.path.exists(word)]:
         raise click.UsageError(
             f"{named[0]} is a file, but there are other arguments; use: cat FILES | cute produce"
             " STREAM"
         )
-    text = " ".join((file, *words))
-    if not words and re.search(r"/|\.\w{1,5}$", file):
+    text = " ".join(given)
+    is_file = is_rows or all(map(_FILE_NAME.search, given)) or any(map(_DATA_FILE.search, given))
+    if is_file and not _is_json_document(text):
         raise click.UsageError(
-            f"no such file: {file!r}; to send it as a record: echo {shlex.quote(text)} | cute"
-            " produce"
-            " STREAM"
+            f"no such file: {text!r}; to send it as a record: cute produce STREAM --value"
+            f" {shlex.quote(text)}"
         )
     click.echo(f"cute: not a file name, so sending it as one record: {text}", err=True)
     return text
 
 
-async def _said(text: str) -> AsyncGenerator[list[bytes], None]:
-    yield [os.fsencode(text)]
+def _is_json_document(text: str) -> bool:
+    try:
+        return isinstance(json.loads(text), dict | list)
+    except (ValueError, RecursionError):
+        return False
+
+
+async def _given(texts: Sequence[str]) -> AsyncGenerator[list[bytes], None]:
+    yield [*map(os.fsencode, texts)]
 
 
 async def _append_each(

@@ -13,7 +13,16 @@ from ...client.arguments import checked_patterns
 from ...common.units import about_duration
 from ...replication.model.patterns import Patterns
 from .connect import json_option, on_loop, reaching, server_option, stream_names
-from .output import Size, Span, Timestamp, print_facts, print_json, print_result, print_table
+from .output import (
+    Size,
+    Span,
+    Timestamp,
+    can_ask,
+    print_facts,
+    print_json,
+    print_result,
+    print_table,
+)
 
 if TYPE_CHECKING:
     from ...client import StreamInfo
@@ -151,7 +160,7 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
 async def rm(name: str, is_sure: bool, server: str | None, as_json: bool) -> None:
     """Delete the stream NAME with all its records."""
     async with reaching(StreamCalls, server) as client:
-        if not is_sure and sys.stdin.isatty():
+        if not is_sure and can_ask():
             click.confirm(f"Permanently delete {await _whole(client, name)}?", abort=True, err=True)
         await client.delete_stream(name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)

@@ -12,7 +12,7 @@ import click
 from ...client.api.tokens import TokenCalls
 from ...client.errors import CuteError
 from ...common.moments import moment_text
-from ...common.units import parse_size, parse_span_ms
+from ...common.units import parse_period_ms, parse_size
 from .connect import FIRST_CONTACT_S, client_of, json_option, on_loop, reaching, server_option
 from .output import print_json, print_result, print_table
 
@@ -66,7 +66,7 @@ async def create(
 ) -> None:
     """Create the token NAME and print it. It is shown only once."""
     try:
-        expires_in_ms = parse_span_ms(expires) if expires else None
+        expires_in_ms = parse_period_ms(expires) if expires else None
         bytes_max = parse_size(bytes_per_s) if bytes_per_s else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error

@@ -52,8 +52,9 @@ TABLE: Final[Mapping[str, Row]] = {
     "unknown_key": Row(
         404,
         "No record has this key",
-        "The key is absent, or its newest record is a tombstone at the offset `deleted_at`.",
-        ("deleted_at",),
+        "The key is absent, or its newest record is a tombstone at the offset `deleted_at`. Of a"
+        " topic's `partitions`, only the first was searched.",
+        ("deleted_at", "partitions"),
     ),
     "unknown_index": Row(
         404,

@@ -14,7 +14,7 @@ from typing import Final, TextIO
 
 import click
 
-from ...common.units import duration_text, parse_span_ms
+from ...common.units import duration_text, parse_period_ms
 from ...node.cli.connect import ca_option, connected, json_option, token_option
 from ...node.cli.output import print_json
 from ...node.setting_values import Number
@@ -24,7 +24,7 @@ from .faults import FAULTS
 from .page import VIOLATIONS_SHOWN, operations_text, page_of, violations_text
 from .workload import workload_of
 
-PERIOD_MS: Final = Number(1_000, 3_600_000, parse_span_ms, duration_text)
+PERIOD_MS: Final = Number(1_000, 3_600_000, parse_period_ms, duration_text)
 """A drill's length: at most an hour, since all responses are kept in memory."""
 _FAULTS = "\n".join(f"  {name:18}{fault.summary}" for name, fault in FAULTS.items())
 

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 
 import click
 
-from ...common.units import duration_text, parse_span_ms
+from ...common.units import duration_text, parse_period_ms
 from ...node.cli.output import print_json, print_table
 from ...node.setting_values import Number
 from .app_seeds import play_seeds, report
@@ -26,7 +26,7 @@ PROGRESS_SEEDS = 500
 WHOLE = "whole"
 WHOLE_SCENARIO = os.path.join(os.path.dirname(__file__), "workload", "whole.py")
 PERIOD = "15s"
-PERIOD_MS = Number(1_000, 3_600_000, parse_span_ms, duration_text)
+PERIOD_MS = Number(1_000, 3_600_000, parse_period_ms, duration_text)
 _FAULTS = "\n".join(f"  {name:18}{summary}" for name, summary in FAULTS.items())
 
 

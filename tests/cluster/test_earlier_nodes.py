@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, Record, TxAppend, TxCommit
+from cute_logger import Client, ConditionFailed, NoMatch, Record, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 
@@ -50,6 +50,14 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
         assert log.create_token("t", "read", bytes_per_s=1000)
         assert [(each.bytes_per_s, each.requests_per_s) for each in log.tokens()] == [(1000, None)]
     assert log.trim("s", 1) == 1
+
+    log.create_stream("orders")
+    log.create_index("orders", "id", "value:/id")
+    log.produce("orders", ['{"id": "7"}', '{"id": 8}'])
+    for taken in ("7",) if build == LEVEL_1 else ("7", "8"):
+        with pytest.raises(ConditionFailed):
+            log.produce("orders", "{}", only_if=NoMatch("id", taken, -1))
+    log.produce("orders", "{}", only_if=NoMatch("id", "9", -1))
 
     # These nodes do not filter by time, so the client does.
     log.create_stream("timed")

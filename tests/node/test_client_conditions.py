@@ -49,7 +49,8 @@ async def test_condition_distinguishes_text_from_numbers(node, user: str | int) 
         await log.produce("users", [json.dumps({"name": other}) for other in others])
         record = Record(json.dumps({"name": taken}).encode(), key=str(taken).encode())
         nobody = NoMatch("by-name", user, -1)
-        await log.produce("users", record, only_if=nobody)
+        exact = NoMatch("by-name", json.dumps(taken), -1) if isinstance(taken, str) else nobody
+        await log.produce("users", record, only_if=exact)
         with pytest.raises(ConditionFailed):
             await log.produce("users", record, only_if=nobody)
         with pytest.raises(ConditionFailed):

@@ -345,7 +345,7 @@ async def test_the_time_of_a_job_may_be_spelled_like_other_headers(node) -> None
         assert "yesterday" not in problem["detail"]
 
 
-NO_TIMES = ("whenever", "", "1769860800", "1769860800000000", "2026-01-31T12:00:00", "-10m")
+NO_TIMES = ("whenever", "1,5", "1769860800", "1769860800000000", "2026-01-31T12:00:00", "-10m")
 
 
 async def test_job_with_an_invalid_time_is_refused(node) -> None:

@@ -10,7 +10,7 @@ import logging
 import pytest
 from kafka.partitioner.default import murmur2
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, UnknownKey
 from cute_logger.client.partitions import partition_of, told
 from cute_logger.node.stream_settings import complete_stream_config
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -61,9 +61,8 @@ async def test_commands_read_all_partitions(clicks) -> None:
 async def test_deletion_prompt_covers_all_partitions(
     clicks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers = io.StringIO("n\n")
-    answers.isatty = lambda: True  # type: ignore[method-assign]
-    monkeypatch.setattr("sys.stdin", answers)
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    monkeypatch.setattr("cute_logger.node.cli.streams_command.can_ask", lambda: True)
     asked = await cute_here("stream", "rm", "clicks", "--server", clicks.config.http_url)
     assert "Permanently delete clicks with 3 partitions and 6 records?" in asked.stderr
     assert (await clicks.read("clicks"))["high_watermark"] == 2
@@ -178,3 +177,20 @@ async def test_negative_offset_is_reported_as_per_partition(clicks) -> None:
     assert (await cute_here("read", "clicks@1", "--from", "-1", *server)).stderr == ""
     before = await cute_here("read", "clicks", "--until", "1", *server)
     assert before.stdout.decode().splitlines() == [f"{name} a" for name in NAMES]
+
+
+@pytest.mark.parametrize("key", ["c7", "c" * 20_000], ids=["short", "long"])
+async def test_get_names_the_partitions_that_it_did_not_search(clicks, key: str) -> None:
+    async with AsyncClient(clicks.config.http_url) as log:
+        await log.produce("clicks@2", "here", key=key)
+        with pytest.raises(UnknownKey, match="not searched: clicks@1 to clicks@2") as raised:
+            await log.get("clicks", key)
+        assert raised.value.facts["partitions"] == list(NAMES)
+        with pytest.raises(UnknownKey, match=r"no record has this key$"):
+            await log.get("clicks@1", key)
+
+
+async def test_partition_refuses_a_key_with_a_lone_surrogate(clicks) -> None:
+    async with AsyncClient(clicks.config.http_url) as log:
+        with pytest.raises(ValueError, match=r"key: .* cannot be encoded as UTF-8"):
+            await log.partition("clicks", "\udcff")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -15,6 +14,7 @@ from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.model.partitions import whole_of
 from cute_logger.replication.raft.members import Config
 
+from ..output import can_ask
 from .catalog import BadBackup, load, names_in, owner_of, state_of, time_text
 from .location import BackupLocation
 
@@ -65,7 +65,7 @@ def one_owner(location: BackupLocation) -> str:
         return next(iter(names))
     choices = "\n".join(f"  {owner}  {_summary(location, found)}" for owner, found in names.items())
     told = f"{location.url} has backups of {len(names)} clusters:\n{choices}"
-    if not sys.stdin.isatty():
+    if not can_ask():
         raise click.UsageError(f"{told}\nChoose one with --cluster-id ID")
     click.echo(told, err=True)
     wanted: str = click.prompt("Id or id prefix of the cluster to restore", err=True)

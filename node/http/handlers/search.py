@@ -12,6 +12,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.common.moments import END_MS
+from cute_logger.common.partitions import only_in_first
 from cute_logger.replication.api.decoder import headers_weight
 from cute_logger.replication.api.indexes import SearchResult
 from cute_logger.replication.errors import UnknownIndex, UnknownKey
@@ -23,6 +24,7 @@ from cute_logger.storage.indexes.values import TermType
 
 from ...requests.admission.context import Context
 from ...requests.names import checked_index
+from ...requests.problems import Problem
 from ...requests.queries import Count, StreamQuery
 from ...requests.reads.freshness import before_refusing, check_lag, with_stream
 from ...requests.reads.pages import R, TextRecord, checked_ms
@@ -251,12 +253,18 @@ async def get_newest(request: Request, query: KeyQuery) -> web.Response:
         await before_refusing(context)
     replica = context.live_replica()
     try:
-        record = await replica.indexes.newest(name, key, as_of)
-    except UnknownKey:
-        if query.consistency != "local" or replica.status.is_leader:
+        try:
+            record = await replica.indexes.newest(name, key, as_of)
+        except UnknownKey:
+            if query.consistency != "local" or replica.status.is_leader:
+                raise
+            await before_refusing(context)
+            record = await replica.indexes.newest(name, key, as_of)
+    except UnknownKey as error:
+        if (names := partitions_of(request, name)) is UNSET:
             raise
-        await before_refusing(context)
-        record = await replica.indexes.newest(name, key, as_of)
+        detail = f"{error.detail} {only_in_first(names)}"
+        raise Problem(error.code, detail, partitions=names, **error.facts) from error
     check_lag(query, replica.status.lag_ms)
     (shown,) = await records_for_response(request, [record])
     return await deliver_records(request, shown, 0, size=_size_of([record]), may_refuse=False)

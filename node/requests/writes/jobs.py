@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from cute_logger.common.dead_letters import ERROR_CHARS_MAX
 from cute_logger.common.headers import from_stored, mapping_of, pairs_of, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
@@ -55,7 +56,6 @@ STREAM_ID: Final = "cute-stream-id"
 record itself. The id distinguishes the record's stream from a later one of the same name."""
 NOTICE_KEY_MAX: Final = 1_000
 """Longest key that a notice takes over from its record, in bytes."""
-ERROR_CHARS_MAX: Final = 500
 AGAIN_MS: Final = 60_000
 """Delay before the next try for a record that cannot become a dead letter."""
 _MARKING: Final = 4

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Any
 
@@ -21,7 +22,16 @@ from cute_logger.client import (
 
 from ..model import Partition, Row, require, short
 from ..run import Run, operation
-from .indexes import NULL, indexed_partition, items_of, matches, some_query, some_value, term_of
+from .indexes import (
+    NULL,
+    TEXT,
+    indexed_partition,
+    items_of,
+    matches,
+    some_query,
+    some_value,
+    term_of,
+)
 
 REFUSALS = (ConditionFailed, OffsetTrimmed, BeyondHighWatermark, InvalidRequest)
 REPLACED = (UnknownStream, UnknownIndex, SessionLost)
@@ -122,6 +132,10 @@ async def append_if_no_match(run: Run) -> None:
     value = some_value(run, partition, on)
     if on != "key" and value[0] != NULL and run.random.random() < 0.5:
         query, condition = [[(name, [value])]], NoMatch(name, term_of(value, on), after)
+        if on.startswith("value:") and value[0] != TEXT and run.random.random() < 0.5:
+            spelled = json.dumps(condition.eq)  # conflicts with the literal and with this string
+            query = [[(name, [value, (TEXT, spelled.encode())])]]
+            condition = NoMatch(name, spelled, after)
     else:
         query = some_query(run, partition)
         condition = NoMatch.any(*items_of(query, partition), after=after)

@@ -1,0 +1,6 @@
+"""Limits of dead letters that workers and nodes share."""
+
+from typing import Final
+
+ERROR_CHARS_MAX: Final = 500
+"""Maximum length of the error text that a dead letter keeps."""
