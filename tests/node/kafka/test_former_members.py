@@ -13,7 +13,7 @@ from cute_logger.node.kafka.groups import group
 from cute_logger.replication.engine.forced_recovery import force
 from support.kafka import DEADLINE_S, kafka, one
 
-from .test_other_histories import while_away
+from .test_replaced_topics import while_away
 from .test_transactions import OUTSIDER, PLACE, UNKNOWN_MEMBER
 
 

@@ -26,7 +26,7 @@ CASES = [
     for version in range(message.oldest, message.newest + 1)
 ]
 SHARED_CASES = [case for case in CASES if "ConsumerGroupHeartbeat" not in case.id]
-"""kafka-python lacks that one; `test_rosters.py` has librdkafka send it and read the answer."""
+"""kafka-python lacks it; `test_group_metadata.py` has librdkafka send it and read the answer."""
 
 
 def theirs(name: str) -> Any:

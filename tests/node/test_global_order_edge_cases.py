@@ -14,8 +14,8 @@ from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.model.patterns import Patterns
 from cute_logger.replication.streams.global_order import order
 
-from .test_one_order import COMPACTED, compact, log, node, page, values  # noqa: F401
-from .test_one_order_open import follow_log
+from .test_global_order import COMPACTED, compact, log, node, page, values  # noqa: F401
+from .test_global_order_consumers import follow_log
 
 
 async def test_descending_page_continues_below_its_cursor_after_compaction(node, log):

@@ -36,7 +36,7 @@ from support.applied import lower
 from support.group_feed import GroupFeed, saved
 from support.guards import ManualJobs, watch_of
 
-from .test_held import LARGE, TIMEOUT_MS, Till
+from .test_open_transactions import LARGE, TIMEOUT_MS, Till
 
 COUNT = len(LARGE)
 
