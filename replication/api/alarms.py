@@ -25,6 +25,7 @@ CLOCK_OFF_MS = 1_000
 @dataclass(frozen=True, slots=True)
 class Alert:
     event: str
+    """Text of the log line. It identifies the alert, so it must not change while that lasts."""
     runbook: str
     facts: dict[str, object]
     node: str | None = None
@@ -73,9 +74,8 @@ def alerts(status: ClusterStatus) -> Iterator[Alert]:
         yield Alert("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
         return
     for name, cluster_id in status.other_clusters.items():
-        yield Alert(
-            "a node belongs to another cluster", "two-clusters", {"cluster": cluster_id}, name
-        )
+        event = f"a node belongs to another cluster: {name}"
+        yield Alert(event, "two-clusters", {"cluster": cluster_id}, name)
     nodes = {node.id: node for node in status.nodes}
     me, leader = nodes.get(status.node), nodes.get(status.leader or "")
     if leader is None and status.waits_for:
@@ -87,7 +87,8 @@ def alerts(status: ClusterStatus) -> Iterator[Alert]:
         yield Alert("no leader", "no-leader", facts)
     for node in status.nodes:
         if not node.connected:
-            yield Alert("a node is unreachable", "peer-down", {"address": node.raft}, node.id)
+            event = f"a node is unreachable: {node.id}"
+            yield Alert(event, "peer-down", {"address": node.raft}, node.id)
     if me is not None:
         yield from _node_alerts(status, me, leader)
     for limit in status.limits if status.leader == status.node else ():
@@ -103,11 +104,11 @@ def _disk_alerts(node: str, no_room: NoRoom | None) -> Iterator[Alert]:
         "needed_bytes": no_room.needed_bytes,
         "free_bytes": no_room.free_bytes,
     }
-    yield Alert("a large transaction is waiting for disk space", "disk-short", facts, node)
+    event = f"a large transaction is waiting for disk space: stream {no_room.stream!r}"
+    yield Alert(event, "disk-short", facts, node)
     if no_room.holds_up_apply:
-        yield Alert(
-            "applying entries is paused until disk space is freed", "disk-short", facts, node
-        )
+        event = f"applying entries is paused until disk space is freed: stream {no_room.stream!r}"
+        yield Alert(event, "disk-short", facts, node)
 
 
 def _node_alerts(

@@ -155,8 +155,9 @@ async def test_a_page_that_is_damaged_on_disk_is_refused_and_logged(
 
     await node.refused("GET", RECORDS, "not_ready")
 
-    (warning,) = (
-        line for line in caplog.records if line.getMessage() == "damaged batch not repaired yet"
+    (warning,) = (line for line in caplog.records if "not repaired yet" in line.getMessage())
+    assert warning.getMessage() == (
+        f"damaged batch not repaired yet in stream 'orders' at offset 0: {warning.reason}"
     )
     assert warning.path == str(store)
     assert node.context.responses.taken == 0

@@ -52,7 +52,7 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
 @pytest.mark.parametrize(
     ("status", "event", "runbook"),
     [
-        (replace(WELL, nodes=[N1, N2, LOST]), "a node is unreachable", "peer-down"),
+        (replace(WELL, nodes=[N1, N2, LOST]), "a node is unreachable: n3", "peer-down"),
         (ALONE, "no leader", "no-leader"),
         (replace(ALONE, cluster_id=None), "the cluster is waiting to bootstrap", "first-start"),
         (

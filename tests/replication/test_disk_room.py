@@ -155,8 +155,8 @@ BUSY = Limits(
 )
 LINK_BYTES = 200_000
 """The size of a large transaction, and the room of a disk that cannot settle it."""
-WAITS = "a large transaction is waiting for disk space"
-STANDS = "applying entries is paused until disk space is freed"
+WAITS = "a large transaction is waiting for disk space: stream 's'"
+STANDS = "applying entries is paused until disk space is freed: stream 's'"
 
 
 async def with_link(

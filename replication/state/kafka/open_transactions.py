@@ -365,7 +365,7 @@ class OpenTransactionTable:
         if transaction is None or not (transaction.size or transaction.staged or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if transaction.failure is not None or transaction.refused:
-            detail = "a part of it was refused, and did not come again"
+            detail = "one of its writes was refused and not retried"
             return TransactionEnded(detail, state=state.name)
         at = command.timestamp
         summaries = [each.summary for each in transaction.staged.values()]

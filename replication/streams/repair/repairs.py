@@ -55,6 +55,7 @@ class PendingRepair:
     """The damage at one offset of one stream."""
 
     stream_id: int
+    stream_name: str
     damage: DamagedBatch
     repaired_bytes: int = 0
     failures: int = 0
@@ -71,6 +72,10 @@ class PendingRepair:
     def generation(self) -> int:
         """Generation of the damaged segment, which compaction may have replaced by now."""
         return generation_of(self.damage.path)
+
+    @property
+    def location(self) -> str:
+        return f"stream {self.stream_name!r} at offset {self.damage.offset}"
 
     def facts(self) -> dict[str, object]:
         damage = self.damage
@@ -125,9 +130,12 @@ class Repairs:
     def _note(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
         pending = self._pending.get((stream_id, damage.offset))
         if pending is None and len(self._pending) < PENDING_MAX:
-            pending = PendingRepair(stream_id, damage)
+            names = (s.name for s in self._machine.with_staging_streams() if s.id == stream_id)
+            pending = PendingRepair(stream_id, next(names, f"#{stream_id}"), damage)
             self._pending[pending.key] = pending
-            logger.warning("damaged batch", extra=pending.facts())
+            logger.warning(
+                "damaged batch in %s: %s", pending.location, damage.reason, extra=pending.facts()
+            )
         return pending
 
     def is_damaged(self, stream_id: int, offset: int) -> bool:
@@ -207,7 +215,8 @@ class Repairs:
                 self._repaired(pending, repaired)
                 return
             facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
-            logger.warning("rejected a peer's copy of a damaged batch", extra=facts)
+            text = "rejected %s's copy of a damaged batch in %s: %s"
+            logger.warning(text, peer, pending.location, repaired.refused, extra=facts)
             pending.copies[peer] = UNFIT
         self._defer(pending)
 
@@ -253,7 +262,8 @@ class Repairs:
         self._pending.setdefault(pending.key, pending)
 
     def _end(self, pending: PendingRepair, event: str) -> None:
-        logger.info(event, extra={**pending.facts(), "bytes": pending.repaired_bytes})
+        facts = {**pending.facts(), "bytes": pending.repaired_bytes}
+        logger.info("%s: %s", event, pending.location, extra=facts)
         del self._pending[pending.key]
         self._notify(pending, True)
 
@@ -264,7 +274,8 @@ class Repairs:
         pending.again_at = clock.now() + pause_s
         if pending.failures == 1:
             facts = {**pending.facts(), "again_in_s": pause_s, "copies": pending.copies}
-            logger.warning("damaged batch not repaired yet", extra=facts)
+            text = "damaged batch not repaired yet in %s: %s"
+            logger.warning(text, pending.location, pending.damage.reason, extra=facts)
         self._notify(pending, False)
 
     def _notify(self, pending: PendingRepair, is_repaired: bool) -> None:
