@@ -139,11 +139,24 @@ groups:
           runbook: docs/runbooks/majority-gone.md
 
       - alert: CuteTwoClusters
-        expr: max(cute_fenced{job="cute"}) > 0 or max(cute_other_cluster_nodes{job="cute"}) > 0
+        expr: >-
+          max(cute_fenced{job="cute"}) > 0 or max(cute_other_cluster_nodes{job="cute"}) > 0
+          or count(count by (cluster) (cute_node_info{job="cute", cluster!=""})) > 1
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: Nodes of a replaced or other cluster are running. They may have records that no other node has.
+          runbook: docs/runbooks/two-clusters.md
+
+      - alert: CuteSplitBrain
+        expr: >-
+          count(count by (cluster) (
+            cute_node_info{job="cute", cluster!=""} and on (instance) cute_ready{job="cute"} == 1
+          )) > 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: Two clusters have a leader, and both accept appends at the same offsets. Stop one of them.
           runbook: docs/runbooks/two-clusters.md
 
       - alert: CuteGroupLag

@@ -65,9 +65,8 @@ def stamp(
 ) -> None:
     """Add the headers that identify the responding node and its progress.
 
-    A forwarded response keeps its own. An unauthenticated client learns only the node's id and,
-    from a fenced node (which cannot check tokens), the cluster to use instead. Further headers
-    forbid framing, type sniffing and caching: a cached response would be stale.
+    A forwarded response keeps its own. An unauthenticated client learns only the node's id.
+    Further headers forbid framing, type sniffing and caching: a cached response would be stale.
     """
     headers = response.headers
     headers.setdefault("Cache-Control", "no-store")
@@ -75,7 +74,7 @@ def stamp(
     headers["X-Frame-Options"] = "DENY"
     headers["Cute-Request-Id"] = request_id
     replica = context.replica if is_known else None
-    if cluster_id := replica.status.clients_cluster_id if replica else context.fenced_by:
+    if replica is not None and (cluster_id := replica.status.clients_cluster_id):
         headers["Cute-Cluster"] = cluster_id
     if "Cute-Node" in headers:
         return
@@ -92,6 +91,12 @@ def add_headers(request: Request, response: web.StreamResponse) -> None:
     if isinstance(response, web.Response) and isinstance(response.body, bytes):
         caller.charge(len(response.body))
     stamp(context, response, request.id, is_known=caller is not STRANGER)
+    if caller is STRANGER and context.replica is not None:
+        # A fenced node cannot check tokens. A client that knows the cluster's id was authenticated
+        # before, and leaves only once this node responds with another id.
+        successor = context.replica.status.successor_for(request.headers.get("Cute-Cluster"))
+        if successor is not None:
+            response.headers["Cute-Cluster"] = successor
     if stream is not None and context.replica is not None and caller is not STRANGER:
         count = context.replica.reads.partition_count(stream)
         if count > 1:

@@ -58,6 +58,18 @@ class Status:
         return fence.new_cluster_id if fence is not None else None
 
     @property
+    def is_fenced(self) -> bool:
+        """True once this node knows that its cluster was replaced, even before that is durable."""
+        return self._core.members.fenced_by is not None
+
+    def successor_for(self, cluster_id: str | None) -> str | None:
+        """Return `fenced_by` if `cluster_id` names this cluster, its successor or a predecessor."""
+        if self.fenced_by is None or cluster_id is None:
+            return None
+        earlier = (each.old_cluster_id for each in self._core.members.newest.successions)
+        return self.fenced_by if cluster_id in (self.cluster_id, self.fenced_by, *earlier) else None
+
+    @property
     def clients_cluster_id(self) -> str | None:
         """Id of the cluster that clients belong to. A fenced node names its successor: a client
         stays with its cluster as long as any node responds with that id.
@@ -181,6 +193,11 @@ class Status:
         """Time at which the newest backup was recorded, ms since the epoch; None if none."""
         stream = self._engine.machine.streams.get(BACKUPS)
         return stream.last_timestamp if stream is not None else None
+
+    def newest_record_at(self) -> int | None:
+        """Return the time of the newest append applied here, ms since the epoch; None if none."""
+        times = (stream.last_timestamp for stream in self._engine.machine.streams.values())
+        return max(filter(None, times), default=None)
 
     def _oldest_record_at(self) -> int | None:
         """Return the oldest append time in the first streams only: this runs every second."""

@@ -147,3 +147,16 @@ def test_fenced_node_raises_an_alert(tmp_path: Path) -> None:
     for metric in ("cute_fenced", "cute_other_cluster_nodes"):
         name = f'{metric}{{instance="n1", job="cute"}}'
         check_raised(tmp_path, {"CuteTwoClusters"}, well | {name: 0.0}, well | {name: 1.0})
+
+
+async def test_two_clusters_that_cannot_reach_each_other_raise_alerts(
+    start_node: Callable[..., Any], tmp_path: Path
+) -> None:
+    nodes = [await start_node(data=str(tmp_path / name)) for name in ("old", "new")]
+    for node in nodes:
+        await node.create("s")
+    both = await scrape_all({str(n): node.config.http_url for n, node in enumerate(nodes)})
+    alerts = {"CuteFoundedAnew", "CuteTwoClusters"}
+    check_history(tmp_path, alerts | {"CuteSplitBrain"}, Phase(5, both))
+    leaderless = {'cute_ready{instance="0", job="cute"}': 0.0}
+    check_history(tmp_path, alerts, Phase(5, both | leaderless))

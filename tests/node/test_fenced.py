@@ -9,6 +9,7 @@ import pytest
 
 from cute_logger.node.http import forward, request
 from cute_logger.node.requests.reads import freshness
+from cute_logger.replication.errors import NotReady
 from cute_logger.storage.folder.node_mark import Succession
 
 from .conftest import DEADLINE_S, leading, node_config, serving
@@ -53,3 +54,31 @@ async def test_unauthenticated_request_does_not_wait_for_startup(
         async with asyncio.timeout(DEADLINE_S / 2):
             await node.call("GET", "/livez", status=200)
             await node.refused("GET", RECORDS, "unauthenticated")
+
+
+async def test_fenced_node_names_its_successor_only_to_former_clients(
+    tmp_path: Path, root_file: str
+) -> None:
+    async with leading(node_config(tmp_path, root_token_file=root_file)) as node:
+        await node.until(lambda: node.replica.status.cluster().cluster_id is not None)
+        members, new = node.replica._engine.core.members, "5ec2e7" * 5
+        old = str(members.cluster_id)
+        members.fenced_by = Succession(old, new, "n2", "disk", 1, 1)
+        await node.until(lambda: node.replica.status.fenced_by is not None)
+
+        async def response_to(path: str, headers: dict[str, str]) -> str:
+            async with node.http.get(node.url(path), headers=headers) as response:
+                return f"{dict(response.headers)} {await response.text()}"
+
+        made_up = {"Authorization": "Bearer made-up"}
+        for path in (RECORDS, "/v1/cluster", "/metrics", "/readyz", "/livez", "/nothing"):
+            for headers in ({}, made_up, made_up | {"Cute-Cluster": "a guess"}):
+                text = await response_to(path, headers)
+                assert not [secret for secret in (old, new, "data of n2") if secret in text]
+        for headers in (ROOT, made_up | {"Cute-Cluster": old}):
+            assert f"'Cute-Cluster': '{new}'" in await response_to(RECORDS, headers)
+        # Frames and Kafka send the text of this error.
+        with pytest.raises(
+            NotReady, match=r"^this node is fenced and accepts only the root token$"
+        ):
+            await freshness.caller_of(node.context, "made-up")

@@ -358,3 +358,15 @@ async def test_expensive_metrics_are_cached(node, monkeypatch) -> None:
     monkeypatch.setattr(node.replica.status, "vitals", slow)
     assert [node.context.vitals() for _ in range(3)] == counted * 3
     assert len(counted) == 1
+
+
+async def test_newest_record_time_survives_a_restart(node) -> None:
+    name = "cute_newest_record_timestamp_seconds"
+    for stream in ("old", "orders"):
+        await node.create(stream)
+    assert (await scrape(node)).get(name) is None
+    for stream in ("old", "orders"):
+        await node.append(stream, "a")
+    (record,) = (await node.read("orders"))["records"]
+    await node.restart()
+    assert (await scrape(node)).value(name) == pytest.approx(record["timestamp"] / 1000, abs=1e-4)

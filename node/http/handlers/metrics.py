@@ -218,9 +218,17 @@ def _raft(replica: Replica, status: ClusterStatus) -> Iterator[Metric]:
     yield _gauge(
         "cute_lag_seconds",
         "Time since the last contact with a leader, or since startup if there was none. Above the"
-        " election timeout, the node is cut off from the leader.",
+        " election timeout, the node is cut off from the leader. It does not measure missing data.",
         replica.status.lag_ms / 1000,
     )
+    if (newest_at := replica.status.newest_record_at()) is not None:
+        yield _gauge(
+            "cute_newest_record_timestamp_seconds",
+            "Unix time of the newest append that this node has applied. A failover to this node"
+            " keeps all appends up to then. After a crash it may be too early, until there is a"
+            " leader.",
+            newest_at / 1000,
+        )
 
 
 def _log(vitals: Vitals) -> Iterator[Metric]:

@@ -12,6 +12,7 @@ from msgspec import UnsetType
 from cute_logger.replication.errors import (
     NoLeader,
     NotCaughtUp,
+    NotReady,
     StreamReplaced,
     TooStale,
     UnknownStream,
@@ -28,6 +29,7 @@ T = TypeVar("T")
 LEVEL_TIMEOUT_S: Final = 5.0
 """Maximum wait for a Raft index or a read barrier before a read is refused."""
 
+_ONLY_ROOT: Final = "this node is fenced and accepts only the root token"
 _SECOND_CHECK_S: Final = 1.0
 _START_S: Final = 1.0
 """Maximum wait of a request at a node that has not caught up since it started."""
@@ -75,7 +77,18 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
         if secret is not None:
             await started(context)
         elif context.fenced_by:
-            raise Problem("unauthenticated", "this node is fenced and accepts only the root token")
+            raise Problem("unauthenticated", _ONLY_ROOT)
+    try:
+        return await _look_up(context, secret)
+    except (NotReady, NoLeader):
+        if context.live_replica().status.is_fenced:
+            # The usual text names the new cluster. Not 401: the token may be valid there.
+            raise NotReady(_ONLY_ROOT) from None
+        raise
+
+
+async def _look_up(context: Context, secret: str | None) -> Caller:
+    access = context.access
     try:
         return access.caller(secret)
     except Problem as problem:
