@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import suppress
 from dataclasses import asdict
 from time import monotonic
 from typing import Final
@@ -12,11 +11,14 @@ from typing import Final
 import click
 
 from ...client.api.cluster import ClusterCalls
-from ...client.errors import ClusterUnreachable, CuteError, NoLeader, Unavailable
+from ...client.errors import ClusterUnreachable, NoLeader, Unavailable
 from ...client.models.cluster import ClusterInfo, NodeInfo
-from .connect import client_of, json_option, on_loop, reaching, server_option, urls_of
+from ..setting_values import parse_cluster
+from .connect import json_option, on_loop, reaching, server_option, urls_of
+from .failback import fail_back
 from .health.findings import Survey, other_clusters
 from .health.quorum import Answer, may_stop
+from .health.views import only_cluster, views_at
 from .output import Size, Span, in_words, print_json, print_result, print_table
 from .positions import seconds_type
 
@@ -45,7 +47,10 @@ FINE, ATTENTION, DOWN = 0, 1, 2
 
 @click.group(epilog="Example: cute cluster status")
 def cluster() -> None:
-    """Show the cluster's status; manage its members and leadership."""
+    """Show the cluster's status; manage its members and leadership.
+
+    Commands that change members or leadership refuse if the addresses lead to two clusters.
+    """
 
 
 @cluster.command(epilog="Example: cute cluster status --json")
@@ -62,8 +67,7 @@ async def status(server: str | None, as_json: bool) -> None:
         info = await client.cluster()
     heard = {node.http for node in info.nodes if node.connected}
     rest = [url for url in urls_of(server) if url not in heard]
-    views = zip(rest, await asyncio.gather(*map(_view_at, rest)), strict=True)
-    survey = Survey({url: view for url, view in views if view is not None} | {"": info}, {})
+    survey = Survey(await views_at(rest, ANSWER_S) | {"": info}, {})
     best = survey.best()
     if info.cluster_id in best.replaces or (info.fenced_by and not best.fenced_by):
         info = best
@@ -74,19 +78,6 @@ async def status(server: str | None, as_json: bool) -> None:
             click.echo(warning, err=True)
     else:
         _print_status(info, warnings)
-
-
-class _OneNode(ClusterCalls):
-    async def view(self) -> ClusterInfo | None:
-        """Ask once, without retries, so that a node that is down delays nothing."""
-        with suppress(ConnectionError, CuteError):
-            return await self._caller.cluster_at(self._caller.urls[0], ANSWER_S)
-        return None
-
-
-async def _view_at(url: str) -> ClusterInfo | None:
-    async with client_of(_OneNode, url) as client:
-        return await client.view()
 
 
 _without_option = click.option(
@@ -136,7 +127,7 @@ async def found(without: tuple[str, ...], server: str | None, as_json: bool) -> 
 @on_loop
 async def transfer(node: str | None, server: str | None, as_json: bool) -> None:
     """Transfer leadership to NODE, or to the best follower."""
-    async with reaching(ClusterCalls, server) as client:
+    async with only_cluster(server) as client:
         leader = await client.transfer_leadership(node)
     print_result({"leader": leader}, f"{leader} leads", as_json=as_json)
 
@@ -167,9 +158,45 @@ async def add(
 
     Start the node first, with --join. A voter counts towards the majority once it has caught up.
     """
-    async with reaching(ClusterCalls, server) as client:
+    async with only_cluster(server) as client:
         member = await client.add_member(node, raft, role, timeout=timeout)
     print_result(asdict(member), f"{member.id} is a {member.role}", as_json=as_json)
+
+
+@cluster.command(
+    epilog="Example: cute cluster failback n1=10.0.0.1:9101,n2=10.0.0.2:9101,n3=10.0.0.3:9101"
+)
+@click.argument("nodes", metavar="ID=HOST:PORT,…")
+@click.option(
+    "--timeout",
+    metavar="SECONDS",
+    type=seconds_type(0.1),
+    default=60.0,
+    help="How long to wait for a node that does not respond, and for each change. Catching up may"
+    " take longer.",
+)
+@server_option
+@json_option
+@on_loop
+async def failback(nodes: str, timeout: float, server: str | None, as_json: bool) -> None:
+    """Make these nodes the only voters, as after a failover to a second site.
+
+    Adds them as learners, waits until all have caught up, promotes them, transfers leadership, and
+    turns the other voters into learners. Start the nodes first, after `cute recover rejoin` or with
+    --join. If the command is interrupted, run it again.
+    """
+    try:
+        addresses = parse_cluster(nodes)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    async with only_cluster(server) as client:
+        info = await fail_back(client, addresses, timeout)
+    voters = [node.id for node in info.nodes if node.role == "voter"]
+    learners = [node.id for node in info.nodes if node.role != "voter"]
+    text = f"{info.leader} leads; voters: {', '.join(voters)}"
+    text += f"; learners: {', '.join(learners)}" if learners else ""
+    result = {"leader": info.leader, "voters": voters, "learners": learners}
+    print_result(result, text, as_json=as_json)
 
 
 @cluster.command(epilog="Example: cute cluster remove n2")
@@ -179,7 +206,7 @@ async def add(
 @on_loop
 async def remove(node: str, server: str | None, as_json: bool) -> None:
     """Remove NODE from the cluster; it can then be stopped."""
-    async with reaching(ClusterCalls, server) as client:
+    async with only_cluster(server) as client:
         await client.remove_member(node)
     print_result({"id": node}, f"{node} is removed", as_json=as_json)
 
@@ -227,7 +254,7 @@ async def _ask_about(client: ClusterCalls, node: str) -> Answer:
 @on_loop
 async def drain(node: str, server: str | None, as_json: bool) -> None:
     """Keep leadership away from NODE, even across restarts, until `undrain`."""
-    async with reaching(ClusterCalls, server) as client:
+    async with only_cluster(server) as client:
         leader = await client.drain(node)
     _print_drained(node, leader, as_json, is_drained=True)
 
@@ -239,7 +266,7 @@ async def drain(node: str, server: str | None, as_json: bool) -> None:
 @on_loop
 async def undrain(node: str, server: str | None, as_json: bool) -> None:
     """Allow NODE to become leader again."""
-    async with reaching(ClusterCalls, server) as client:
+    async with only_cluster(server) as client:
         leader = await client.undrain(node)
     _print_drained(node, leader, as_json, is_drained=False)
 

@@ -15,8 +15,9 @@ from ...client import Record
 from ...common.headers import from_stored
 from ...replication.engine.fenced_folder import fence_of
 from ...replication.streams.inspection.dump import Dump, Row, Selection, UnknownName
-from ...replication.streams.inspection.export import records
+from ...replication.streams.inspection.export import Export
 from ...replication.streams.inspection.verification import Verification
+from ...storage.batches.record import StoredRecord
 from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.findings import Finding
 from ...storage.inspection.stopped_folder import StoppedFolder
@@ -104,15 +105,19 @@ def export(path: str, stream: str, unshared: bool) -> None:
         exported = 0
         fence = fence_of(folder) if unshared else None
         try:
-            for told_as, record in records(folder, stream, fence):
+            for partition, record in Export(folder).records(stream, fence):
                 exported += 1
-                offset, timestamp, key, value, headers = astuple(record)
-                shown = Record(value, key, from_stored(headers), timestamp, offset)
-                sys.stdout.buffer.write(FORMATS["json"]([shown], told_as))
+                sys.stdout.buffer.write(exported_line(record, partition))
         except UnknownName as error:
             raise click.ClickException(str(error)) from error
     sys.stdout.buffer.flush()
     tell_file(exported)
+
+
+def exported_line(record: StoredRecord, partition: str | None) -> bytes:
+    """Return a stored record as a line of `cute export`."""
+    offset, timestamp, key, value, headers = astuple(record)
+    return FORMATS["json"]([Record(value, key, from_stored(headers), timestamp, offset)], partition)
 
 
 @log.command(epilog="Example: cute log verify cute-data/n1/data")

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 
 import click
 
-from ...common.units import about_size
+from ...common.units import about_duration, about_size
 from ...replication.engine.fenced_folder import fence_in, overrule, rejoin
 from ...replication.engine.forced_recovery import EVENTS, Recovery, force
 from ...replication.streams.inspection.survey import StreamExtent, Survey, survey
@@ -17,7 +19,7 @@ from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.stopped_folder import StoppedFolder
 from ..addresses import Address
 from ..setting_values import parse_cluster
-from .connect import json_option
+from .connect import json_option, server_option
 from .output import print_json, print_result, print_table
 from .positions import LocalPath
 
@@ -43,7 +45,8 @@ def recover() -> None:
 def inspect(paths: tuple[str, ...], as_json: bool) -> None:
     """Compare the data of stopped nodes and show which is furthest ahead.
 
-    Reads each log to its end and changes nothing.
+    Reads each log to its end and changes nothing. A recovery from a folder loses the appends after
+    its newest record.
     """
     found = [_survey(path) for path in paths]
     ahead = _ahead(found)
@@ -63,9 +66,22 @@ def inspect(paths: tuple[str, ...], as_json: bool) -> None:
 @cluster_option
 @click.option("--confirm", metavar="CLUSTER_ID", help="The id of the lost cluster.")
 @click.option("--rehearsal", is_flag=True, help="The old cluster is still in use: never fence it.")
+@click.option(
+    "--even-if-running",
+    is_flag=True,
+    help="Do not contact the old voters; replace their cluster even if it has a leader.",
+)
+@server_option
 @json_option
 def force_(
-    path: str, node: str, cluster: str, confirm: str | None, rehearsal: bool, as_json: bool
+    path: str,
+    node: str,
+    cluster: str,
+    confirm: str | None,
+    rehearsal: bool,
+    even_if_running: bool,
+    server: str | None,
+    as_json: bool,
 ) -> None:
     """Create a new cluster from the stopped node's data in DIR.
 
@@ -73,12 +89,24 @@ def force_(
     its log are lost. The old cluster's log and checkpoint are kept in a folder inside DIR.
 
     Nodes of the old cluster that reach the new one at a member's address are fenced: they stop.
+    So the command first contacts the old voters, and refuses if a majority of them has a leader
+    (it only warns if --cluster has no old member's address). Voters that use TLS are asked through
+    --server; if that fails, it is enough that they accept connections.
     """
     addresses = cluster_of(cluster, node)
     if confirm is None:
-        raise click.UsageError(f"confirm the lost cluster: --confirm {_survey(path).cluster_id}")
+        found = _survey(path)
+        newest = f"the newest record in {path}: {_newest(found) or 'none'}"
+        raise click.UsageError(f"{newest}\nconfirm the lost cluster: --confirm {found.cluster_id}")
+
+    def check(found: Survey) -> None:
+        if not rehearsal and not even_if_running:
+            from .running_voters import refuse_if_running
+
+            asyncio.run(refuse_if_running(found, addresses, server))
+
     try:
-        done = force(path, node, addresses, confirm, is_rehearsal=rehearsal)
+        done = force(path, node, addresses, confirm, is_rehearsal=rehearsal, check=check)
     except (StorageError, OSError) as error:
         raise click.ClickException(_told(path, error)) from error
     if as_json:
@@ -96,25 +124,41 @@ def force_(
         print_recovery(done, [name for name in addresses if name != node])
 
 
-@recover.command("rejoin", epilog="Example: cute recover rejoin cute-data/n1/data")
+@recover.command("rejoin", epilog="Example: cute recover rejoin cute-data/n1/data --save lost")
 @click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
 @click.option("--discard", is_flag=True, help="Discard the records that the new cluster lacks.")
+@click.option(
+    "--save",
+    "target",
+    metavar="FOLDER",
+    type=LocalPath(file_okay=False),
+    help="First export the records that the new cluster lacks to FOLDER/STREAM.jsonl.",
+)
 @json_option
-def rejoin_(path: str, discard: bool, as_json: bool) -> None:
+def rejoin_(path: str, discard: bool, target: str | None, as_json: bool) -> None:
     """Move the stopped, fenced node in DIR to the cluster that replaced its own.
 
     The node keeps the records that both clusters share and fetches only the rest. If it has records
-    that the new cluster lacks, the command lists their streams and changes nothing.
+    that the new cluster lacks, the command needs --save or --discard; otherwise it lists their
+    streams and changes nothing.
     """
+    saved: dict[str, int] = {}
+
+    def save(folder: StoppedFolder, counts: Mapping[str, int]) -> None:
+        from .unshared_records import save_unshared
+
+        assert target is not None
+        saved.update(save_unshared(folder, counts, target))
+
     try:
-        done = rejoin(path, discards=discard)
+        done = rejoin(path, discards=discard, save=None if target is None else save)
     except (StorageError, OSError) as error:
         raise click.ClickException(_told(path, error)) from error
-    text = (
+    text = "".join(f"saved {count} records in {file}\n" for file, count in saved.items()) + (
         f"{done.node} belongs to cluster {done.cluster_id}, and keeps {about_size(done.kept_bytes)}"
-        ": start it, and `cute cluster add` it unless it is a member"
+        ": start it, then run `cute cluster failback` or `cute cluster add` unless it is a member"
     )
-    print_result(asdict(done), text, as_json=as_json)
+    print_result(asdict(done) | {"saved": saved}, text, as_json=as_json)
 
 
 @recover.command(epilog="Example: cute recover unfence cute-data/n1/data --confirm CLUSTER_ID")
@@ -178,6 +222,7 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
         "cluster": [each.cluster_id for each in found],
         "last term": [each.last_term for each in found],
         "last index": [each.last_index for each in found],
+        "newest record": [_newest(each) for each in found],
     }
     facts |= {name: [_extent(each.streams.get(name)) for each in found] for name in names}
     if any(each.damage for each in found):
@@ -214,8 +259,15 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
 
 
 def _until(stream: StreamExtent) -> str:
-    if stream.last_timestamp is None:
-        return ""
-    return (
-        f", until {datetime.fromtimestamp(stream.last_timestamp / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    )
+    return "" if stream.last_timestamp is None else f", until {_utc(stream.last_timestamp)}"
+
+
+def _newest(found: Survey) -> str | None:
+    if found.newest_record_at is None:
+        return None
+    age_ms = max(0, time.time_ns() // 1_000_000 - found.newest_record_at)
+    return f"{_utc(found.newest_record_at)}, {about_duration(age_ms)} ago"
+
+
+def _utc(timestamp: int) -> str:
+    return f"{datetime.fromtimestamp(timestamp / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

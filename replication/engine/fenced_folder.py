@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain
@@ -86,13 +86,20 @@ def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str
     return mark.id
 
 
-def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -> Rejoined:
+def rejoin(
+    path: str,
+    *,
+    discards: bool = False,
+    save: Callable[[StoppedFolder, Mapping[str, int]], None] | None = None,
+    files: FileSystem = OS_FILES,
+) -> Rejoined:
     """Move a fenced node's folder to the cluster that has replaced its own.
 
     The node restarts as an empty one with a new disk id; the batches that both clusters share are
     kept as an already fetched part of its first snapshot. After an interruption it fetches more.
     Blocks; raises StorageError, OSError, and NotConfirmed if only this folder has some records,
-    unless it `discards` them.
+    unless it `discards` them. `save` is called with their counts by stream instead, and has to
+    make a durable copy.
     """
     with StoppedFolder.open(path, files) as stopped:
         fence = fence_of(stopped)
@@ -104,11 +111,14 @@ def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -
         write_applied(recovered)
         recovered.stream_files.sync()
         unshared = _count_unshared(recovered, fence, files)
-    if unshared and not discards:
+    if unshared and save is not None:
+        with StoppedFolder.open(path, files) as stopped:
+            save(stopped, unshared)
+    elif unshared and not discards:
         counts = ", ".join(_describe(unshared, recovered.machine.streams))
         raise NotConfirmed(
             f"{path} has records that are missing from the new cluster: {counts}. Save them with "
-            "`cute log export --unshared`, then pass --discard"
+            "--save FOLDER; or with `cute log export --unshared`, then pass --discard"
         )
     set_aside(path, node, files, cluster_id=fence.new_cluster_id)
     with DataFolder.open(path, node, files) as folder:

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
 
 import msgspec
 
+from ...common.units import about_size
 from ...storage.batches.record import Record, encode_records
 from ...storage.errors import StorageError
 from ...storage.filesystem import OS_FILES, FileSystem
@@ -33,7 +34,7 @@ from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
 from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
 from ..state.sections import Snapshot
-from ..streams.inspection.survey import StreamExtent, extents, replay
+from ..streams.inspection.survey import StreamExtent, Survey, extents, replay, survey
 from .recovery import Recovered, open_folder
 
 EVENTS = "_recoveries"
@@ -44,6 +45,13 @@ GIVEN_SINCE = 1_000_000
 """Producer ids and leases to skip: the old cluster may have issued that many after this data."""
 WRITE_BYTES = 16 << 20
 """Bytes of applied batches at which they are written to the streams' files."""
+_SPARE_BYTES = 1 << 20
+_STREAM_BYTES = 16 << 10
+"""Allowance per stream for its folder and partly filled blocks."""
+
+
+class NoSpace(StorageError):
+    """The disk has too little free space for the recovery."""
 
 
 class NotConfirmed(StorageError):
@@ -77,15 +85,22 @@ def force(
     confirmed: str,
     *,
     is_rehearsal: bool = False,
+    check: Callable[[Survey], None] | None = None,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Make the data of `node` in the folder `path` a new cluster of the nodes in `cluster`.
 
-    `confirmed` is the old cluster's id. Blocks. Raises NotConfirmed, StorageError, OSError: the
-    folder is then unchanged, and the call may be repeated.
+    `confirmed` is the old cluster's id. `check` is called before anything changes, and may raise.
+    Blocks. Raises NotConfirmed, NoSpace, StorageError, OSError: the folder then still belongs to
+    the old cluster, and the call may be repeated.
     """
     # Check first that this is a data folder: opening it for a node would make one of any folder.
-    StoppedFolder.open(path, files).close()
+    with StoppedFolder.open(path, files) as stopped:
+        found = survey(stopped)
+        if found.cluster_id == confirmed:
+            if check is not None:
+                check(found)
+            _check_space(stopped, found)
     config = ReplicaConfig(id=node, data=path, raft_address=cluster[node], peers={})
     with closing(open_folder(config, files)) as recovered:
         old_id = recovered.members.cluster_id
@@ -93,9 +108,9 @@ def force(
             raise NotConfirmed(f"{path} is incomplete: its damaged data was set aside")
         if old_id != confirmed:
             raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
-        apply_all(recovered)
         kept_in = f"replaced-{old_id}"
         _keep_copy(files, recovered.folder.path, kept_in)
+        apply_all(recovered)
         return rebootstrap(recovered, cluster, kept_in, fences=not is_rehearsal, files=files)
 
 
@@ -183,6 +198,27 @@ def _event(machine: StateMachine, done: Recovery) -> list[Command]:
     return [append] if EVENTS in machine.streams else [CreateStream(EVENTS, {}, now), append]
 
 
+def _check_space(folder: StoppedFolder, found: Survey) -> None:
+    """Raise NoSpace unless the backup copy, the log's records and a new checkpoint fit."""
+
+    def size_in(path: str) -> int:
+        log = (f"{path}/wal/{name}" for name in folder.list_inside(f"{path}/wal"))
+        return sum(map(folder.size_of, (*log, checkpoint.path_in(path))))
+
+    # The copy of an interrupted attempt is replaced.
+    needed = size_in(folder.path) - size_in(f"{folder.path}/replaced-{found.cluster_id}")
+    needed += folder.size_of(checkpoint.path_in(folder.path))
+    needed += found.unwritten_bytes + found.unwritten_bytes // 8  # with indexes and new state
+    needed += _SPARE_BYTES + (len(found.streams) * _STREAM_BYTES if found.unwritten_bytes else 0)
+    free = folder.files.free_bytes(folder.path)
+    if free < needed:
+        raise NoSpace(
+            f"not enough disk space in {folder.path}: the recovery needs {about_size(needed)}, and "
+            f"{about_size(free)} is free. Nothing was changed. Free some space, or move the folder "
+            "to a larger disk; appends also need `disk_reserve` to be free"
+        )
+
+
 def _keep_copy(files: FileSystem, path: str, name: str) -> None:
     """Back up the checkpoint, log and node file, so that the recovery can be undone."""
     target = f"{path}/{name}"
@@ -192,8 +228,13 @@ def _keep_copy(files: FileSystem, path: str, name: str) -> None:
     names = [NODE_NAME, *(f"wal/{each}" for each in files.listdir(f"{path}/wal"))]
     if files.exists(checkpoint.path_in(path)):
         names.append("checkpoint")
-    for each in names:
-        _copy(files, f"{path}/{each}", f"{target}/{each}")
+    try:
+        for each in names:
+            _copy(files, f"{path}/{each}", f"{target}/{each}")
+    except OSError:
+        with suppress(OSError):
+            files.remove_folder(target)  # a partial copy would keep the disk full
+        raise
     for folder in (f"{target}/wal", target, path):
         files.sync_folder(folder)
 

@@ -74,6 +74,10 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """True if the dialler is not a member, or not any more."""
     succession: Succession | None = None
     """The succession that has ended the dialler's cluster, if one has; older builds skip it."""
+    has_leader: bool | None = None
+    """For a stranger: whether the node is in the dialler's cluster, and had a leader in the last
+    seconds or has just started. None from builds before 0.4.0.
+    """
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -40,7 +40,11 @@ def why_refused(hello: Hello, members: Members) -> Refusal | None:
     is_newer = hello.members_index > members.index and cluster_id in (None, hello.cluster_id)
     if is_newer and members.is_leaderless and hello.node not in members.newest.former:
         return None
-    return Refusal(f"{hello.node} is not a member of this cluster", is_stranger=not is_newer)
+    return Refusal(
+        f"{hello.node} is not a member of this cluster",
+        is_stranger=not is_newer,
+        has_leader=cluster_id is not None and not members.is_leaderless,
+    )
 
 
 class OtherClusters:

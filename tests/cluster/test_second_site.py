@@ -102,7 +102,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
         cluster.kill(FAR)
         shutil.rmtree(folder)
         (tmp_path / "learner").rename(folder)
-        new = await take_over(sites, old)
+        new = await take_over(sites, old, "--even-if-running")
 
         async def are_fenced() -> bool:
             return all([await sites.metric(name, "cute_fenced") for name in FIRST])

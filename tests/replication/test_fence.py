@@ -29,7 +29,9 @@ from cute_logger.replication.transport.admission import why_refused
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.node_mark import Succession
-from support.command import cute_here
+from support.command import Finished, cute_here
+from support.data_folders import contents
+from support.ports import free_ports
 from support.replicas import Cluster, MakeCluster, append_of, until
 
 TAKEN_OVER = Succession("old", "new", "n4", "disk of n4", 10, 1)
@@ -211,6 +213,9 @@ async def test_divergent_records_are_identified_within_a_compacted_batch(
     assert [json.loads(line)["offset"] for line in done.stdout.splitlines()] == [*range(4, 16)]
     with pytest.raises(NotConfirmed, match="missing from the new cluster: 12 of t"):
         rejoin(str(folder))
+    lost = folder.with_name("lost")
+    assert (await cute_here("recover", "rejoin", str(folder), "--save", str(lost))).code == 0
+    assert (lost / "t.jsonl").read_bytes() == done.stdout
 
 
 async def test_a_fenced_node_is_added_only_once_it_has_rejoined(make_cluster: MakeCluster) -> None:
@@ -249,3 +254,72 @@ async def test_rejoin_reports_stream_names_that_export_accepts(make_cluster: Mak
     await cluster.stop(name)
     with pytest.raises(NotConfirmed, match=r"cluster: 2 of clicks \(3 partitions\)\. Save"):
         rejoin(str(cluster.folder_of(name)))
+
+
+async def test_force_refuses_while_a_majority_of_the_voters_has_a_leader(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster, old = await with_copy(make_cluster, b"a")
+    folder, (host, port) = cluster.folder_of("n4"), cluster.addresses["n4"]
+
+    async def forced(path: Path, *flags: str, address: str = f"{host}:{port}") -> Finished:
+        members = ("--id", "n4", "--cluster", f"n4={address}")
+        return await cute_here("recover", "force", str(path), *members, "--confirm", old, *flags)
+
+    before = contents(folder)
+    refused = await forced(folder)
+    assert (refused.code, "voters n1, n2, n3 have a leader" in refused.stderr) == (1, True)
+    assert (await forced(folder, address=f"localhost:{port}")).code == 1
+    assert contents(folder) == before
+    copy = shutil.copytree(folder, tmp_path / "elsewhere")
+    warned = await forced(copy, address=f"{host}:{free_ports(1)[0]}")
+    assert (warned.code, "Both clusters will accept appends" in warned.stderr) == (0, True)
+    for flag in ("--rehearsal", "--even-if-running"):
+        assert (await forced(shutil.copytree(folder, tmp_path / flag), flag)).code == 0
+    await cluster.stop("n1")
+    await cluster.append(b"b")
+    assert "voters n2, n3 have a leader" in (await forced(folder)).stderr
+
+    # Two voters run, but one of them has lost its disk.
+    await cluster.stop("n2")
+    shutil.rmtree(cluster.folder_of("n2"))
+    await cluster.stop("n3")
+    await cluster.start("n2", "n3")
+    done = await forced(folder)
+    assert (done.code, "still running: n2, n3" in done.stderr) == (0, True)
+
+
+async def test_rejoin_saves_unshared_records_and_replaces_no_other_file(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster, old = await with_copy(make_cluster, b"shared")
+    leader = await cluster.leader()
+    await leader.writes.create_stream("clicks", {}, partitions=3, timeout_s=60)
+    for name in ("s", "clicks", "clicks@2"):
+        await leader.writes.append(append_of(name.encode(), stream=name), timeout_s=60)
+    await take_over(cluster, old)
+    await cluster.stop()
+    folder, target = str(cluster.folder_of(leader.id)), tmp_path / "lost"
+    target.mkdir()
+    (target / "s.jsonl").write_text("of another node\n")
+    refused = await cute_here("recover", "rejoin", folder, "--save", str(target))
+    assert (refused.code, "s.jsonl has other records" in refused.stderr) == (1, True)
+    assert (target / "s.jsonl").read_text() == "of another node\n"
+    assert fence_in(folder).old_cluster_id == old
+
+    (target / "s.jsonl").unlink()
+    done = await cute_here("recover", "rejoin", folder, "--save", str(target))
+    assert done.code == 0, done.stderr
+    saved = {
+        file.name: [
+            (record.get("stream"), record["offset"], record["value"])
+            for record in map(json.loads, file.read_text().splitlines())
+        ]
+        for file in target.iterdir()
+    }
+    assert saved == {
+        "s.jsonl": [(None, 1, "s")],
+        "clicks.jsonl": [("clicks", 0, "clicks"), ("clicks@2", 0, "clicks@2")],
+    }
+    with pytest.raises(NotConfirmed, match="is already assigned to cluster"):
+        fence_in(folder)

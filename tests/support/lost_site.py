@@ -9,21 +9,20 @@ import shutil
 import time
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from itertools import count, pairwise
-from pathlib import Path
 from typing import NamedTuple
 
 import aiohttp
 
 from cute_logger.client import AsyncClient, CuteError
-from cute_logger.replication.streams.inspection.survey import survey
-from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 
 from .processes import http
 from .runbooks import Runbook
 from .two_sites import FAR, FIRST, TwoSites, eventually
 
 STREAM = "orders"
+LOST = "/var/lib/cute-lost"
 APPEND_EVERY_S = 0.05
 
 
@@ -41,6 +40,8 @@ class Story:
     book: Runbook
     acks: list[Ack] = field(default_factory=list)
     figures: dict[str, float] = field(default_factory=dict)
+    newest_record_at: int = 0
+    """Unix time of the learner's newest record, as `cute recover inspect` printed it."""
 
     async def play(self, *, mib: int, steady_s: float, cut_s: float, has_disks: bool) -> None:
         sites, cluster = self.sites, self.sites.cluster
@@ -58,8 +59,9 @@ class Story:
             said_s, fire_at = await self._burn()
             await self._take_over()
             self.figures["gap at the take-over, s"] = self._gap_s(fire_at)
-            exported = await self._return()
+            await self._return()
             await self._come_back(has_disks=has_disks)
+            exported = await self._import_lost()
             writing.cancel()
         await self._judge(said_s, fire_at, exported)
 
@@ -133,14 +135,16 @@ class Story:
     async def _take_over(self) -> None:
         cluster = self.sites.cluster
         cluster.kill(FAR)
-        rows = (line.split() for line in (await self.book.do()).splitlines())
-        self.book.here["CLUSTER_ID"] = next(row[1] for row in rows if row[:1] == ["cluster"])
+        rows = dict(line.split("\t") for line in (await self.book.do()).splitlines())
+        self.book.here["CLUSTER_ID"] = rows["cluster"]
+        newest = datetime.strptime(rows["newest record"][:19] + "Z", "%Y-%m-%d %H:%M:%S%z")
+        self.newest_record_at = int(newest.timestamp())
         assert "are fenced once they reach" in await self.book.do()
         cluster.start(FAR)
         await self._appends()
 
-    async def _return(self) -> list[bytes]:
-        """Start the first site with its disks; return the records that only it has."""
+    async def _return(self) -> None:
+        """Start the first site with its disks, and wait until it is fenced."""
         sites, cluster = self.sites, self.sites.cluster
         sites.heal()
         cluster.start(*FIRST)
@@ -161,31 +165,39 @@ class Story:
         await eventually(are_fenced, "the first site to be fenced")
         self.figures["acknowledged by the old site on its return"] = strays
         await self._appends()
-        cluster.kill(*FIRST)
-        ahead = max(FIRST, key=lambda name: _reach(cluster.data_of(name)))
-        own, self.book.here["/var/lib/cute/n1"] = cluster.data_of("n1"), str(cluster.data_of(ahead))
-        await self.book.do()
-        self.book.here["/var/lib/cute/n1"] = str(own)
-        lines = (cluster.folder / "lost.jsonl").read_text().splitlines()
-        return [json.loads(line)["value"].encode() for line in lines]
 
     async def _come_back(self, *, has_disks: bool) -> None:
         sites, cluster, network = self.sites, self.sites.cluster, self.sites.network
-        await self.book.do()
-        for name in () if has_disks else FIRST:
-            shutil.rmtree(cluster.data_of(name))
-        cluster.initial_members, cluster.joining = [*FIRST, FAR], {*FIRST, FAR}
-        cluster.start(*FIRST)
+        typed = self.book.command_count
+        folders = {
+            name: {"/var/lib/cute/n1": str(cluster.data_of(name)), LOST: f"{name}-lost"}
+            for name in FIRST
+        }
+        await self.book.do_on_each(folders)
+        if not has_disks:
+            cluster.kill(*FIRST)
+            for name in FIRST:
+                shutil.rmtree(cluster.data_of(name))
+            cluster.joining = {*FIRST}
+            cluster.start(*FIRST)
         began, crossed = time.monotonic(), network.bytes_from_afar() if network else 0
         await self.book.do()
-        await cluster.leader()
+        self.figures["commands on the way back"] = self.book.command_count - typed
+        assert self.figures["commands on the way back"] <= 10
         if network is not None:
             self.figures["MiB over the line"] = (network.bytes_from_afar() - crossed) / (1 << 20)
-        await self.book.do()
         await self._appends()
         self.figures["gap on the way back, s"] = self._gap_s(began)
         roles = {node["id"]: node["role"] for node in (await sites.status("n1"))["nodes"]}
         assert roles == dict.fromkeys(FIRST, "voter") | {FAR: "learner"}
+
+    async def _import_lost(self) -> list[bytes]:
+        """Import the longest of the saved files, and return its values."""
+        files = self.sites.cluster.folder.glob(f"*-lost/{STREAM}.jsonl")
+        longest = max(files, key=lambda file: file.stat().st_size)
+        self.book.here[LOST] = str(longest.parent)
+        await self.book.do()
+        return [json.loads(line)["value"].encode() for line in longest.read_text().splitlines()]
 
     async def _judge(self, said_s: float, fire_at: float, exported: list[bytes]) -> None:
         cluster = self.sites.cluster
@@ -207,9 +219,6 @@ class Story:
         assert {ack.value for ack in lost} <= set(exported)
         assert not {ack.value for ack in self.acks[:first]} & set(exported)
         assert [record.value for record in saved] == exported
+        kept_until, lost_from = records[lost[0].offset - 1].timestamp, saved[0].timestamp
+        assert kept_until // 1000 <= self.newest_record_at <= lost_from // 1000
         self.figures |= {"lost, s": fire_at - lost[0].at, "the metric had said, s": said_s}
-
-
-def _reach(path: Path) -> tuple[int, int]:
-    with StoppedFolder.open(str(path)) as folder:
-        return survey(folder).reach

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import signal
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -28,6 +29,8 @@ class Runbook:
     ) -> None:
         self._blocks = _BLOCK.findall((PAGES / f"{page}.md").read_text())
         self._cluster = cluster
+        self.command_count = 0
+        """Number of command lines typed so far."""
         self.here: dict[str, str] = {}
         for number, (name, port) in enumerate(cluster.raft.items(), 1):
             host = cluster.sites[name].host
@@ -41,9 +44,27 @@ class Runbook:
     async def do(self, blocks: int = 1, code: int = 0) -> str:
         """Do the next blocks in one shell; return what they print. They end with this exit code."""
         typed, self._blocks = "".join(self._blocks[:blocks]), self._blocks[blocks:]
-        names = "|".join(map(re.escape, sorted(self.here, key=len, reverse=True)))
+        self.command_count += len(typed.splitlines())
+        return await self._run(typed, self.here, code)
+
+    async def do_on_each(self, here_by_node: Mapping[str, Mapping[str, str]]) -> None:
+        """Do the next block on each node's machine in turn; the cluster stands in for systemd."""
+        lines = [line.strip() for line in self._blocks.pop(0).splitlines()]
+        for node, here in here_by_node.items():
+            for line in lines:
+                self.command_count += 1
+                if line == "systemctl stop cute":
+                    self._cluster.signal(signal.SIGTERM, node)
+                    await asyncio.to_thread(self._cluster.processes[node].wait, 120)
+                elif line == "systemctl start cute":
+                    self._cluster.start(node)
+                else:
+                    await self._run(line, {**self.here, **here}, 0)
+
+    async def _run(self, typed: str, here: Mapping[str, str], code: int) -> str:
+        names = "|".join(map(re.escape, sorted(here, key=len, reverse=True)))
         script = re.sub(
-            rf"(?<![\w.]){names and f'(?:{names})'}(?!\w)", lambda name: self.here[name[0]], typed
+            rf"(?<![\w.]){names and f'(?:{names})'}(?!\w)", lambda name: here[name[0]], typed
         )
         process = await asyncio.create_subprocess_exec(
             *("bash", "-e", "-c", f"set -m\n{script}"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import dropwhile, takewhile
 
 from cute_logger.storage.batches.batch import Batch
@@ -26,54 +26,63 @@ from .dump import UnknownName
 from .survey import log_after_checkpoint, replay
 
 
-def records(
-    folder: StoppedFolder, name: str, fence: Succession | None = None
-) -> Iterator[tuple[str | None, StoredRecord]]:
-    """Yield the records up to the end of the log, whether or not a majority had them.
+class Export:
+    """A folder's streams up to the end of the log, whether or not a majority had their records."""
 
-    Each comes with its partition, if the stream has several. With a `fence`, yield only the records
-    that the new cluster lacks.
+    def __init__(self, folder: StoppedFolder) -> None:
+        """Replay the log after the checkpoint in memory. Blocks; raises StorageError."""
+        self._folder = folder
+        machine = self._machine = StateMachine(BatchCache(0), 0)
+        self._logs: dict[int, LogState] = {}
+        path = checkpoint.path_in(folder.path)
+        if folder.files.exists(path):
+            self._logs = sections.restore(checkpoint.read(folder.files, path), machine)
+        self._damages: list[str] = []
+        self._newest: dict[int, list[Batch]] = {}
+        for entry in log_after_checkpoint(folder, machine.applied_index, self._damages):
+            replay(machine, entry)
+            for stream_id, unwritten in machine.backlog.take_unwritten().items():
+                batches = (batch for run in unwritten.runs for batch in run)
+                self._newest.setdefault(stream_id, []).extend(batches)
 
-    Blocks, and needs memory for the log after the checkpoint. Raises UnknownName, Damaged at the
-    first record that cannot be read, and other StorageErrors.
-    """
-    machine, logs = StateMachine(BatchCache(0), 0), dict[int, LogState]()
-    path = checkpoint.path_in(folder.path)
-    if folder.files.exists(path):
-        logs = sections.restore(checkpoint.read(folder.files, path), machine)
-    damages: list[str] = []
-    newest = dict[int, list[Batch]]()
-    for entry in log_after_checkpoint(folder, machine.applied_index, damages):
-        replay(machine, entry)
-        for stream_id, unwritten in machine.backlog.take_unwritten().items():
-            newest.setdefault(stream_id, []).extend(b for run in unwritten.runs for b in run)
-    if name not in machine.streams:
-        known = ", ".join(sorted(machine.streams))
-        raise UnknownName(f"unknown stream {name}; known streams: {known}")
+    def records(
+        self, name: str, fence: Succession | None = None, last: Mapping[str, int] | None = None
+    ) -> Iterator[tuple[str | None, StoredRecord]]:
+        """Yield a stream's records, each with its partition if the stream has several.
 
-    def batches_of(stream_id: int, segment: int = 0) -> Iterator[Batch]:
-        """Yield a stream's batches; those of the files from the segment at that offset on."""
-        yield from _of_files(folder, stream_id, logs.get(stream_id), segment)
-        yield from newest.get(stream_id, ())
+        With a `fence`, yield only those that the new cluster lacks. `last` limits the scan to that
+        many offsets at the end of each partition. Blocks. Raises UnknownName, Damaged at the first
+        record that cannot be read, and other StorageErrors.
+        """
+        streams = self._machine.streams
+        if name not in streams:
+            raise UnknownName(f"unknown stream {name}; known streams: {', '.join(sorted(streams))}")
+        names = partitions_of(streams, name)
+        for stream in [streams[each] for each in names]:
+            label, start = stream.name if len(names) > 1 else None, stream.log_start_offset
+            if last is not None:
+                start = max(start, stream.next_offset - last.get(stream.name, 0))
+            for stored in self._batches(stream.id, start):
+                start = max(start, shared_until(fence, stream, stored) if fence else 0)
+                if stored.next_offset <= start:
+                    continue
+                for batch in self._referenced(stored) if is_reference(stored) else [stored]:
+                    yield from ((label, record) for record in batch.records_from(start))
+        if self._damages:
+            raise Damaged(self._folder.wal_folder, 0, self._damages[0])
 
-    def referenced(reference: Batch) -> Iterator[Batch]:
+    def _batches(self, stream_id: int, start: int) -> Iterator[Batch]:
+        """Yield a stream's batches; those in files from the segment with the offset `start` on."""
+        log = self._logs.get(stream_id, LogState())
+        first = max((base for base, _ in log.segments if base <= start), default=0)
+        yield from _of_files(self._folder, stream_id, log, first)
+        yield from self._newest.get(stream_id, ())
+
+    def _referenced(self, reference: Batch) -> Iterator[Batch]:
         staging_id, start = source_of(reference)
-        later = dropwhile(lambda each: each.base_offset < start, batches_of(staging_id, start))
-        return resolved(
-            reference, takewhile(lambda each: each.base_offset < start + reference.span, later)
-        )
-
-    names = partitions_of(machine.streams, name)
-    for stream in [machine.streams[each] for each in names]:
-        label, start = stream.name if len(names) > 1 else None, stream.log_start_offset
-        for stored in batches_of(stream.id):
-            start = max(start, shared_until(fence, stream, stored) if fence else 0)
-            if stored.next_offset <= start:
-                continue
-            for batch in referenced(stored) if is_reference(stored) else [stored]:
-                yield from ((label, record) for record in batch.records_from(start))
-    if damages:
-        raise Damaged(folder.wal_folder, 0, damages[0])
+        later = dropwhile(lambda each: each.base_offset < start, self._batches(staging_id, start))
+        end = start + reference.span
+        return resolved(reference, takewhile(lambda each: each.base_offset < end, later))
 
 
 def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
@@ -92,10 +101,8 @@ def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
     return end if end > batch.base_offset else 0
 
 
-def _of_files(
-    folder: StoppedFolder, stream_id: int, log: LogState | None, start: int
-) -> Iterator[Batch]:
-    scan, log = LogScan(folder.files), log or LogState()
+def _of_files(folder: StoppedFolder, stream_id: int, log: LogState, start: int) -> Iterator[Batch]:
+    scan = LogScan(folder.files)
     seams = {each.base_offset: each for each in log.compacted}
     for name, (base_offset, size) in zip(log.names(), log.segments, strict=True):
         if base_offset < start:

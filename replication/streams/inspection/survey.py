@@ -15,6 +15,7 @@ from cute_logger.storage.inspection.wal_scan import WalScan
 from cute_logger.storage.wal.frame import FrameKind
 from cute_logger.storage.wal.wal import Entry
 
+from ...config import Address
 from ...raft.members import decode_config
 from ...raft.upstream import COMMAND, MEMBERS
 from ...state import sections as snapshot
@@ -41,6 +42,13 @@ class Survey:
     streams: dict[str, StreamExtent]
     damage: str | None
     """The first damage found, if any; the other fields describe the data that is readable."""
+    newest_record_at: int | None
+    """Time of the newest append to any stream, ms since the epoch; None if there was none."""
+    members: dict[str, Address]
+    """Raft addresses by node id."""
+    voters: list[str]
+    unwritten_bytes: int
+    """Size of the batches that the log has after the checkpoint."""
 
     @property
     def reach(self) -> tuple[int, int]:
@@ -58,6 +66,7 @@ def survey(folder: StoppedFolder) -> Survey:
     for entry in log_after_checkpoint(folder, machine.applied_index, damages):
         replay(machine, entry)
         machine.backlog.take_unwritten()
+    members = machine.members.members if machine.members is not None else ()
     return Survey(
         folder.path,
         folder.mark.id if folder.mark is not None else None,
@@ -66,6 +75,10 @@ def survey(folder: StoppedFolder) -> Survey:
         machine.applied_term,
         extents(machine),
         damages[0] if damages else None,
+        max(filter(None, (each.last_timestamp for each in machine.streams.values())), default=None),
+        {member.id: member.address for member in members},
+        [member.id for member in members if member.is_voter],
+        machine.backlog.unwritten_bytes,
     )
 
 

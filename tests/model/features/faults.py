@@ -43,3 +43,15 @@ async def transfer_leadership(run: Run) -> None:
     with suppress(OutcomeUnknown):  # on a busy machine another node may win
         await run.log.transfer_leadership(run.node())
     await run.leader()
+
+
+@operation(weight=0.2)
+async def fail_back(run: Run) -> None:
+    """Make one node the only voter, as a site failover does, and then all nodes again."""
+    cluster, node = run.cluster, run.node()
+    run.note(node)
+    members = {name: f"{name}={cluster.sites[name].host}:{at}" for name, at in cluster.raft.items()}
+    await run.cute("cluster", "failback", members[node])
+    await fill_segments(run)
+    await run.cute("cluster", "failback", ",".join(members.values()))
+    await run.leader()

@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import errno
 import json
+import re
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +12,7 @@ import pytest
 
 from cute_logger.node.cli.main import run
 from cute_logger.storage import DataFolder
+from cute_logger.storage.filesystem import OsFile, OsFileSystem
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.data_folders import contents, copied
 from support.owners import as_root, give_away, of_others
@@ -17,6 +21,8 @@ CLUSTER = "n1=127.0.0.1:9101,n2=127.0.0.1:9102,n3=127.0.0.1:9103"
 
 
 def cute(*words: str) -> int:
+    if words[0] == "force":  # the ports that these stored folders name are not this test's
+        words = (*words, "--even-if-running")
     try:
         return run(["recover", *words])
     except SystemExit as end:
@@ -109,3 +115,52 @@ def test_non_data_folder_is_refused_and_left_unchanged(
     assert cute("force", str(tmp_path), *words) == 1
     assert "not a data folder" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+def test_newest_record_is_shown_before_the_recovery(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = copied("v1-torn", tmp_path)
+    (found,) = looked_at(capsys, folder)["folders"]
+    newest = max(stream["last_timestamp"] or 0 for stream in found["streams"].values())
+    assert found["newest_record_at"] == newest
+    text = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(newest // 1000))
+    assert cute("inspect", str(folder)) == 0
+    assert re.search(f"^newest record\t{text}, .+ ago$", capsys.readouterr().out, re.M)
+    assert cute("force", str(folder), "--id", "n1", "--cluster", CLUSTER) == 2
+    assert text in capsys.readouterr().err
+
+
+def test_force_changes_nothing_if_the_disk_is_too_full(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = copied("v1-torn", tmp_path)
+    cluster_id = looked_at(capsys, folder)["folders"][0]["cluster_id"]
+    words = ("force", str(folder), "--id", "n1", "--cluster", CLUSTER, "--confirm", cluster_id)
+    before = contents(folder)
+    monkeypatch.setattr(OsFileSystem, "free_bytes", lambda *_: 1 << 20)
+    assert cute(*words) == 1
+    assert re.search("not enough disk space .+ needs .+ 1 MiB is free", capsys.readouterr().err)
+    assert contents(folder) == before
+    monkeypatch.setattr(OsFileSystem, "free_bytes", lambda *_: 8 << 20)
+    assert cute(*words) == 0
+
+
+def test_force_removes_its_partial_copy_if_the_disk_fills_meanwhile(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = copied("v1-clean", tmp_path)
+    cluster_id = looked_at(capsys, folder)["folders"][0]["cluster_id"]
+    words = ("force", str(folder), "--id", "n1", "--cluster", CLUSTER, "--confirm", cluster_id)
+    write_at = OsFile.write_at
+
+    def fail_in_copy(*arguments: Any) -> None:
+        if any(folder.glob("replaced-*/wal/*")):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_at(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(OsFile, "write_at", fail_in_copy)
+        assert cute(*words) == 1
+    assert not any(folder.glob("replaced-*"))
+    assert cute(*words) == 0

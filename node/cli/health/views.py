@@ -1,0 +1,59 @@
+"""Asking each given address for its view, because the addresses may lead to several clusters."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import click
+
+from cute_logger.client.api.cluster import ClusterCalls
+from cute_logger.client.errors import CuteError
+from cute_logger.client.models.cluster import ClusterInfo
+
+from ..connect import client_of, reaching, urls_of
+
+RESPONSE_S: Final = 3.0
+"""Longest wait for a node before a change; enough for a TLS handshake with a distant site."""
+
+
+class _OneNode(ClusterCalls):
+    async def view(self, timeout_s: float) -> ClusterInfo | None:
+        """Ask once, without retries, so that a node that is down delays nothing."""
+        with suppress(ConnectionError, CuteError):
+            return await self._caller.cluster_at(self._caller.urls[0], timeout_s)
+        return None
+
+
+async def views_at(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dict[str, ClusterInfo]:
+    """Return the views of the nodes that respond in time, by address."""
+
+    async def view_at(url: str) -> ClusterInfo | None:
+        async with client_of(_OneNode, url) as client:
+            return await client.view(timeout_s)
+
+    views = zip(urls, await asyncio.gather(*map(view_at, urls)), strict=True)
+    return {url: view for url, view in views if view is not None}
+
+
+@asynccontextmanager
+async def only_cluster(server: str | None) -> AsyncIterator[ClusterCalls]:
+    """Return a client as `reaching` does; raise click.ClickException if two clusters respond.
+
+    Fenced nodes do not count: they change nothing, and send clients to their successor.
+    """
+    async with reaching(ClusterCalls, server) as client:
+        if len(urls := urls_of(server)) > 1:
+            clusters: dict[str, list[str]] = {}
+            for url, view in (await views_at(urls)).items():
+                if view.cluster_id is not None and view.fenced_by is None:
+                    clusters.setdefault(view.cluster_id, []).append(url)
+            if len(clusters) > 1:
+                found = "; ".join(f"{name} at {', '.join(at)}" for name, at in clusters.items())
+                raise click.ClickException(
+                    f"two clusters respond, so nothing was changed: {found}. Stop one of them, or "
+                    "pass only the other's addresses in --server; see docs/runbooks/two-clusters.md"
+                )
+        yield client

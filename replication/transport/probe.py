@@ -1,0 +1,64 @@
+"""Asking a node on its Raft port whether it has a leader, without becoming its peer.
+
+The probe introduces itself under a name that no node can have, so it is always refused, and the
+refusal has the response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from enum import Enum
+from typing import Final
+
+from ..config import Address
+from ..levels import NEWEST_LEVEL
+from ..raft.messages import (
+    FRAME_HEAD,
+    PROTOCOL,
+    BadFrame,
+    Hello,
+    Refusal,
+    decode_message,
+    encode_frame,
+)
+from .links import REFUSAL_BYTES_MAX
+
+RESPONSE_S: Final = 2.0
+_NAME: Final = "cute recover force"
+
+
+class Probed(Enum):
+    ABSENT = "absent"
+    """No response; or the node is another one, is fenced, or belongs to another cluster."""
+    LEADERLESS = "leaderless"
+    HAS_LEADER = "has leader"
+    UNKNOWN = "unknown"
+    """The node runs, but requires a certificate or is of a build before 0.4.0."""
+
+
+async def probe(node: str, address: Address, cluster_id: str) -> Probed:
+    """Return the state of `node` of the cluster `cluster_id`."""
+    hello = Hello(PROTOCOL, _NAME, cluster_id, None, "", address, 0, node, NEWEST_LEVEL)
+    try:
+        async with asyncio.timeout(RESPONSE_S):
+            reader, writer = await asyncio.open_connection(*address)
+            with closing(writer):
+                writer.writelines(encode_frame(hello))
+                return await _response(reader)
+    except (OSError, ValueError, BadFrame):  # ValueError: a host name that cannot be encoded
+        return Probed.ABSENT
+
+
+async def _response(reader: asyncio.StreamReader) -> Probed:
+    try:
+        size, digest = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
+        body = await reader.readexactly(min(size, REFUSAL_BYTES_MAX))
+    except (ConnectionError, asyncio.IncompleteReadError):
+        return Probed.UNKNOWN
+    refusal = decode_message(memoryview(body), digest)
+    if not isinstance(refusal, Refusal) or not refusal.is_stranger:
+        return Probed.ABSENT
+    if refusal.has_leader is None:
+        return Probed.UNKNOWN
+    return Probed.HAS_LEADER if refusal.has_leader else Probed.LEADERLESS
