@@ -38,10 +38,9 @@ docs: $(STAMP)  ## the pages of docs/ that are made from the code
 site: $(STAMP)  ## all pages as a site in build/site; fails if a link leads nowhere
 	$(BIN)/python -m tools.site
 
-dist: $(STAMP)  ## the packages of a release in dist/, tried in a new environment outside of this folder
-	$(BIN)/pip install --quiet --disable-pip-version-check build
+dist:  ## the packages of a release in dist/, tried in a new environment outside of this folder
 	rm -rf dist
-	$(BIN)/python -m tools.dist
+	$(PYTHON) -m tools.dist
 
 screenshots: $(STAMP)  ## pictures of the page for docs/page.md, of a cluster at work; 7 minutes, needs chromium
 	$(MODULE) benchmarks.screenshots $(BENCH)

@@ -1,7 +1,7 @@
 """Build the packages of a release and try them as a user gets them: `make dist`.
 
 Builds the source distribution, the wheel of that, and installs it in a new environment, in a folder
-that knows nothing of this checkout.
+that knows nothing of this checkout. It needs only the standard library.
 """
 
 from __future__ import annotations
@@ -31,18 +31,23 @@ def test_a_node_serves_its_page_and_all_that_it_loads(cute_cluster):
 
 
 def main() -> None:
-    run(sys.executable, "-m", "build", "--outdir", DIST, ROOT)
-    (wheel,) = DIST.glob("*.whl")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        run(sys.executable, "-m", "venv", folder / "venv")
-        bin_ = folder / "venv/bin"
-        run(bin_ / "pip", "install", "--quiet", wheel, "pytest")
+        run(environment(folder / "builder", "build") / "pyproject-build", "--outdir", DIST, ROOT)
+        (wheel,) = DIST.glob("*.whl")
+        bin_ = environment(folder / "venv", wheel, "pytest")
         page = (ROOT / "docs/failover-tests.md").read_text()
         (example, *_) = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
         (folder / "test_installed.py").write_text(example + THE_PAGE)
         run(bin_ / "pytest", "-q", "test_installed.py", cwd=folder)
     print(*sorted(DIST.iterdir()), sep="\n")
+
+
+def environment(folder: Path, *packages: str | Path) -> Path:
+    """Create a virtual environment with `packages`; return its `bin` folder."""
+    run(sys.executable, "-m", "venv", folder)
+    run(folder / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *packages)
+    return folder / "bin"
 
 
 def run(*command: str | Path, cwd: Path | None = None) -> None:

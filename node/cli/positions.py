@@ -6,13 +6,24 @@ import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...common.moments import Local, looks_like_seconds, moment_text, parse_place
 from ...common.units import DURATIONS, parse_period_ms, parse_size, parse_span_ms
 from ..setting_values import parse_path
+
+if TYPE_CHECKING:
+    from click import ParamType as ParamType
+else:
+
+    class ParamType(click.ParamType):
+        """click's class, which takes a type argument only from 8.4 on."""
+
+        def __class_getitem__(cls, _):
+            return cls
+
 
 _OFFSET = re.compile("-?[0-9]{1,12}", re.ASCII)
 
@@ -26,7 +37,7 @@ class Position:
     """A time, ms since the Unix epoch, which means the first record at or after it."""
 
 
-class PositionType(click.ParamType[Position]):
+class PositionType(ParamType[Position]):
     """An offset (an integer of up to 12 digits; negative counts from the end), or else a time.
 
     Timestamps in ms have more digits from the year 2001 on.
@@ -85,7 +96,7 @@ class LocalPath(click.Path):
         return super().convert(path, param, ctx)
 
 
-class Amount(click.ParamType[Any]):
+class Amount(ParamType[Any]):
     """A number in the option's default unit, or with a unit: `--seconds 90`, `--seconds 1m30s`."""
 
     def __init__(

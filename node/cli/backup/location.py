@@ -68,11 +68,11 @@ def location_at(url: str) -> BackupLocation:
         server = f"{scheme}://{rest.partition('/')[0]}"
         raise InvalidLocation(f"{url}: expected s3://bucket/folder, with AWS_ENDPOINT_URL={server}")
     try:
-        import fsspec
+        import fsspec.core
     except ImportError as error:
         raise InvalidLocation(f"{url} is not a folder; s3://… needs `pip install s3fs`") from error
     try:
-        system, root = fsspec.url_to_fs(f"{scheme}://{rest}")
+        system, root = fsspec.core.url_to_fs(f"{scheme}://{rest}")
     except (ImportError, ValueError) as error:
         raise InvalidLocation(f"{url}: {error}") from error
     if not root.strip("/"):

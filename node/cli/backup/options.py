@@ -12,6 +12,7 @@ from cute_logger.common.moments import Local, moment_text, parse_place
 from cute_logger.storage.errors import FolderLocked, StorageError
 
 from ...requests.names import STREAM_NAME
+from ..positions import ParamType
 from .point_in_time import RestorePoint
 
 url_argument = click.argument("url", metavar="URL")
@@ -33,7 +34,7 @@ def told() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-class RestorePointType(click.ParamType[RestorePoint]):
+class RestorePointType(ParamType[RestorePoint]):
     """A time, or a stream's name and an offset."""
 
     name = "TIME|STREAM:OFFSET"

@@ -1,0 +1,154 @@
+"""The package works with the lowest allowed version of every dependency, those of extras included.
+
+It is built from the files that the container image's build gets, so this tests that package, too.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from importlib.metadata import distributions
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+from support.ports import free_ports
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+DEVELOPMENT_EXTRAS = {"contract", "dev", "docs", "fuzz", "profile"}
+UV_OPTIONS = {
+    "index-url": "--default-index",
+    "extra-index-url": "--index",
+    "find-links": "--find-links",
+    "trusted-host": "--allow-insecure-host",
+}
+UV_VARIABLES = {"cert": "SSL_CERT_FILE", "client-cert": "SSL_CLIENT_CERT", "proxy": "ALL_PROXY"}
+
+
+def run(*command: str | Path, **options: object) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def requirements() -> list[Requirement]:
+    """Return what users' installations depend on."""
+    extras = PROJECT["optional-dependencies"]
+    texts = [text for name in extras.keys() - DEVELOPMENT_EXTRAS for text in extras[name]]
+    return [
+        each
+        for each in map(Requirement, PROJECT["dependencies"] + texts)
+        if each.name != PROJECT["name"] and (each.marker is None or each.marker.evaluate())
+    ]
+
+
+def pip_settings() -> tuple[list[str], dict[str, str]]:
+    """Return options and variables that make uv use the package indexes that pip uses."""
+    lines = run(sys.executable, "-m", "pip", "config", "list").splitlines()
+    listed = dict(line.split("=", 1) for line in lines)
+    settings = {
+        name.removeprefix(section): ast.literal_eval(value)
+        for section in ("global.", "install.", ":env:.")
+        for name, value in listed.items()
+        if name.startswith(section)
+    }
+    options = ["--index-strategy", "unsafe-best-match"]  # as pip: all indexes count alike
+    for name, option in UV_OPTIONS.items():
+        options += [f"{option}={value}" for value in settings.get(name, "").split()]
+    variables = {UV_VARIABLES[name]: settings[name] for name in UV_VARIABLES.keys() & settings}
+    return options, variables
+
+
+def copy_image_context(target: Path) -> None:
+    """Copy what `Dockerfile.dockerignore` lets into the image's build."""
+    everything, *rules, caches = (
+        (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().split()
+    )
+    assert (everything, caches) == ("*", "**/__pycache__")
+    for name in (rule.removeprefix("!") for rule in rules):
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        if (ROOT / name).is_dir():
+            shutil.copytree(
+                ROOT / name, target / name, ignore=shutil.ignore_patterns("__pycache__")
+            )
+        else:
+            shutil.copy(ROOT / name, target / name)
+
+
+@pytest.fixture(scope="module")
+def environment(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("lowest")
+    copy_image_context(folder / "context")
+    options, variables = pip_settings()
+    uv = pytest.importorskip("uv").find_uv_bin()
+    run(uv, "venv", "--no-project", "--python", sys.executable, folder / "venv")
+    run(
+        *(uv, "pip", "install", "--python", folder / "venv/bin/python", *options),
+        *(f"--only-binary={each.name}" for each in requirements() if each.name != "pysyncobj"),
+        *("--resolution", "lowest-direct", folder / "context", *map(str, requirements())),
+        cwd=folder,
+        env=os.environ | variables,
+    )
+    return folder / "venv"
+
+
+@pytest.fixture
+def object_storage() -> Iterator[dict[str, str]]:
+    """The variables that lead to an S3 server with the bucket `bucket`."""
+    (port,) = free_ports(1)
+    server = pytest.importorskip("moto.server").ThreadedMotoServer("127.0.0.1", port, verbose=False)
+    server.start()
+    url = f"http://127.0.0.1:{port}"
+    urlopen(Request(f"{url}/bucket", method="PUT")).close()
+    yield {
+        "AWS_ENDPOINT_URL": url,
+        "AWS_ACCESS_KEY_ID": "key",
+        "AWS_SECRET_ACCESS_KEY": "secret",
+        "AWS_DEFAULT_REGION": "us-east-1",
+    }
+    server.stop()
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="old versions lack wheels for this Python")
+def test_every_lower_bound_can_be_installed(environment: Path) -> None:
+    (packages,) = environment.glob("lib/*/site-packages")
+    found = distributions(path=[str(packages)])
+    installed = {canonicalize_name(each.name): Version(each.version) for each in found}
+    lowest = {
+        canonicalize_name(each.name): Version(bound.version)
+        for each in requirements()
+        for bound in each.specifier
+        if bound.operator in (">=", "==")
+    }
+    assert len(lowest) == len({each.name for each in requirements()})
+    assert {name: installed[name] for name in lowest} == lowest
+
+
+def test_package_of_the_image_has_every_file(environment: Path) -> None:
+    (package,) = environment.glob("lib/*/site-packages/cute_logger")
+    patterns = ("__init__.py", "py.typed", "docs/runbooks.md", "docs/runbooks/*", "node/ui/**/*")
+    wanted = [path.relative_to(ROOT) for pattern in patterns for path in ROOT.glob(pattern)]
+    assert [path for path in wanted if not (package / path).exists()] == []
+
+
+def test_smoke_test_passes(
+    environment: Path, object_storage: dict[str, str], tmp_path: Path
+) -> None:
+    kept = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("CUTE_", "PYTHON"))
+    }
+    script = ROOT / "tests/builds/smoke.py"
+    ports = map(str, free_ports(2))
+    run(environment / "bin/python", script, *ports, cwd=tmp_path, env=kept | object_storage)
