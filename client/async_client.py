@@ -51,6 +51,7 @@ from .tail.pushed_pages import PushedPages, ReadPosition
 from .tail.tail import OnGap, Tail
 from .transport.call import Call
 from .transport.framed_pool import FramedAppend
+from .transport.proxies import survives_in_path
 from .transport.retry import Attempts, settled
 from .work.exchange import Exchange
 from .work.worker import Worker
@@ -294,10 +295,29 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
         self, stream: str, idempotency_key: str, *, timeout: float | None = None
     ) -> Receipt:
         """Return the receipt of the append that used the key. Raises UnknownIdempotencyKey."""
-        path = wire.path_of(
-            "v1", "streams", checked_stream(stream), "idempotency", checked_key(idempotency_key)
-        )
-        return await self._caller.call(Call("GET", path), self._attempts(timeout), receipt_from)
+        path = wire.path_of("v1", "streams", checked_stream(stream), "idempotency")
+        key, attempts = checked_key(idempotency_key), self._attempts(timeout)
+
+        async def ask(suffix: str, **query: str) -> Receipt:
+            return await self._caller.call(
+                Call("GET", path + suffix, query), attempts, receipt_from
+            )
+
+        if not survives_in_path(key.encode()):
+            try:
+                return await ask("", key=key)
+            except Refused as refusal:
+                if refusal.code != wire.NO_ROUTE:
+                    raise
+            # An older node takes the key only in the path, and a receipt does not name its key.
+            if "/" in key or not key.strip("."):
+                try:
+                    await ask("/a%2Fb")
+                except Refused as refusal:
+                    if refusal.code == wire.NO_ROUTE:
+                        detail = f"a proxy would rewrite the key {key!r}: this needs nodes of 0.4.0"
+                        raise InvalidRequest(detail) from None
+        return await ask(wire.path_of(key))
 
     # --- subscribing
 

@@ -203,6 +203,13 @@ class NodeConfig:
     connections_max: int = _setting(
         2048, Number(1, 100_000), "Open HTTP connections; 429 when exceeded."
     )
+    kafka_advertise: Mapping[str, Address] | None = _setting(
+        None,
+        parse_cluster,
+        "Addresses at which Kafka clients reach the nodes, if not at their `http_advertise`; the"
+        " same on all nodes.",
+        metavar="n1=HOST:PORT,…",
+    )
     kafka_partitions: int = _setting(
         1,
         Number(1, PARTITIONS_MAX),

@@ -25,9 +25,10 @@ from ..errors import BeyondHighWatermark, OffsetTrimmed, Refused, Unavailable, U
 from ..iterators import ResumablePages, each_record
 from ..models.streams import Page, page_from, stream_info_from
 from ..protocol import wire
-from ..record import Record
+from ..record import Record, utf8
 from ..signatures import takes_as
 from ..transport.call import Call
+from ..transport.proxies import survives_in_path
 from .base import Calls
 from .gathered import Gathered, filtered, page_within
 from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, ms_of, tell_of_seconds
@@ -261,14 +262,23 @@ class ReadCalls(Calls):
             checked_count("as_of", as_of)
         checked_choice("consistency", consistency, CONSISTENCIES)
         path = wire.path_of("v1", "streams", checked_stream(stream), "keys")
-        quoted = wire.quoted(key)
-        if not quoted:
+        wanted = utf8("key", key) if isinstance(key, str) else key
+        if not wanted:
             raise ValueError("key: cannot look up an empty key; search for it with an index")
         query = {"as_of": as_of} | self._freshness(consistency, max_lag_ms, after)
-        if len(quoted) <= wire.ADDRESS_BYTES_MAX // 2:
-            call = Call("GET", f"{path}/{quoted}", query=query)
-            return await self._caller.call(call, self._attempts(timeout), wire.record_from)
-        # The key is too long for a URL: read backwards, which can send it in a body.
+        if survives_in_path(wanted):
+            call = Call("GET", f"{path}/{wire.quoted(wanted)}", query=query)
+        else:
+            call = Call("GET", path, query=query | {"key": wanted})
+        try:
+            record = await self._caller.call(call, self._attempts(timeout), wire.record_from)
+        except Refused as refusal:
+            if refusal.code not in (wire.NO_ROUTE, wire.TOO_OLD):
+                raise
+        else:
+            if record.key == wanted:
+                return record
+        # The node is too old for `?key=`, or a proxy rewrote the path: read backwards instead.
         options = ReadOptions(
             key=key,
             order="desc",

@@ -59,6 +59,8 @@ ADDRESS_BYTES_MAX = 8000
 """Longest path with query; a node takes 8190. Longer parameters go in the body of a QUERY."""
 TOO_OLD = "method_not_allowed"
 """The problem code with which an older node refuses a QUERY."""
+NO_ROUTE = "not_found"
+"""The problem code for a path that the node does not have."""
 
 GROUP_NAME = re.compile(r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}", re.ASCII)
 STREAM_NAME = re.compile(GROUP_NAME.pattern + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)

@@ -28,12 +28,13 @@ from ..protocol import wire
 from ..protocol.frames import MalformedFrame, PageHead
 from .call import Call
 from .endpoints import Endpoints
-from .failures import NoAnswer, NotSent
+from .failures import NoAnswer, NotSent, RefusedByProxy
 from .framed import Subscription
 from .framed_pool import FramedAnswer, FramedPool
 from .http import HttpAnswer, HttpPool
 from .leader_watch import LeaderWatch
 from .lifetime import Lifetime
+from .proxies import is_from_proxy
 from .retry import Attempts, Backoff, final, is_worth_repeating, pause_s
 from .session import Session
 
@@ -112,6 +113,8 @@ class ClusterCaller:
         """Nodes asked in this round."""
         told: dict[str, str] = {}
         """The newest failure's detail, by node."""
+        proxies: dict[str, CuteError] = {}
+        """The refusals of proxies in this round, by node."""
         refusal: CuteError | None = None
         round_began = monotonic()
         while True:
@@ -129,12 +132,16 @@ class ClusterCaller:
                 self.session.begin_anew(failure.detail)
                 self._endpoints.forget_cluster()
                 continue
-            if _ends(call, failure):
+            if is_from_proxy(failure):
+                proxies[node] = failure
+            elif _ends(call, failure):
                 return failure
             is_said = call.writes and failure.request_id  # a node's error beats a timeout
             if is_said or not isinstance(failure, ClusterUnreachable | OutcomeUnknown):
                 refusal = failure
             all_tried = not self._untried(call, tried)
+            if all_tried and (barred := self._barred(proxies)):
+                return barred
             if all_tried and self.session.follow_cluster(round_began):
                 self._endpoints.forget_cluster()
                 tried.clear()
@@ -145,8 +152,19 @@ class ClusterCaller:
             if all_tried:
                 attempts.rounds += 1
                 tried.clear()
+                proxies.clear()
                 round_began = monotonic()
             await self.lifetime.sleep(pause)
+
+    def _barred(self, proxies: dict[str, CuteError]) -> CuteError | None:
+        """Return the proxy's refusal that ends a call after a round in which no node served it.
+
+        One wrong URL among several ends nothing: another may lead to a node that is restarting.
+        """
+        for refusal in proxies.values():
+            if isinstance(refusal, BatchTooLarge) or proxies.keys() >= self._endpoints.given:
+                return refusal
+        return None
 
     async def follow(
         self, stream: str, offset: int | None, after: int | None, stream_id: str | None
@@ -224,8 +242,7 @@ class ClusterCaller:
         except (ClientUnusable, BatchTooLarge) as refusal:
             return refusal
         except NotSent as error:
-            self._endpoints.failed(node, monotonic())
-            return ClusterUnreachable(f"{node}: {error}")
+            return self._not_sent(node, error)
         except NoAnswer as error:
             self._endpoints.failed(node, monotonic())
             attempts.unanswered = True
@@ -247,6 +264,15 @@ class ClusterCaller:
             self._endpoints.declined(node, monotonic())
             if isinstance(failure, NoLeader):
                 self._follow(failure)
+        return failure
+
+    def _not_sent(self, node: str, error: NotSent) -> Refused:
+        """Return the failure of an attempt that did not reach `node`."""
+        failure: Refused = ClusterUnreachable(f"{node}: {error}")
+        if isinstance(error, RefusedByProxy):
+            failure = error.refusal
+        if not isinstance(failure, BatchTooLarge):  # that says nothing about the next request
+            self._endpoints.failed(node, monotonic())
         return failure
 
     def _follow(self, failure: NoLeader) -> None:
@@ -328,8 +354,9 @@ class ClusterCaller:
             headers["Content-Type"] = wire.FORM
         elif call.body is not None:
             headers["Content-Type"] = call.content_type
+        url = self._endpoints.with_password(node)
         return await self._http.request(
-            method, node, address, headers=headers, body=body, timeout_s=timeout_s
+            method, url, address, headers=headers, body=body, timeout_s=timeout_s
         )
 
     def learn(self, cluster: ClusterInfo) -> None:

@@ -3,6 +3,7 @@
 - A URL that was given stays forever: nodes may advertise addresses this client cannot reach.
 - A URL that was learnt from `/v1/cluster` is used while the cluster lists it. A client that was
   given only https URLs uses no http one: tokens and records would go in the clear.
+- A URL is known without its password, so that no message or log line can contain that.
 - A node that failed is set aside, and so is one that has not been contacted yet. No call waits for
   it while there are others: it is probed in the background, and comes back when it responds.
 - Probes also measure distance. A request that any node can serve goes to a far node only if no near
@@ -13,7 +14,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, KeysView, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from urllib.parse import urlsplit
@@ -32,6 +33,8 @@ BEHIND_MS = 2_000
 """Age of the oldest entry that a node lacks, from which it counts as catching up."""
 PROBES_SURE = 3
 """Number of probes before a node counts as far; as many of the newest are remembered."""
+_PASSWORD = re.compile(r"://[^/:,@]*:(?!\d+,)[^/@]*@")
+"""The credentials in a URL; digits before a comma are a port."""
 
 
 @dataclass(slots=True)
@@ -65,12 +68,13 @@ class Endpoints:
         Raises TypeError or ValueError for anything else, and if there is no URL.
         """
         texts = checked_items("urls", urls, str)
-        given = [url for text in texts for url in text.split(",") if url.strip()]
+        given = [base_url(url, scheme) for text in texts for url in split_urls(text)]
         if not given:
             raise ValueError("urls: expected the base URL of at least one node")
-        wanted = [base_url(url, scheme) for url in given]
-        self._endpoints = {url: _Endpoint(url, given=True, is_aside=False) for url in wanted}
-        self._is_secret = all(url.startswith("https:") for url in wanted)
+        self._given = {without_password(url): url for url in given}
+        """The URLs as the user gave them, by the form in which they are known."""
+        self._endpoints = {url: _Endpoint(url, given=True, is_aside=False) for url in self._given}
+        self._is_secret = all(url.startswith("https:") for url in given)
         self._url_of: dict[str, str] = {}
         """The members' base URLs by their ids."""
         self._members_index = 0
@@ -120,8 +124,15 @@ class Endpoints:
 
     def is_given(self, url: str) -> bool:
         """Return whether the user gave this URL; a learnt one may now belong to another server."""
-        endpoint = self._endpoints.get(url)
-        return endpoint is not None and endpoint.given
+        return url in self._given
+
+    @property
+    def given(self) -> KeysView[str]:
+        return self._given.keys()
+
+    def with_password(self, url: str) -> str:
+        """Return `url` with the password for a proxy, if the user gave one."""
+        return self._given.get(url, url)
 
     def forget_cluster(self) -> None:
         """Forget members, leader and term, because the cluster was replaced or restored."""
@@ -295,6 +306,17 @@ class Endpoints:
             self._hear_of(url)
 
 
+def split_urls(text: str) -> list[str]:
+    """Return the URLs of a comma-separated list. A comma in a password separates nothing."""
+    text = _PASSWORD.sub(lambda found: found[0].replace(",", "%2C"), text)
+    return [url.strip() for url in text.split(",") if url.strip()]
+
+
+def without_password(url: str) -> str:
+    """Return a valid URL without its `USER:PASSWORD@`."""
+    return re.sub(r"^(\w+://)?[^/]*@", r"\1", url)
+
+
 def base_url(url: str, scheme: str = "http") -> str:
     """Return `url` without a trailing slash; a bare HOST:PORT gets `scheme`.
 
@@ -303,12 +325,13 @@ def base_url(url: str, scheme: str = "http") -> str:
     text = url.strip().rstrip("/")
     if "://" not in text and re.search(r":\d+$", text):
         text = f"{scheme}://{text}"
-    parts = urlsplit(text)
     try:
+        parts = urlsplit(text)
         host = (parts.hostname or "").encode("idna")  # as the resolver will; may raise
         usable = parts.scheme in ("http", "https") and host and parts.port != 0
     except ValueError:
         usable = False
     if not usable or parts.query or parts.fragment:
-        raise ValueError(f"invalid base URL of a node: expected http://HOST:PORT, got {url!r}")
+        shown = re.sub(r"(?s)^(\s*\w+://)?.*@", r"\1***@", url)
+        raise ValueError(f"invalid base URL of a node: expected http://HOST:PORT, got {shown!r}")
     return text

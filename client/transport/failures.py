@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from ..errors import Refused
+
 
 class NotSent(Exception):
     """No connection: the request certainly never reached the node."""
+
+
+class RefusedByProxy(NotSent):
+    """A proxy refused the request, and would refuse it again."""
+
+    def __init__(self, refusal: Refused) -> None:
+        super().__init__(refusal.detail)
+        self.refusal = refusal
 
 
 class NoAnswer(Exception):

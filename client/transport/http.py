@@ -25,7 +25,9 @@ from ..errors import ClientUnusable, CuteError
 from ..models.streams import StoredBatches
 from ..protocol import wire
 from .connecting import connected
-from .failures import NoAnswer, NotSent
+from .endpoints import without_password
+from .failures import NoAnswer, NotSent, RefusedByProxy
+from .proxies import proxy_refusal
 from .trust import reason_of, trust_now
 
 ENDS_TLS: Final = sys.version_info < (3, 12, 7)
@@ -95,6 +97,8 @@ class Destination(NamedTuple):
     is_secured: bool
     path: str
     headers: dict[str, str]
+    url: str
+    """The base URL without a password."""
 
 
 @lru_cache(64)
@@ -108,7 +112,8 @@ def destination_of(node: str) -> Destination:
         pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
         headers["Authorization"] = f"Basic {b64encode(pair.encode()).decode()}"
     port = parts.port or (443 if is_secured else 80)
-    return Destination(parts.hostname, port, is_secured, quote(parts.path, safe="/%"), headers)
+    path = quote(parts.path, safe="/%")
+    return Destination(parts.hostname, port, is_secured, path, headers, without_password(node))
 
 
 class Lost(NoAnswer):
@@ -251,7 +256,7 @@ class HttpPool:
                 continue  # the node closed it while it was idle
             finally:
                 self._put_back(node, connection)
-            return _answer_of(node, response, content)
+            return _answer_of(place.url, response, content)
 
     def _take_idle(self, node: str) -> HttpConnection | None:
         if self._closed:
@@ -301,5 +306,7 @@ def _answer_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
     headers = {name.decode().title(): value.decode("latin-1") for name, value in response.headers}
     may_be_done = response.status_code >= 500 and response.status_code != 501
     if wire.NODE_HEADER not in headers and not may_be_done:
+        if refusal := proxy_refusal(node, response.status_code, headers.get("Location")):
+            raise RefusedByProxy(refusal)
         raise NotSent(f"response is not from a node: HTTP status {response.status_code}")
     return HttpAnswer(response.status_code, headers, body, node)

@@ -26,9 +26,10 @@ from ..errors import (
     Refused,
     Throttled,
 )
+from .proxies import is_from_proxy
 
 _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarge)
-"""Refusals that every attempt with the same bytes would get."""
+"""Refusals that every attempt with the same bytes would get, unless a proxy made them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ def pause_s(failure: CuteError, rounds: int, backoff: Backoff, *, all_tried: boo
 
 def settled(refusal: Refused, *, unanswered: bool, if_offset: int | None = None) -> CuteError:
     """Return what `refusal` means for an append of which an attempt may be `unanswered`."""
-    if not unanswered or isinstance(refusal, _CONCLUSIVE):
+    if not unanswered or (isinstance(refusal, _CONCLUSIVE) and not is_from_proxy(refusal)):
         return refusal
     if isinstance(refusal, ConditionFailed) and refusal.actual > (if_offset or 0):
         # Next offsets only grow: an offset that was passed can never match again.

@@ -32,6 +32,8 @@ x-node: &node
 x-settings: &settings
   CUTE_CLUSTER: n1=n1:9101,n2=n2:9101,n3=n3:9101
   CUTE_HTTP: 0.0.0.0:8101
+  # The published ports, for Kafka clients on the host; remove it for clients in this network.
+  CUTE_KAFKA_ADVERTISE: n1=localhost:8101,n2=localhost:8102,n3=localhost:8103
   CUTE_TLS_CA: /secrets/ca.pem
   CUTE_ROOT_TOKEN_FILE: /secrets/root-token
 

@@ -118,9 +118,11 @@ def on_loop(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
 
 def urls_of(server: str | None) -> list[str]:
     """Return the URLs from `--server`, CUTE_SERVER or the default, in that order."""
+    from ...client.transport.endpoints import split_urls
+
     group_server = click.get_current_context().find_root().obj
     text = server or group_server or os.environ.get("CUTE_SERVER") or DEFAULT_SERVERS
-    return [url.strip() for url in text.split(",") if url.strip()]
+    return split_urls(text)
 
 
 def client_of(kind: type[C], server: str | None) -> C:

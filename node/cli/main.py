@@ -232,9 +232,12 @@ def _told(error: Exception) -> str:
 def _next_step(error: Exception) -> str | None:
     """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
+    from ...client.transport.proxies import is_from_proxy
 
     if SKIP_GAPS_HINT in getattr(error, "__notes__", ()):
         return SKIP_GAPS_HINT
+    if isinstance(error, Unauthenticated) and is_from_proxy(error):
+        return "pass a proxy's password in the URL: --server https://USER:PASSWORD@HOST"
     if isinstance(error, Unauthenticated):
         return "pass a token with --token-file FILE or CUTE_TOKEN"
     if isinstance(error, UnknownStream) and error.replaced_by is None and "stream" in error.facts:

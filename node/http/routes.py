@@ -181,6 +181,7 @@ _APPEND: Final = Form(
     records.JsonAppend, records.MsgpackAppend, takes_batches=True, has_records=True
 )
 _TX: Final = Form(tx.JsonTx, tx.MsgpackTx, has_records=True)
+_RECORD: Final = Form(TextRecord, PackedRecord)
 _PAGE: Final = Form(reads.RecordPage[TextRecord], reads.RecordPage[PackedRecord], True)
 _TAKEN: Final = Form(jobs.Jobs[TextRecord], jobs.Jobs[PackedRecord])
 _FOUND: Final = Form(search.SearchPage[TextRecord], search.SearchPage[PackedRecord])
@@ -209,9 +210,9 @@ ROUTES: Final = (
     _read(_RECORDS, reads.read_records, _PAGE, ReadQuery),
     _read("/v1/log", log.read_log, _LOG, LogQuery),
     _read(_STREAM + "/idempotency/{key}", records.get_receipt, Receipt, Query),
-    _read(
-        _STREAM + "/keys/{key}", search.get_newest, Form(TextRecord, PackedRecord), search.KeyQuery
-    ),
+    _read(_STREAM + "/idempotency", records.find_receipt, Receipt, records.ReceiptQuery),
+    _read(_STREAM + "/keys/{key}", search.get_newest, _RECORD, search.KeyQuery),
+    _read(_STREAM + "/keys", search.find_newest, _RECORD, search.KeyParameter),
     _read(_STREAM + "/search", search.search_records, _FOUND, search.SearchQuery),
     Route(
         "POST",

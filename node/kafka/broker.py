@@ -96,8 +96,9 @@ class Broker:
         """The cluster as this node sees it now."""
         status = self.context.live_replica().status.cluster()
         numbers = node_numbers([member.id for member in status.nodes])
+        advertised = self.context.config.kafka_advertise or {}
         reachable = [
-            Node(numbers[member.id], *address_in(member.http))
+            Node(numbers[member.id], *(advertised.get(member.id) or address_in(member.http)))
             for member in status.nodes
             if member.http is not None
             and (member.connected or (member.last_seen_ms or 0) < GONE_MS)

@@ -54,7 +54,9 @@ def test_compose_file_names_what_the_image_has() -> None:
         settings = node["environment"]
         assert settings["CUTE_ID"] == name
         assert f"{name}={name}:9101" in settings["CUTE_CLUSTER"]
-        assert f"--node {name}={name}" in services["secrets"]["command"][0]
+        published = node["ports"][0].split(":")[1]
+        assert f"{name}=localhost:{published}" in settings["CUTE_KAFKA_ADVERTISE"]
+        assert f"--node {name}={name},localhost" in services["secrets"]["command"][0]
 
 
 def test_each_alert_has_a_runbook_and_a_real_cause() -> None:

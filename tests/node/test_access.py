@@ -49,6 +49,8 @@ WAYS = {
     "POST /v1/streams/{stream}/records": Way("write", f"{S}/records", RECORD),
     "GET /v1/streams/{stream}/records": Way("read", f"{S}/records"),
     "GET /v1/streams/{stream}/idempotency/{key}": Way("read", f"{S}/idempotency/k"),
+    "GET /v1/streams/{stream}/idempotency": Way("read", f"{S}/idempotency?key=k"),
+    "GET /v1/streams/{stream}/keys": Way("read", f"{S}/keys?key=k&as_of=1"),
     "GET /v1/streams/{stream}/keys/{key}": Way("read", f"{S}/keys/k?as_of=1"),
     "GET /v1/streams/{stream}/search": Way("read", f"{S}/search?index=by-key&eq=k"),
     "POST /v1/streams/{stream}/search": Way("read", f"{S}/search", {"any": [[]]}),

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 from dataclasses import asdict
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
 import click
@@ -15,12 +15,15 @@ import click
 from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
+from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import system_trust, trust_in
 
 from ..connect import client_of, json_option, on_loop, server_option, urls_of
 from ..output import print_json
 from .findings import Finding, Survey, diagnose
 from .quorum import spare_count, voters_of
+
+T = TypeVar("T")
 
 VERDICTS: Final = ("fine", "attention", "down")
 """The verdict for each exit code."""
@@ -97,7 +100,11 @@ async def ask_all(urls: list[str]) -> Survey:
         waiting = named - views.keys() - failures.keys()
     ends = await asyncio.gather(*(asyncio.to_thread(_certificate_end, url) for url in views))
     known = {url: end for url, end in zip(views, ends, strict=True) if end is not None}
-    return Survey(views, failures, known)
+    return Survey(_shown(views), _shown(failures), _shown(known))
+
+
+def _shown(by_url: dict[str, T]) -> dict[str, T]:
+    return {without_password(url): each for url, each in by_url.items()}
 
 
 async def _ask(url: str) -> ClusterInfo | str:

@@ -23,6 +23,7 @@ from cute_logger.client import CuteError
 from cute_logger.common.plain_text import read_plain
 from cute_logger.replication.levels import build_version
 
+from ....client.transport.endpoints import without_password
 from ...config import SETTINGS
 from ..connect import connected, on_loop, server_option, urls_of
 from ..positions import LocalPath
@@ -67,10 +68,11 @@ async def support_bundle(
         "doctor.json": _json(report_of(survey)),
         "streams.json": _json(await _streams(server)),
     }
+    given = {without_password(url): url for url in urls_of(server)}
     for url, answer in _answers(survey).items():
         name = url.split("//")[-1].replace(":", "-").replace("/", "-")
         found[f"{name}/cluster.json"] = _json(answer)
-        found[f"{name}/metrics.txt"] = await _page(f"{url}/metrics")
+        found[f"{name}/metrics.txt"] = await _page(f"{given.get(url, url)}/metrics")
     for path in configs:
         found[f"settings/{Path(path).name}"] = _json(_settings(path))
     for path in logs:
@@ -97,14 +99,15 @@ async def _page(url: str) -> bytes:
     timeout = aiohttp.ClientTimeout(total=ANSWER_S)
     token = os.environ.get("CUTE_TOKEN")
     headers = {"Authorization": f"Bearer {token}"} if token else {}
+    shown = without_password(url)
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.get(url, headers=headers, ssl=trust()) as answer,
+            session.get(shown if token else url, headers=headers, ssl=trust()) as answer,
         ):
             return await answer.read()
     except (OSError, TimeoutError, ValueError, aiohttp.ClientError) as error:
-        return f"{url}: {error!r}\n".encode()
+        return f"{shown}: {error!r}\n".replace(url, shown).encode()
 
 
 def _settings(path: str) -> dict[str, object]:

@@ -12,6 +12,7 @@ import click
 from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
+from cute_logger.client.transport.endpoints import without_password
 
 from ..connect import client_of, reaching, urls_of
 
@@ -28,14 +29,14 @@ class _OneNode(ClusterCalls):
 
 
 async def views_at(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dict[str, ClusterInfo]:
-    """Return the views of the nodes that respond in time, by address."""
+    """Return the views of the nodes that respond in time, by address without password."""
 
     async def view_at(url: str) -> ClusterInfo | None:
         async with client_of(_OneNode, url) as client:
             return await client.view(timeout_s)
 
     views = zip(urls, await asyncio.gather(*map(view_at, urls)), strict=True)
-    return {url: view for url, view in views if view is not None}
+    return {without_password(url): view for url, view in views if view is not None}
 
 
 @asynccontextmanager

@@ -185,7 +185,9 @@ class OpenRead(ABC):
     """
 
     def __init__(self, request: Request, limit: int, media_type: str, start: int, end: int) -> None:
-        self.response = web.StreamResponse(headers={"Content-Type": media_type})
+        # Without the second header, nginx holds events back until its buffer is full.
+        headers = {"Content-Type": media_type, "X-Accel-Buffering": "no"}
+        self.response = web.StreamResponse(headers=headers)
         self.request = request
         self.position = start
         """The point up to which every record was sent, did not match, or is gone."""

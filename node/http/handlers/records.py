@@ -345,8 +345,26 @@ async def get_receipt(request: Request, query: Query) -> web.Response:
 
     The response is linearizable on every node, so it resolves an append whose outcome is unknown.
     """
+    return await _answer_receipt(request, request.names["key"])
+
+
+class ReceiptQuery(Query, frozen=True, kw_only=True):
+    key: str
+    """The append's `Idempotency-Key`."""
+
+
+async def find_receipt(request: Request, query: ReceiptQuery) -> web.Response:
+    """Get the receipt of an append by a key that is given as a parameter.
+
+    The same as `idempotency/{key}`, for keys that a proxy or an HTTP library would rewrite in a
+    path.
+    """
+    return await _answer_receipt(request, query.key)
+
+
+async def _answer_receipt(request: Request, key: str) -> web.Response:
     name = request.names["stream"]
-    key = checked_key(request.names["key"], "key")
+    checked_key(key, "key")
     context = request.context
     await context.live_replica().reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
     await with_stream(context, name)

@@ -92,6 +92,11 @@ class KeyQuery(StreamQuery, frozen=True, kw_only=True):
     """Consider only records at or below this offset."""
 
 
+class KeyParameter(KeyQuery, frozen=True, kw_only=True):
+    key: str
+    """The key, percent-encoded; it may have any bytes."""
+
+
 class SearchPage(msgspec.Struct, Generic[R]):
     """A page of search results."""
 
@@ -243,9 +248,20 @@ async def get_newest(request: Request, query: KeyQuery) -> web.Response:
 
     A key whose newest record is a tombstone is unknown, as it will be after compaction.
     """
-    name = request.names["stream"]
     key = unquote_to_bytes(request.rel_url.raw_path.rpartition("/")[2])
-    context = request.context
+    return await _answer_newest(request, query, key)
+
+
+async def find_newest(request: Request, query: KeyParameter) -> web.Response:
+    """Get the newest record of a key that is given as a parameter.
+
+    The same as `keys/{key}`, for keys that a proxy or an HTTP library would rewrite in a path.
+    """
+    return await _answer_newest(request, query, query.key.encode(errors="surrogateescape"))
+
+
+async def _answer_newest(request: Request, query: KeyQuery, key: bytes) -> web.Response:
+    name, context = request.names["stream"], request.context
     await reach_level(request, query)
     info = await with_stream(context, name, query.stream_id)
     as_of = None if isinstance(query.as_of, UnsetType) else query.as_of

@@ -231,6 +231,13 @@ async def test_request_during_a_leader_change_learns_the_new_leader(
         assert [each["id"] for each in answer["brokers"]] == left
 
 
+async def test_metadata_has_the_addresses_of_kafka_advertise(start_node: Any) -> None:
+    node = await start_node(kafka_advertise={"n1": ("localhost", 18101)})
+    async with kafka(node.config.http) as end:
+        answer = await end.ask("Metadata", topics=[], may_create=False, wants_operations=False)
+    assert [(each["host"], each["port"]) for each in answer["brokers"]] == [("localhost", 18101)]
+
+
 def test_broker_id_is_the_numeric_suffix_of_the_node_name() -> None:
     assert node_numbers(["n1", "n2", "n10"]) == {"n1": 1, "n2": 2, "n10": 10}
     mixed = node_numbers(["n1", "a-1", "b-0", "c", "d" + "1" * 20])

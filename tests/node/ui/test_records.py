@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+from pathlib import Path
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
+from support.nginx import documented, nginx
 
 pytestmark = ONE_LOOP
 
@@ -109,6 +111,27 @@ async def test_a_stream_is_followed_as_it_grows(shared_cluster: ProcessCluster, 
             await log.produce("events", word)
             await tab.locator("summary", has_text=word).wait_for()
         assert await tab.locator(".offset").all_inner_texts() == ["2", "1", "0"]
+
+
+async def test_web_ui_works_under_a_proxys_path_prefix(
+    shared_cluster: ProcessCluster, visit, tmp_path: Path
+) -> None:
+    await shared_cluster.leader()
+    settings = documented().replace("server {", "server { access_log requests;")
+    with nginx(tmp_path, settings, shared_cluster.urls) as url:
+        async with AsyncClient(shared_cluster.url("n1")) as log:
+            await log.create_stream("proxied")
+            await log.produce("proxied", "before")
+            tab = await visit(f"{url}/#/streams/proxied")
+            await tab.get_by_role("button", name="Follow live").click()
+            await tab.get_by_text("before").wait_for()
+            await log.produce("proxied", "after")
+            await tab.locator("summary", has_text="after").wait_for()
+        await tab.goto(f"{url}/docs/runbooks/no-leader.md")
+        await tab.get_by_role("navigation").get_by_role("link", name="Runbooks").click()
+        await tab.wait_for_url(f"{url}/docs/runbooks.md")
+    paths = re.findall(r'"[A-Z]+ (\S+)', (tmp_path / "requests").read_text())
+    assert [path for path in paths if not path.startswith("/cute/")] == []
 
 
 async def test_hidden_tab_makes_almost_no_requests(shared_cluster: ProcessCluster, visit) -> None:

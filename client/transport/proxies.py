@@ -1,0 +1,45 @@
+"""Reverse proxies between the client and a node: their refusals, and the paths that they keep."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from ..errors import BatchTooLarge, CuteError, Forbidden, Refused, Unauthenticated
+
+_STATUS: Final = "proxy_status"
+"""The fact that marks a refusal as a proxy's."""
+_REDIRECT: Final = Refused, "redirects are not followed, so use the final URL"
+_REFUSALS: Final[dict[int, tuple[type[Refused], str]]] = {
+    **dict.fromkeys((301, 302, 303, 307, 308), _REDIRECT),
+    401: (Unauthenticated, "it requires valid credentials"),
+    403: (Forbidden, "access is denied"),
+    407: (Unauthenticated, "it requires valid credentials"),
+    413: (BatchTooLarge, "the body exceeds its limit (client_max_body_size in nginx)"),
+    414: (Refused, "the URL exceeds its limit"),
+    431: (Refused, "the headers exceed its limit"),
+}
+"""Statuses that a retry would get again. A 404 is not one: gateways send it while they start."""
+_KEPT: Final = re.compile(r"(?!\.+\Z)[\w.~:@=-]{1,1000}", re.ASCII)
+
+
+def survives_in_path(key: bytes) -> bool:
+    """Return whether every proxy passes `key` on as one unchanged segment of a path.
+
+    Proxies decode paths, merge slashes, resolve dots and refuse some bytes; they keep queries.
+    """
+    return _KEPT.fullmatch(key.decode("latin-1")) is not None
+
+
+def proxy_refusal(node: str, status: int, location: str | None) -> Refused | None:
+    """Return the error for a response that is not a node's; None if a retry may succeed."""
+    if status not in _REFUSALS:
+        return None
+    kind, reason = _REFUSALS[status]
+    target = f" to {location[:200]!r}" if location and status < 400 else ""
+    detail = f"{node}: a proxy or another server responded with HTTP status {status}{target}"
+    return kind(f"{detail}: {reason}", facts={_STATUS: status})
+
+
+def is_from_proxy(failure: CuteError) -> bool:
+    return _STATUS in failure.facts

@@ -1,0 +1,57 @@
+"""nginx as a reverse proxy in front of nodes."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from support.ports import free_ports, is_free
+
+PAGE = Path(__file__).parents[2] / "deploy/reverse-proxy.md"
+DEFAULTS = (
+    "server { listen 127.0.0.1:8080; location /cute/ { proxy_pass http://127.0.0.1:8101/; } }"
+)
+"""A path prefix, and otherwise nginx's default settings."""
+
+
+def documented() -> str:
+    """Return the settings in the manual."""
+    (settings,) = re.findall(r"^```nginx\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    return settings
+
+
+@contextmanager
+def nginx(folder: Path, settings: str, nodes: Sequence[str]) -> Iterator[str]:
+    """Run nginx, with the URLs of `nodes` in place of the ports from 8101; yield its URL."""
+    program = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
+    if program is None:
+        pytest.skip("nginx is not installed")
+    (port,) = free_ports(1)
+    ports = [url.rpartition(":")[2] for url in nodes]
+    settings = re.sub(
+        r":810(\d)\b", lambda at: f":{ports[(int(at[1]) - 1) % len(ports)]}", settings
+    )
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    (folder / "nginx.conf").write_text(
+        "daemon off; master_process off; pid pid; events {} http { access_log off;"
+        + "".join(f"{kind}_temp_path {kind};" for kind in kinds)
+        + settings.replace(":8080", f":{port}")
+        + "}"
+    )
+    with subprocess.Popen([program, "-p", folder, "-c", "nginx.conf", "-e", "stderr"]) as process:
+        try:
+            deadline = time.monotonic() + 60
+            while not (folder / "pid").exists() or is_free(port):
+                assert process.poll() is None
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
+            yield f"http://127.0.0.1:{port}/cute"
+        finally:
+            process.terminate()
