@@ -19,6 +19,7 @@ settings.load_profile("any machine")
 
 FIRST = (
     *("model/", "testing/sim/engine/", "faults/", "cluster/", "test_packaging.py", "test_site.py"),
+    *("test_released_tests.py", "test_lowest_versions.py"),
     *("test_surface.py", "examples/", "node/ui/", "deploy/", "testing/", "node/cli/"),
 )
 """Folders and files that take long. Begun last, one would keep the other workers waiting."""
