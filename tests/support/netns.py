@@ -9,6 +9,7 @@ side, towards other nodes only: clients always reach every node, a cut-off leade
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import itertools
 import json
@@ -18,7 +19,8 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -77,10 +79,12 @@ class Network:
         """Sockets that this thread opens meanwhile are the node's, or the hub's."""
         with open("/proc/thread-self/ns/net") as home, open(self.file(name)) as there:
             _enter(there.fileno())
+            _renew_thread_pool()
             try:
                 yield
             finally:
                 _enter(home.fileno())
+                _renew_thread_pool()
 
     def move_away(self, name: str, round_trip_s: float) -> None:
         """Put one node at the far end of a long line, for other nodes and clients alike."""
@@ -178,6 +182,12 @@ def _sweep() -> None:
 
 def _chance(share: float) -> str:
     return "" if share >= 1 else f"-m statistic --mode random --probability {share:.4f} "
+
+
+def _renew_thread_pool() -> None:
+    """Give `asyncio.to_thread` new threads: a thread stays in the namespace that it began in."""
+    with suppress(RuntimeError):  # no loop is running
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 
 
 def _enter(descriptor: int) -> None:
