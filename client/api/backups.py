@@ -1,4 +1,4 @@
-"""The calls of `cute backup`: a node's checkpoint and the segments that it lists, as stored."""
+"""The calls of `cute backup`: a node's checkpoint, segments and Raft log, as stored."""
 
 from __future__ import annotations
 
@@ -36,6 +36,21 @@ class BackupCalls(Calls):
         call = Call("GET", wire.path_of("v1", "backup", "segment"), query)
         return await self._caller.call(call, self._attempts(None), bytes)
 
+    async def log(self, first: int, *, timeout: float) -> bytes:
+        """Return committed entries from Raft index `first` on, from a node that is up to date."""
+        query: dict[str, Any] = {"first": first}
+        call = Call("GET", wire.path_of("v1", "backup", "log"), query)
+        return await self._caller.call(call, self._attempts(timeout), bytes)
+
+    @property
+    def node_count(self) -> int:
+        """Number of node addresses that this client knows."""
+        return len(self._caller.urls)
+
+    def leave_node(self) -> None:
+        """Send the next calls to another node."""
+        self._caller.leave_node()
+
     async def reopen(self, lease: Lease, offset: int, opened: Sequence[int]) -> None:
         """Commit `offset` and end the lease, leaving the records at the offsets `opened` as
         unfinished jobs for workers. Raises as `commit_offset` does.
@@ -50,4 +65,15 @@ class BackupCalls(Calls):
         facts = {"name": name, "url": url, "index": index, "bytes": size}
         body = wire.json_body(facts)
         call = Call("POST", wire.path_of("v1", "backup"), body=body, writes=True)
+        await self._caller.call(call, self._attempts(None), lambda _: None)
+
+    async def note_archive(self, *, url: str, index: int, gap_from: int | None = None) -> None:
+        """Record that the archive is up to date at `index`, or lacks `gap_from` to `index`."""
+        body = wire.json_body({"url": url, "index": index, "gap_from": gap_from})
+        call = Call("POST", wire.path_of("v1", "backup", "archive"), body=body, writes=True)
+        await self._caller.call(call, self._attempts(None), lambda _: None)
+
+    async def forget_archive(self) -> None:
+        """Make the cluster forget the archiver's reports."""
+        call = Call("DELETE", wire.path_of("v1", "backup", "archive"), writes=True)
         await self._caller.call(call, self._attempts(None), lambda _: None)

@@ -120,6 +120,10 @@ class ClusterInfo:
     """Unfinished jobs that the responding node saw removed within the last hour."""
     old_copies: dict[str, str] = field(default_factory=dict)
     """Copies of data that the responding node has kept for over a day: the reason, by path."""
+    archived_at: int | None = None
+    """Time at which the archive was last reported up to date, ms since the epoch; None if never."""
+    archive_gap_at: int | None = None
+    """Time at which the archive's newest gap was reported, ms since the epoch; None if none."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

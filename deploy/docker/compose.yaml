@@ -105,6 +105,20 @@ services:
       CUTE_CA: /secrets/ca.pem
     volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
 
+  # Continuous archiving, into the same volume: `docker compose --profile archive up --detach`.
+  archive:
+    <<: *hardened
+    image: cute-logger:latest
+    profiles: [archive]
+    depends_on:
+      secrets: { condition: service_completed_successfully }
+    restart: always
+    command: [--token-file, /secrets/root-token, backup, follow, /var/lib/cute, --keep, 7d]
+    environment:
+      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
+      CUTE_CA: /secrets/ca.pem
+    volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
+
   prometheus:
     <<: *hardened
     image: prom/prometheus:v3.5.0

@@ -21,6 +21,14 @@ spec:
       template:
         spec:
           restartPolicy: Never
+          # The volume can be attached to one machine only, and the archiver may have it.
+          affinity:
+            podAffinity:
+              preferredDuringSchedulingIgnoredDuringExecution:
+                - weight: 100
+                  podAffinityTerm:
+                    topologyKey: kubernetes.io/hostname
+                    labelSelector: { matchLabels: { app: cute-archive } }
           enableServiceLinks: false
           automountServiceAccountToken: false
           securityContext:

@@ -124,6 +124,20 @@ groups:
           summary: "The newest backup is {{ $value | humanizeDuration }} old."
           runbook: docs/runbooks/backups.md
 
+      - alert: CuteArchiveBehind
+        expr: time() - max(cute_archive_timestamp_seconds{job="cute"}) > 300
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive was last up to date {{ $value | humanizeDuration }} ago."
+          runbook: docs/runbooks/archive.md
+
+      - alert: CuteArchiveGap
+        expr: time() - max(cute_archive_gap_timestamp_seconds{job="cute"}) < 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive has a gap, found {{ $value | humanizeDuration }} ago."
+          runbook: docs/runbooks/archive.md
+
       - alert: CuteNoBackup
         expr: time() - min(cute_oldest_record_timestamp_seconds{job="cute"}) > 86400 unless max(cute_backup_timestamp_seconds{job="cute"})
         labels: { severity: warning }

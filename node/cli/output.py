@@ -199,6 +199,12 @@ class ByteBar:
         if self._shown is not None and self._task is not None:
             self._shown.update(self._task, total=total)
 
+    def restart(self, title: str, total: int) -> None:
+        """Begin the next phase of the work, at zero bytes."""
+        self._waiting = 0
+        if self._shown is not None and self._task is not None:
+            self._shown.reset(self._task, total=total, description=title)
+
     def advance(self, size: int) -> None:
         self._waiting += size
         if self._shown is None or self._task is None or self._waiting < _BAR_STEP_BYTES:

@@ -320,6 +320,16 @@ ROUTES: Final = (
     _write(
         "POST", "/v1/backup", backups.note_backup, Receipt, Form(backups.BackupBody), audit_on=()
     ),
+    Route("GET", "/v1/backup/log", backups.get_log, bytes, backups.LogQuery, copies=True),
+    _write(
+        "POST",
+        "/v1/backup/archive",
+        backups.note_archive,
+        Receipt,
+        Form(backups.ArchiveBody),
+        audit_on=(),
+    ),
+    _write("DELETE", "/v1/backup/archive", backups.forget_archive),
     Route("GET", "/livez", health.livez, health.Alive, None, needs=None),
     Route("HEAD", "/livez", health.livez, health.Alive, None, needs=None),
     Route("GET", "/readyz", health.readyz, health.Ready, None, needs=None),

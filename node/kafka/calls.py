@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from ...replication.api.backups import BACKUPS
+from ...replication.api.backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS
 from ...replication.engine.forced_recovery import EVENTS
 from ...replication.state.tokens import Role
 from ..requests.admission.access import Caller
@@ -24,7 +24,7 @@ _TIMEOUT_MS: Final = 10_000
 """Timeout of requests that carry none."""
 _TIMEOUT_S_MAX: Final = 60.0
 
-SYSTEMS: Final = (AUDIT, BACKUPS, EVENTS)
+SYSTEMS: Final = (AUDIT, BACKUPS, ARCHIVE, ARCHIVE_GAPS, EVENTS)
 """The system's own streams. Other names that begin with _ are common among topics, and allowed."""
 
 Outcome: TypeAlias = Values | asyncio.Future[Values | None] | None

@@ -3,25 +3,33 @@
 Nothing is pinned for a backup. Reading a segment that has since been removed returns None: the
 backup then restarts with a newer checkpoint and keeps the segments it already has. A finished
 backup is recorded in the stream `_backups`, so that every node can report the age of the newest
-one.
+one. The archiver reads the Raft log here, and its reports are recorded in the same way.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from functools import partial
 
+from ...storage.errors import Damaged
 from ...storage.filesystem import File, FileSystem
 from ...storage.folder import checkpoint
 from ...storage.segments.names import SegmentName
-from ..errors import NotReady
-from ..model.types import Receipt
+from ...storage.wal.wal import Entry
+from ..errors import NotReady, UnknownStream
+from ..model.raft_entries import RaftEntries, entry_digest
+from ..model.types import Receipt, StreamConfig
 from ..streams.snapshots.source import DamagedRead, Outdated
 from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
 
 BACKUPS = "_backups"
+ARCHIVE = "_backups.archive"
+"""The stream in which the archiver reports, each minute, that it is up to date."""
+ARCHIVE_GAPS = "_backups.gaps"
+_REPORTS_KEPT_MS = 7 * 86_400_000
 PIECE_BYTES = 1 << 20
 _RECHECK_S = 0.02
 
@@ -79,6 +87,54 @@ class Backups(BatchReads):
                 raise NotReady(
                     f"the segment is damaged on this node: {found.damage}", reason="damaged"
                 )
+
+    def now_ms(self) -> int:
+        return self._writes.wall_ms()
+
+    async def log(self, first: int, timestamp: int) -> RaftEntries:
+        """Return applied entries from Raft index `first` on, about `PIECE_BYTES` of them.
+
+        `timestamp` is a wall time before which everything acknowledged is applied here. Raises
+        NotReady.
+        """
+        wal, applied = self._engine.recovered.wal, self._machine.applied_index
+        cluster_id = self._machine.cluster_id
+        if cluster_id is None or not wal.first_index - 1 <= applied <= wal.last_index:
+            raise NotReady("this node is still catching up")
+        nearest = min(max(first, wal.first_index), applied + 1)
+        found = RaftEntries(cluster_id, timestamp, applied, nearest)
+        if nearest == first:
+            found.term_before = wal.term_at(first - 1)
+            entries = await self._entries(first, applied + 1)
+            found.entries = [(each.term, each.payload) for each in entries]
+            for before in await self._entries(first - 1, first):
+                found.digest_before = entry_digest(before.payload)
+        return found
+
+    async def _entries(self, start: int, end: int) -> list[Entry]:
+        """Return the first entries of `[start, end)`; none if they were dropped."""
+        wal = self._engine.recovered.wal
+        if start < wal.first_index:
+            return []
+        if (cached := wal.read(start, PIECE_BYTES, end)) is not None:
+            return cached
+        try:
+            return await self.run(wal.load(start, PIECE_BYTES, end))
+        except Damaged as damage:
+            raise NotReady(f"the log is damaged on this node: {damage}", reason="damaged") from None
+
+    async def note_archive(self, text: bytes, *, is_gap: bool, timeout_s: float) -> Receipt:
+        """Append a report of the archiver to its stream; on the leader."""
+        if is_gap:
+            return await self._writes.note(ARCHIVE_GAPS, text, timeout_s=timeout_s)
+        config: StreamConfig = {"retention.ms": _REPORTS_KEPT_MS}
+        return await self._writes.note(ARCHIVE, text, config=config, timeout_s=timeout_s)
+
+    async def forget_archive(self, *, timeout_s: float) -> None:
+        """Delete the archiver's reports, so that its lag is no longer measured; on the leader."""
+        for name in (ARCHIVE, ARCHIVE_GAPS):
+            with suppress(UnknownStream):
+                await self._writes.delete_stream(name, timeout_s=timeout_s)
 
     async def note(self, text: bytes, *, timeout_s: float) -> Receipt:
         """Append `text` to the stream `_backups`; on the leader."""

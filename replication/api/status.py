@@ -18,7 +18,7 @@ from ..raft.fence import why_fenced
 from ..raft.members import Member
 from ..runtime import clock
 from ..transport.peers import Peers
-from .backups import BACKUPS
+from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS
 from .limits import uses
 from .reads import lag_ms
 
@@ -165,7 +165,7 @@ class Status:
             self._engine.machine.feature_level,
             [self._node_status(member, offsets_ms) for member in members],
             self.waits_for(),
-            self.newest_backup_at,
+            self._noted_at(BACKUPS),
             self._oldest_record_at(),
             [each for each in self.limits() if each.detail],
             fenced_by=self.fenced_by,
@@ -173,6 +173,8 @@ class Status:
             other_clusters=self._peers.other_clusters.by_node(),
             removed_jobs=[*self._engine.machine.groups.jobs.removed.recent.values()],
             old_copies=self._engine.background.leftovers.overdue,
+            archived_at=self._noted_at(ARCHIVE),
+            archive_gap_at=self._noted_at(ARCHIVE_GAPS),
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:
@@ -188,10 +190,9 @@ class Status:
             self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
         return self._limits
 
-    @property
-    def newest_backup_at(self) -> int | None:
-        """Time at which the newest backup was recorded, ms since the epoch; None if none."""
-        stream = self._engine.machine.streams.get(BACKUPS)
+    def _noted_at(self, name: str) -> int | None:
+        """Return the time of a system stream's newest record, ms since the epoch; None if none."""
+        stream = self._engine.machine.streams.get(name)
         return stream.last_timestamp if stream is not None else None
 
     def newest_record_at(self) -> int | None:

@@ -137,3 +137,7 @@ class ClusterStatus:
     """Unfinished jobs that the responding node saw removed within the last hour."""
     old_copies: dict[str, str] = field(default_factory=dict)
     """Copies of data that the responding node has kept for over a day: the reason, by path."""
+    archived_at: int | None = None
+    """Time at which the archive was last reported up to date, ms since the epoch; null if never."""
+    archive_gap_at: int | None = None
+    """Time at which the archive's newest gap was reported, ms since the epoch; null if none."""

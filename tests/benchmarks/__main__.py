@@ -37,6 +37,9 @@ LOADS = {
     "memory": Load("benchmarks.loads.volume", "--mib 72"),
     "catchup": Load("benchmarks.loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
     "backup": Load("benchmarks.loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
+    "archive": Load(
+        "benchmarks.loads.archive", "--rounds 1 --mib 64 --appends 3200 --memory-mib 512"
+    ),
     "compaction": Load(
         "benchmarks.loads.volume", "--records 60000 --keys 100 --segment 1MiB --quiet-s 1"
     ),
@@ -66,6 +69,7 @@ LOADS = {
         "benchmarks.kafka.transactions", "--rounds 1 --megabytes 6 --small 5"
     ),
     "event-stores": Load("benchmarks.peers.event_stores", "--rounds 1 --seconds 0.3 --writers 2"),
+    "disaster": Load("campaigns.drills.disaster", "--outage-s 2"),
     "demo": Load("campaigns.drills.demo", "--kills 1 --lines-per-s 2000"),
     "failovers": Load("campaigns.drills.failovers", "--kills 1"),
     "applications": Load("campaigns.drills.applications", "--kills 2 --program-every-s 1"),

@@ -44,6 +44,21 @@ def test_kustomize_builds_the_manifests(tmp_path: Path) -> None:
     assert all(each.get("matchLabels", each) == labels for each in selectors)
 
 
+def test_archiver_has_the_backups_credentials_and_volume() -> None:
+    (archiver,) = yaml.safe_load_all((DEPLOY / "kubernetes/archive.yaml").read_text())
+    _, nightly = yaml.safe_load_all((DEPLOY / "kubernetes/backup.yaml").read_text())
+    pods = (
+        archiver["spec"]["template"]["spec"],
+        nightly["spec"]["jobTemplate"]["spec"]["template"]["spec"],
+    )
+    assert pods[0]["volumes"] == pods[1]["volumes"]
+    for key in ("env", "volumeMounts"):
+        assert pods[0]["containers"][0][key] == pods[1]["containers"][0][key]
+    services = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
+    for key in ("environment", "volumes"):
+        assert services["archive"][key] == services["backup"][key]
+
+
 def test_compose_file_names_what_the_image_has() -> None:
     services = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
     nodes = {
@@ -63,7 +78,7 @@ def test_each_alert_has_a_runbook_and_a_real_cause() -> None:
     alerts = DEPLOY / "monitoring/alerts.yaml"
     rules = yaml.safe_load(alerts.read_text())["groups"][0]["rules"]
     assert all((ROOT / rule["annotations"]["runbook"]).exists() for rule in rules)
-    tests = ("cluster/test_troubles.py", "node/test_alerts.py")
+    tests = ("cluster/test_troubles.py", "cluster/test_archive.py", "node/test_alerts.py")
     causes = "".join((ROOT / "tests" / name).read_text() for name in tests)
     assert all(f'"{rule["alert"]}"' in causes for rule in rules)
     run("promtool", "check", "rules", str(alerts))

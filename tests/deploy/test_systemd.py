@@ -91,6 +91,12 @@ def check_backups(machine: Machine) -> None:
     assert len(machine.run("/opt/cute/bin/cute", "backup", "ls", "/mnt/backups").splitlines()) == 1
     machine.run("systemctl", "enable", "--now", "cute-backup.timer")
     assert "cute-backup.service" in machine.run("systemctl", "list-timers")
+    machine.run("systemctl", "enable", "--now", "cute-archive")
+    machine.run(
+        "timeout", "60", "sh", "-c", "until ls /mnt/backups/archive/*/*; do sleep 0.2; done"
+    )
+    machine.run("systemctl", "stop", "cute-archive")
+    assert "success" in machine.run("systemctl", "show", "--property", "Result", "cute-archive")
 
 
 async def test_service_starts_on_data_recovered_or_restored_by_root(machine: Machine) -> None:

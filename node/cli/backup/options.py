@@ -52,5 +52,8 @@ class RestorePointType(ParamType[RestorePoint]):
                 return RestorePoint(stream=stream, offset=int(offset))
             self.fail(f"{error}; not an offset such as orders:1000 either", param, ctx)
         if timestamp < _EARLIEST_MS:
-            self.fail(f"{value!r} is {moment_text(timestamp)}, before any backup", param, ctx)
+            reason = f"{value!r} is {moment_text(timestamp)}, before any backup"
+            if value.startswith("@") and ctx is not None and ctx.command.name == "restore":
+                reason += f"; for a Raft index, use --until-index {value[1:]}"
+            self.fail(reason, param, ctx)
         return RestorePoint(min(timestamp, _LATEST_MS))

@@ -30,6 +30,7 @@ from .catalog import Backup, BadBackup, Piece, read_checked, state_of
 from .chain import Chain, Link
 from .location import BackupLocation
 from .point_in_time import PointInTimeRestore
+from .replaying import Replay
 
 BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
@@ -44,13 +45,13 @@ def build(
     node: str,
     cluster: Mapping[str, Address],
     bar: ByteBar,
-    roll_forward: PointInTimeRestore | None = None,
+    roll_forward: PointInTimeRestore | Replay | None = None,
     *,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Make the folder `path` the data of `node`, which begins a new cluster with the others.
 
-    `roll_forward` adds the records from after the backup.
+    `roll_forward` adds what came after the backup.
 
     Blocks. Raises WrongFormat if something is there, BadBackup, StorageError, OSError.
     """

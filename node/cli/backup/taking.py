@@ -103,7 +103,7 @@ class _Copy:
             pieces += kept
             rests += [rest] if rest.start < rest.end else []
         self._bar.begin(self._sent_bytes + sum(rest.end - rest.start for rest in rests))
-        await _all_of(self._copy(cluster_id, rests, pieces, gone) for _ in range(COPIERS))
+        await all_of(self._copy(cluster_id, rests, pieces, gone) for _ in range(COPIERS))
         if gone:
             raise SegmentGone
         label = f"{cluster_id}/checkpoints/{machine.applied_index:020d}"
@@ -198,7 +198,7 @@ class _Copy:
         return name, size
 
 
-async def _all_of(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def all_of(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run the steps concurrently; an error in one cancels the others."""
     tasks = [asyncio.create_task(step) for step in steps]
     try:

@@ -26,6 +26,9 @@ UNSAVED_MS: Final = 86_400_000
 """Age of the oldest record from which a cluster without a backup is reported."""
 BACKUP_OLD_MS: Final = 8 * 86_400_000
 """Age from which a backup is reported as old; weekly backups stay below it."""
+ARCHIVE_BEHIND_MS: Final = 300_000
+ARCHIVE_GAP_MS: Final = 3_600_000
+"""Time for which a gap in the archive is reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +87,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_unusable_files(survey),
         *_certificates(survey),
         *_backups(info),
+        *_archive(info),
         *_limits(info),
         *_removed_jobs(info),
         *_old_copies(survey),
@@ -249,6 +253,16 @@ def _backups(info: ClusterInfo) -> Iterator[Finding]:
         if age_ms > UNSAVED_MS:
             reason = f"no backup has ever been taken, and records are {about_duration(age_ms)} old"
             yield Finding("no_backup", reason, "backups")
+
+
+def _archive(info: ClusterInfo) -> Iterator[Finding]:
+    now_ms = int(time.time() * 1000)
+    if info.archived_at is not None and (age_ms := now_ms - info.archived_at) > ARCHIVE_BEHIND_MS:
+        reason = f"the archive was last up to date {about_duration(age_ms)} ago"
+        yield Finding("archive_behind", reason, "archive")
+    if info.archive_gap_at is not None and now_ms - info.archive_gap_at < ARCHIVE_GAP_MS:
+        reason = "the archive has a new gap: the nodes dropped entries before they were archived"
+        yield Finding("archive_gap", reason, "archive")
 
 
 def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:

@@ -1,6 +1,6 @@
-"""The routes that `cute backup` copies from: a node's checkpoint and its segments, as on disk.
+"""The routes that `cute backup` copies from: a node's checkpoint, segments and Raft log.
 
-Both respond with `application/octet-stream`. The client verifies its copy: all of it has checksums.
+They respond with `application/octet-stream`. The client verifies its copy: all of it has checksums.
 """
 
 from __future__ import annotations
@@ -34,6 +34,22 @@ class SegmentQuery(Query, frozen=True, kw_only=True):
     """Position of the first byte to return."""
     max_bytes: Annotated[int, Meta(ge=1, le=4 << 20)] = 1 << 20
     """Number of bytes to return; the response is shorter only at the segment's end."""
+
+
+class LogQuery(Query, frozen=True, kw_only=True):
+    first: Count
+    """Raft index of the first entry to return."""
+
+
+class ArchiveBody(msgspec.Struct, forbid_unknown_fields=True):
+    """A report of `cute backup follow`."""
+
+    url: Annotated[str, Meta(max_length=2000)]
+    """URL of the archive's location."""
+    index: Count
+    """Raft index of the last archived entry; with `gap_from`, of the last missing one."""
+    gap_from: Count | None = None
+    """Raft index of the first entry of a gap; null if the archive is up to date."""
 
 
 class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -79,6 +95,38 @@ async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
     if data is None:
         raise Problem("not_found", "no such segment on this node; it may have been removed")
     return web.Response(body=data, content_type=BYTES)
+
+
+async def get_log(request: Request, query: LogQuery) -> web.Response:
+    """Get committed entries of the Raft log, about 1 MiB at a time.
+
+    They contain every command, including refused appends and the hashes of tokens. The read is
+    linearizable, so that a disconnected node cannot pass for an idle cluster.
+    `replication/model/raft_entries.py` has the format.
+    """
+    now_ms = request.context.live_replica().backups.now_ms()
+    await reach_level(request, LevelQuery(consistency="linearizable"))
+    found = await request.context.live_replica().backups.log(query.first, now_ms)
+    return web.Response(body=found.encode(), content_type=BYTES)
+
+
+async def note_archive(request: Request, query: WriteQuery, body: ArchiveBody) -> web.Response:
+    """Record that the archive is up to date, or has a gap.
+
+    The record goes into `_backups.archive` or `_backups.gaps`, so every node can report the lag.
+    """
+    receipt = await request.context.live_replica().backups.note_archive(
+        msgspec.json.encode(body),
+        is_gap=body.gap_from is not None,
+        timeout_s=query.timeout_ms / 1000,
+    )
+    return respond(request, receipt)
+
+
+async def forget_archive(request: Request, query: WriteQuery) -> web.Response:
+    """Forget the reports on the archive, so that its lag is no longer monitored."""
+    await request.context.live_replica().backups.forget_archive(timeout_s=query.timeout_ms / 1000)
+    return web.Response(status=204)
 
 
 async def note_backup(request: Request, query: WriteQuery, body: BackupBody) -> web.Response:

@@ -105,6 +105,21 @@ def _backups(status: ClusterStatus) -> Iterator[Metric]:
             " Investigate when it is older than the backup interval.",
             newest_at / 1000,
         )
+    if status.archived_at is not None:
+        yield _gauge(
+            "cute_archive_timestamp_seconds",
+            "Unix time at which `cute backup follow` last reported that the archive is up to date,"
+            " which it does each minute; absent without an archive. Investigate when it is older"
+            " than 5 minutes.",
+            status.archived_at / 1000,
+        )
+    if status.archive_gap_at is not None:
+        yield _gauge(
+            "cute_archive_gap_timestamp_seconds",
+            "Unix time at which `cute backup follow` last found that the nodes had dropped entries"
+            " before it read them; absent if never. Investigate when it is recent.",
+            status.archive_gap_at / 1000,
+        )
     if oldest_at is not None:
         yield _gauge(
             "cute_oldest_record_timestamp_seconds",

@@ -120,10 +120,14 @@ class RunWork:
         return merge.step(STEP_BYTES, self._bitmap)
 
     @property
+    def made(self) -> Made | None:
+        """The new segment that this node made, once it is complete."""
+        return self._merge.made if self._merge is not None else None
+
+    @property
     def bytes_written(self) -> int:
         """Size of the new segment that this node made."""
-        made = self._merge.made if self._merge is not None else None
-        return made.size if made is not None else 0
+        return self.made.size if self.made is not None else 0
 
     @property
     def records_removed(self) -> int:

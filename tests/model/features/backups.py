@@ -1,15 +1,27 @@
-"""Backups, restores and forced recovery, by the real commands."""
+"""Backups, the archive, restores and forced recovery, by the real commands."""
 
 from __future__ import annotations
 
+import asyncio
+import copy
+import json
 import shutil
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
 
+from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
+from support.archives import following, until_archived
+from support.command import cute
 
-from ..compare import compare_all
-from ..model import Content, Partition
-from ..run import Run, operation
-from .streams import delete
+from ..compare import compare, compare_all
+from ..model import Content, Model, Partition, require
+from ..run import DEADLINE_S, SETTINGS, Run, observer, operation
+from .appends import fill_segments
+from .streams import delete, trim
 
 
 def _location(run: Run) -> str:
@@ -40,6 +52,69 @@ async def restore(run: Run) -> None:
     await run.cute("backup", "restore", location, *data, *_as_member(cluster, node))
     await run.enter(cluster)
     await compare_all(run)
+
+
+@observer
+@asynccontextmanager
+async def archiver(run: Run) -> AsyncIterator[None]:
+    """Archive through every fault. `restore` then has `verify` compare that with the backups."""
+    location, variables = Path(_location(run)), {"CUTE_SERVER": ",".join(run.cluster.urls)}
+    with following(location, run.cluster.folder / "follow.txt", variables, "--every=100ms"):
+        await until_archived(location, run.log)
+        yield
+        await until_archived(location, run.log)
+
+
+class Moment(NamedTuple):
+    location: str
+    options: tuple[str, str]
+    """Two ways to name it: by time and by Raft index."""
+    model: Model
+
+
+@operation(weight=3)
+async def remember_moment(run: Run) -> None:
+    """Keep a copy of the model for `restore_to_moment`."""
+    index = await run.applied_index()
+    until_ms = time.time_ns() // 1_000_000
+    await asyncio.sleep(0.002)  # the next change has a later time
+    shared = (run.model.documents, run.model._writes)
+    model = copy.deepcopy(run.model, {id(each): each for each in shared})
+    moment = Moment(_location(run), (f"--until={until_ms}", f"--until-index={index}"), model)
+    run.notes.setdefault("moments", []).append(moment)
+
+
+@operation()
+async def restore_to_moment(run: Run) -> None:
+    """Restore a moment, also of an earlier cluster, to a spare node; compare with its model."""
+    await remember_moment(run)
+    await fill_segments(run)
+    await trim(run)
+    await until_archived(Path(_location(run)), run.log)
+    moments = run.notes["moments"]
+    moment = moments.pop(run.random.randrange(len(moments)))
+    option, folder = run.random.choice(moment.options), run.folder / f"step-{len(run.steps)}"
+    run.note(option)
+    folder.mkdir()
+    past = copy.copy(run)
+    past.model, past.cluster = moment.model, ProcessCluster(folder, 1, SETTINGS)
+    target = ("--data", str(past.cluster.data_of("n1")), *_as_member(past.cluster, "n1"))
+    done = await cute("backup", "restore", moment.location, *target, option, "--json")
+    if "is in a gap" in done.stderr:  # some clusters keep almost no log
+        said = (Path(moment.location).parent / "follow.txt").read_text()
+        require("gap in the archive" in said, f"the archiver reported no gap: {done.stderr}")
+        run.counts["moments in a gap"] += 1
+        return
+    require(done.code == 0, f"cute backup restore exited with {done.code}: {done.stderr}")
+    require("archive" in json.loads(done.stdout), "the restore did not use the archive")
+    past.cluster.start()
+    try:
+        await past.leader()
+        async with AsyncClient(past.cluster.urls, timeout=DEADLINE_S / 2) as past.log:
+            await compare(past, "n1")
+    finally:
+        past.cluster.kill()
+    run.counts["moments restored"] += 1
 
 
 @operation(weight=0.1)

@@ -1,0 +1,120 @@
+"""The plan of an exact restore: the backup to start from, and where the replay ends.
+
+Each function returns None if the archive has nothing to do with the point: it began later, has
+expired, or was given up. The restore then uses the backups alone. A point in a gap is refused.
+"""
+
+from __future__ import annotations
+
+from cute_logger.replication.state.machine import StateMachine
+
+from ..output import ByteBar
+from .archive import Archive, BackupFile
+from .catalog import BadBackup, load, state_of, time_text
+from .point_in_time import RestorePoint
+from .replaying import Replay, replay_in_memory, wall_time
+
+_APPROXIMATE = ". --no-archive restores it approximately, from the backups alone"
+
+
+def plan_replay(archive: Archive, point: RestorePoint | None, bar: ByteBar) -> Replay | None:
+    """Plan a restore to `point`, or to the archive's end. Raises BadBackup."""
+    if not (archive.pieces and archive.backups):
+        return None
+    if point is None:
+        return Replay(archive, archive.backups[-1], bar)
+    if point.stream is None:
+        return _to_time(archive, point.timestamp, bar)
+    return _to_offset(archive, point, point.stream, bar)
+
+
+def plan_replay_to_index(archive: Archive, index: int, bar: ByteBar) -> Replay:
+    """Plan a restore whose last entry is `index`. Raises BadBackup."""
+    earlier = [each for each in archive.backups if each.raft_index <= index]
+    if not earlier:
+        raise BadBackup(f"{archive.location.url} has no backup from before index {index}")
+    reached = archive.range_from(earlier[-1])
+    if index <= reached.last_index:
+        return Replay(archive, earlier[-1], bar, last_index=index)
+    if later := archive.backups[len(earlier) :]:
+        raise _in_gap(archive, f"index {index}", earlier[-1], later[0])
+    raise BadBackup(f"index {index} is not archived: the last restorable moment is {reached.end}")
+
+
+def _to_time(archive: Archive, until_ms: int, bar: ByteBar) -> Replay | None:
+    earlier = [each for each in archive.backups if each.timestamp <= until_ms]
+    if not earlier:
+        return None
+    base = earlier[-1]
+    later = next((each for each in archive.backups if each > base), None)
+    if later is not None and until_ms > archive.range_from(base).last_timestamp:
+        if _has_gap_after(archive, base):
+            raise _in_gap(archive, time_text(until_ms), base, later, _APPROXIMATE)
+        return None
+    # A backup may contain changes from shortly after its time, such as the deletion to undo.
+    for previous in reversed(earlier[:-1]):
+        is_connected = archive.range_from(previous).last_index >= base.raft_index
+        if not (is_connected and _is_later(archive, base.raft_index, until_ms)):
+            break
+        base = previous
+    return Replay(archive, base, bar, until_ms=until_ms)
+
+
+def _is_later(archive: Archive, index: int, until_ms: int) -> bool:
+    """Return whether the last entry with a wall time up to `index` is after `until_ms`."""
+    for file in reversed(archive.pieces):
+        if file.first <= index:
+            try:
+                entries = archive.read(file).numbered()[: index + 1 - file.first]
+            except BadBackup:
+                return False  # the backup does not need this piece
+            for entry in reversed(entries):
+                if (timestamp := wall_time(entry)) is not None:
+                    return timestamp > until_ms
+    return False
+
+
+def _to_offset(archive: Archive, point: RestorePoint, stream: str, bar: ByteBar) -> Replay | None:
+    """Find the newest entry that wrote the record, and stop before it."""
+    later: BackupFile | None = None
+    is_in_later = False
+    for base in reversed(archive.backups):
+        machine = state_of(archive.location, load(archive.location, base.name)).machine
+        if _has_record(machine, stream, point.offset):
+            later, is_in_later = base, True
+            continue
+        end = archive.range_from(base).last_index
+        end = end if later is None else min(end, later.raft_index)
+        chain = archive.chain(base.raft_index)
+        bar.restart("searching", sum(each.size for each in chain if each.first <= end))
+        for index in replay_in_memory(archive, machine, end, bar):
+            if _has_record(machine, stream, point.offset):
+                return Replay(archive, base, bar, last_index=index - 1)
+        if later is not None and is_in_later:
+            if _has_gap_after(archive, base):
+                raise _in_gap(archive, str(point), base, later, _APPROXIMATE)
+            return None
+        later = base
+    if is_in_later:
+        return None
+    raise BadBackup(f"no backup or archive at {archive.location.url} has the record {point}")
+
+
+def _has_record(machine: StateMachine, stream: str, offset: int) -> bool:
+    return stream in machine.streams and machine.streams[stream].next_offset > offset
+
+
+def _has_gap_after(archive: Archive, base: BackupFile) -> bool:
+    """Return whether the archive has entries from before the end of `base`, and from after it."""
+    has_earlier = archive.pieces[0].first <= base.raft_index + 1
+    return has_earlier and any(each.last > base.raft_index for each in archive.pieces)
+
+
+def _in_gap(
+    archive: Archive, point: str, base: BackupFile, later: BackupFile, hint: str = ""
+) -> BadBackup:
+    before, after = archive.range_from(base).end, archive.range_from(later).start
+    return BadBackup(
+        f"{point} is in a gap of the archive: the nearest restorable moments are {before} and"
+        f" {after}{hint}"
+    )

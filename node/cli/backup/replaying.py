@@ -1,0 +1,264 @@
+"""Replay of archived entries through the state machine: into a restored folder, or in memory."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterator
+from itertools import zip_longest
+
+from msgspec.structs import replace
+
+from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
+from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.errors import BadEntry
+from cute_logger.replication.raft.upstream import COMMAND
+from cute_logger.replication.state.commands import (
+    Command,
+    CompactStream,
+    EndSegment,
+    Tick,
+    TrimStream,
+    decode_commands,
+)
+from cute_logger.replication.state.compacted_run import CompactedRun
+from cute_logger.replication.state.disk_backlog import PendingRun
+from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.sections import Snapshot, decode_section
+from cute_logger.replication.state.segment_table import Segments
+from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
+from cute_logger.replication.streams.inspection.survey import replay
+from cute_logger.storage.wal.wal import Entry
+
+from ..output import ByteBar
+from .archive import Archive, BackupFile
+from .catalog import BadBackup, State, load, state_of
+
+
+class Replay:
+    """Rolls a restored backup forward to a Raft index or a time, whichever comes first."""
+
+    def __init__(
+        self,
+        archive: Archive,
+        base: BackupFile,
+        bar: ByteBar,
+        *,
+        last_index: int | None = None,
+        until_ms: int | None = None,
+    ) -> None:
+        self.backup = load(archive.location, base.name)
+        self.range = archive.range_from(base)
+        self.timestamp = self.backup.timestamp
+        """Wall time of the newest change applied so far, ms since the epoch."""
+        self._archive = archive
+        self._bar = bar
+        self._last_index = self.range.last_index if last_index is None else last_index
+        self._until_ms = until_ms
+        is_later = until_ms is None or until_ms > self.range.last_timestamp
+        self.is_at_end = last_index is None and is_later
+        """True if the archive may end before the moment that was asked for."""
+        self.holes = [
+            archive.describe_hole(first, last)
+            for first, last in archive.holes()
+            if first > self.range.last_index
+        ]
+        """Descriptions of missing pieces that hide later ones."""
+
+    def append_to(self, recovered: Recovered) -> None:
+        """Apply the entries. Blocks; raises BadBackup, StorageError, OSError."""
+        machine = recovered.machine
+        self._bar.restart("replaying", self._bytes())
+        for entry in self._entries(machine.applied_term):
+            _apply(machine, entry)
+            if machine.backlog.compactions or machine.backlog.unwritten_bytes >= WRITE_BYTES:
+                _update_files(recovered)
+        _update_files(recovered)
+
+    def _bytes(self) -> int:
+        total = 0
+        for file in self._archive.chain(self.backup.index):
+            total += file.size
+            is_late = self._until_ms is not None and file.complete_until > self._until_ms
+            if is_late or file.last >= self._last_index:
+                break
+        return total
+
+    def _entries(self, term: int) -> Iterator[Entry]:
+        """Yield the entries to apply.
+
+        Retention and compaction carry no wall time. Their entries are included only if a later one
+        shows that they preceded `until_ms`, since they remove records.
+        """
+        if self._last_index <= self.backup.index:
+            return
+        held = list[Entry]()
+        for entry in self._archive.entries(self.backup.index, term, self._bar):
+            timestamp = wall_time(entry)
+            if timestamp is not None and self._until_ms is not None and timestamp > self._until_ms:
+                return
+            held.append(entry)
+            if timestamp is not None or self._until_ms is None:
+                self.timestamp = timestamp or self.timestamp
+                yield from held
+                held.clear()
+            if entry.index == self._last_index:
+                return
+
+
+def wall_time(entry: Entry) -> int | None:
+    """Return the time at which the entry was proposed, in ms; None if it carries no wall time."""
+    if entry.payload[:1] != COMMAND:
+        return None
+    try:
+        commands = decode_commands(memoryview(entry.payload)[1:])
+    except BadEntry as error:
+        raise _unsupported(entry, error) from None
+    return max((each.timestamp for each in commands if _has_wall_time(each)), default=None)
+
+
+def _has_wall_time(command: Command) -> bool:
+    if isinstance(command, TrimStream):
+        return command.stream_id is None  # only retention sets it
+    return not isinstance(command, Tick | CompactStream | EndSegment)
+
+
+def _apply(machine: StateMachine, entry: Entry) -> None:
+    try:
+        replay(machine, entry)
+    except BadEntry as error:
+        raise _unsupported(entry, error) from None
+
+
+def _unsupported(entry: Entry, error: BadEntry) -> BadBackup:
+    return BadBackup(f"archived entry {entry.index} requires a newer version of cute: {error}")
+
+
+# ---- the streams' files
+
+
+def _update_files(recovered: Recovered) -> None:
+    """Write the applied batches, run the pending compactions, and delete what was dropped."""
+    machine, files, backlog = recovered.machine, recovered.stream_files, recovered.machine.backlog
+    write_applied(recovered)
+    while backlog.compactions:
+        _compact_next(machine, files)
+        write_applied(recovered)
+    if backlog.dropped:
+        files.sync()  # no checkpoint is needed: an interrupted restore starts over
+        files.remove(backlog.deleted)
+        backlog.dropped, backlog.deleted = False, []
+
+
+def _compact_next(machine: StateMachine, files: StreamFiles) -> None:
+    stream_id, run = machine.backlog.compactions[0]
+    stream = next(each for each in machine.streams.values() if each.id == stream_id)
+    if stream.segments.row_at(run.base_offset) is not None:  # else it was trimmed since
+        work = RunWork(files, stream_id, run)
+        while (outcome := work.step()[1]) is not Outcome.DONE:
+            if outcome is not Outcome.CONTINUES:
+                work.run = _adopt(stream, work)
+    machine.compacted(stream_id, lambda each: each is run)
+
+
+def _adopt(stream: Stream, work: RunWork) -> CompactedRun:
+    """Accept a segment with the leader's records in other bytes, and return its run.
+
+    Another version of a compression library causes that. A node would fetch the leader's segment,
+    but here there is no peer, and the new cluster's other nodes will copy this one's.
+    """
+    made, run = work.made, work.run
+    is_repeated = made is not None and (made.size, made.digest) == (run.size_bytes, run.digest)
+    if made is None or is_repeated or made.records != run.records:
+        work.abandon()
+        raise BadBackup(f"cannot repeat a compaction of {stream.name} at offset {run.base_offset}")
+    stream.segments = Segments(
+        replace(row, size_bytes=made.size, digest=made.digest) if row.name == run.name else row
+        for row in stream.segments
+    )
+    return replace(run, size_bytes=made.size, digest=made.digest)
+
+
+# ---- in memory
+
+
+def replay_in_memory(
+    archive: Archive,
+    machine: StateMachine,
+    last_index: int,
+    bar: ByteBar,
+    pending: Collection[PendingRun] = (),
+) -> Iterator[int]:
+    """Apply entries up to `last_index` without files, and yield the index of each.
+
+    Compaction runs count as done at once, except those in `pending`. Raises BadBackup.
+    """
+    if machine.applied_index >= last_index:
+        return
+    backlog = machine.backlog
+    for entry in archive.entries(machine.applied_index, machine.applied_term, bar):
+        _apply(machine, entry)
+        backlog.written(backlog.take_unwritten())
+        backlog.created.clear()
+        if backlog.compactions:
+            backlog.compactions = deque(run for run in backlog.compactions if run in pending)
+        yield entry.index
+        if entry.index == last_index:
+            return
+
+
+def check_archive(archive: Archive, bar: ByteBar) -> tuple[int, list[tuple[str, str]]]:
+    """Replay from each backup to the next one, and compare with it.
+
+    Return the number of entries replayed, and each damage with the backup that it follows.
+    """
+    count, damages = 0, []
+    bar.restart("replaying", sum(each.size for each in archive.pieces))
+    for base, later in zip_longest(archive.backups, archive.backups[1:]):
+        try:
+            count += _check_replay(archive, base, later, bar)
+        except BadBackup as error:
+            damages.append((base.name, str(error)))
+    for first, last in archive.holes():
+        base = max(each for each in archive.backups if each.raft_index < first)
+        damages.append((base.name, archive.describe_hole(first, last)))
+    return count, damages
+
+
+def _check_replay(
+    archive: Archive, base: BackupFile, later: BackupFile | None, bar: ByteBar
+) -> int:
+    location, end = archive.location, archive.range_from(base).last_index
+    if end == base.raft_index:
+        return 0
+    machine = state_of(location, load(location, base.name)).machine
+    if later is None or later.raft_index > end:
+        return sum(1 for _ in replay_in_memory(archive, machine, end, bar))
+    expected = state_of(location, load(location, later.name))
+    pending = expected.machine.backlog.compactions
+    count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, bar, pending))
+    machine.backlog.compactions = pending
+    machine.drop_unused_staging()
+    if (difference := _difference(machine, expected)) is not None:
+        raise BadBackup(f"replaying the archive does not reproduce {later.name}: {difference}")
+    return count
+
+
+def _difference(machine: StateMachine, expected: State) -> str | None:
+    """Return what differs. A stream's chain digest covers every batch that it ever had."""
+    ours, theirs = (
+        {
+            (each.id, each.name): (each.chain, each.log_start_offset, each.segments.rows())
+            for each in side.with_staging_streams()
+        }
+        for side in (machine, expected.machine)
+    )
+    for key in sorted(ours.keys() | theirs.keys()):
+        if ours.get(key) != theirs.get(key):
+            return f"stream {key[1]} differs"
+    sections = (Snapshot(side).sections(expected.logs) for side in (machine, expected.machine))
+    for got, wanted in zip_longest(*sections):
+        if got != wanted:
+            return f"the checkpoint section {type(decode_section(wanted or got)).__name__} differs"
+    return None

@@ -1,0 +1,89 @@
+"""Archives that the releases wrote with `cute backup follow`.
+
+`archive-VERSION.tar.xz` is a location with a backup of an empty cluster, the archive, and a backup
+at its end. `archive-VERSION.json` has two times, each with what the node said it held then.
+
+    PYTHONPATH=tests python -m data_folders.archives VERSION
+
+makes both, with the current build. They stay as they are: every later build replays them, which
+shows that the rules of apply have not changed for the feature levels of that release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.testing.cluster import ProcessCluster
+from support.archives import following, until_archived
+from support.command import cute
+from support.data_folders import commit
+from support.kafka import kafka
+
+from . import backups, busy, level_6
+
+VERSIONS: Final = ("0.4.0",)
+
+
+async def facts(client: AsyncClient) -> dict[str, Any]:
+    """What the node says it holds, without the system streams."""
+    jobs = [each.offset for each in await client.jobs("queue", "workers")]
+    tokens = [each.name for each in await client.tokens()]
+    return await backups.facts(client) | {"jobs": jobs, "tokens": tokens}
+
+
+async def fill(client: AsyncClient, node: ProcessCluster) -> None:
+    await client.create_stream("orders", {"compression.type": "zstd"})
+    await client.create_stream("vault", {"cleanup.policy": "compact", "max.compaction.lag.ms": 500})
+    for name in ("invoices", "large", "queue"):
+        await client.create_stream(name)
+    await client.create_stream("split", partitions=2)
+    await client.create_index("orders", "by-user", "header:user")
+    await client.create_token("till", "write")
+    await level_6.fill(client)
+    async with kafka(("127.0.0.1", node.http["n1"])) as end:
+        await level_6.commit_large(end, await level_6.write_large(end, "large"))
+
+
+async def change(client: AsyncClient, first: int) -> None:
+    await busy.write(client, first)
+    for number in (first, first, first + 1):
+        await client.produce("vault", Record(b"secret", b"k%d" % number))
+    await client.produce("queue", Record(b"in 2100", headers={"cute-not-before": "4102444800000"}))
+    await client.produce("queue", "now", idempotency_key=f"job-{first}")
+    async with client.work("queue", group="workers") as worker, await anext(worker):
+        pass
+    await client.trim("orders", first // 2)
+    await client.alter_stream("split", {"retention.bytes": 10**9 + first})
+    await asyncio.sleep(3)  # `vault` is sealed and compacted
+
+
+async def make(scratch: Path, version: str) -> None:
+    kept, said = scratch / "kept", []
+    async with (
+        ProcessCluster.running(scratch, "--compaction-period=100ms", count=1) as node,
+        AsyncClient(node.urls) as client,
+    ):
+        server = {"CUTE_SERVER": node.urls[0]}
+        with following(kept, scratch / "follow.log", server, "--every=1s"):
+            while (await client.cluster()).archived_at is None:
+                await asyncio.sleep(0.1)
+            await fill(client, node)
+            for first in (0, 10):
+                await change(client, first)
+                await client.commit_offset("marker", "orders", first)
+                said.append([time.time_ns() // 1_000_000, await facts(client)])
+            await client.revoke_token("till")
+            assert (await cute("backup", "create", str(kept), **server)).code == 0
+            await until_archived(kept, client)
+    commit(f"archive-{version}", kept, said)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        asyncio.run(make(Path(scratch), sys.argv[1]))

@@ -1,0 +1,49 @@
+"""Waiting for an archive, and `cute backup follow` as a process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import CUTE
+
+
+def pieces_in(location: Path) -> list[Path]:
+    """Return the complete pieces of all clusters, each cluster's oldest first."""
+    return sorted(each for each in location.glob("archive/*/*") if each.suffix != ".partial")
+
+
+async def until_archived(location: Path, client: AsyncClient) -> int:
+    """Wait until the archive has everything acknowledged so far; return that Raft index."""
+    index = (await client.read_log_page("none", consistency="linearizable")).index
+    cluster_id = (await client.cluster()).cluster_id
+    async with asyncio.timeout(60):
+        while True:
+            own = (each for each in pieces_in(location) if each.parent.name == cluster_id)
+            if any(int(each.name.split(".")[1]) >= index for each in own):
+                return index
+            await asyncio.sleep(0.02)
+
+
+@contextmanager
+def following(
+    url: str | Path, log: Path, variables: Mapping[str, str], *options: str
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `cute backup follow`, with its messages appended to `log`, and kill it afterwards."""
+    with log.open("ab") as file:
+        process = subprocess.Popen(
+            [*CUTE, "backup", "follow", str(url), *options],
+            stdin=subprocess.DEVNULL,
+            stderr=file,
+            env={**os.environ, **variables},
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
