@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Self, get_args
 
@@ -188,7 +189,13 @@ class Consumer:
     def _take_batch(self, size: int) -> list[Record]:
         if self.is_stopped or self._held.left_s <= 0 or not self._unread:
             return []
-        records = [self._unread.popleft() for _ in range(min(size, len(self._unread)))]
+        records, count = [*islice(self._unread, size)], len(self._unread)
+        try:
+            for _ in records:
+                del self._unread[0]
+        except BaseException:  # from a signal handler
+            self._unread.extendleft(reversed(records[: count - len(self._unread)]))
+            raise
         self._in_hand = records[-1]
         return records
 

@@ -27,7 +27,7 @@ DEADLINE_S = 60
 
 
 @pytest.mark.parametrize(
-    "program", PROGRAMS, ids=["mails", "billing", "audit", "mailers", "painters"]
+    "program", PROGRAMS, ids=["mails", "warehouse", "billing", "audit", "mailers", "painters"]
 )
 def test_consumer_and_worker_examples_process_all_records(
     cute_cluster: CuteCluster, program: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cute_logger.client import TxAppend
 
 from ..compare import View, reader
-from ..model import Content, Partition, expect, rows_of
+from ..model import Content, Partition, expect, require, rows_of
 from ..run import Run, operation
 
 
@@ -43,6 +43,23 @@ async def consume(run: Run) -> None:
                 break
     source.check_kept(f"consumer of {source.name} from {start}", rows_of(found), start)
     source.offsets["billing"] = source.end
+
+
+@operation(is_retried=True)
+async def consume_batches(run: Run) -> None:
+    """Start a group at the end, or resume it, and take batches until the stream is empty."""
+    source = await run.partition(lambda each: each.retention("ms") < 0)
+    options = {"group": "loader", "on_gap": "skip", "start": "latest", "until_empty": True}
+    for _ in range(2):
+        start, found = source.offsets.get("loader", source.end), []
+        size = run.random.choice([1, 7, 500])
+        async with run.log.consume(source.name, **options) as consumer:
+            while batch := await consumer.batch(size):
+                require(len(batch) <= size, f"a batch has {len(batch)} records, not {size}")
+                found += batch
+        source.check_kept(f"batches of {source.name} from {start}", rows_of(found), start)
+        source.offsets["loader"] = found[-1].offset + 1 if found else start
+        await run.append(source, run.some(source))
 
 
 @reader

@@ -21,11 +21,14 @@ def _is_delayed(row: Row) -> bool:
 @operation(is_retried=True)
 async def delay_job(run: Run) -> None:
     """Append a job that is due in a moment, or in a year, under a key of its own."""
-    partition = await run.partition()
-    due = int(time.time() * 1000) + run.random.choice([200, YEAR_MS])
-    await run.append(
-        partition, [Content(b"due %d" % len(run.steps), b"", ((NOT_BEFORE, str(due)),))]
-    )
+    partition = await run.partition(lambda each: each.retention("ms") < 0)
+    key, delay_ms = b"due %d" % len(run.steps), run.random.choice([200, YEAR_MS])
+    earliest = time.time() * 1000 + delay_ms
+    receipt = await run.log.produce(partition.name, b"", key=key, delay=delay_ms / 1000)
+    (record,) = await run.log.read(partition.name, receipt.first_offset, limit=1)
+    due = record.headers[NOT_BEFORE]
+    require(int(due) >= earliest, f"a delay of {delay_ms} ms ends at {due}, before {earliest}")
+    run.model.acknowledge(partition, [Content(key, b"", ((NOT_BEFORE, due),))], receipt)
 
 
 @operation(weight=2, is_retried=True)
@@ -58,13 +61,21 @@ async def work(run: Run) -> None:
         run.model.acknowledge(target, results, receipt)
     if failing is not None:
         await _adopt_dead_letter(run, queue.entries[failing].row, target)
+    async with run.log.work(queue.name, group="workers", until_empty=True) as worker:
+        async for job in worker:  # only jobs that the model allows to have been removed
+            async with job:
+                pass
+            _check_job(queue, *rows_of([job.record]), last_of_key)
+    if not any(_is_delayed(each.row) for each in queue.entries):
+        await run.log.wait_for_jobs(queue.name, "workers")
 
 
 def _check_job(queue: Partition, row: Row, last_of_key: dict) -> None:
     what = f"job {row.offset} of {queue.name}"
     expect(what, row, queue.entries[row.offset].row)
     require(row.offset not in queue.done, f"{what} was handed out after it was done")
-    require(not _is_delayed(row), f"{what} was handed out a year early")
+    early_ms = int(dict(row.pairs).get(NOT_BEFORE, 0)) - time.time() * 1000
+    require(early_ms <= 0, f"{what} was handed out {early_ms} ms early")
     if row.key is not None:
         require(last_of_key.get(row.key, -1) < row.offset, f"{what} was overtaken in its key")
         last_of_key[row.key] = row.offset
