@@ -113,11 +113,16 @@ class Feed:
 
     def __next__(self) -> Record:
         """Wait for the next record; end once the feed, or its application, is closed."""
-        with translated(), suppress(ClientUnusable):
-            if not self._is_closed:
-                if self._beyond is not None:
-                    raise self._beyond
+        if self._is_closed:
+            raise StopIteration
+        with translated():
+            if self._beyond is not None:
+                raise self._beyond
+            try:
                 return next(self._records)
+            except ClientUnusable as unusable:
+                if unusable.detail != "the client is closed":
+                    raise  # its thread has failed, or belongs to the parent of a fork
         raise StopIteration
 
     def close(self) -> None:

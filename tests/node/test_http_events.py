@@ -225,8 +225,9 @@ async def test_an_idle_stream_has_a_heartbeat(orders, often) -> None:
 async def test_filtered_event_stream_reports_its_scan_progress(orders, often) -> None:
     async with follow(orders, key="mine") as events:
         await orders.append("orders", *"abc")
-        while (await events.until("heartbeat")).fields["scanned_to"] < 3:
+        while (heartbeat := await events.until("heartbeat")).fields["scanned_to"] < 3:
             pass
+        assert heartbeat[2] == "2"  # the id, after which a browser resumes
         await orders.call(
             "POST", RECORDS, status=200, json={"records": [{"key": "mine", "value": "d"}]}
         )

@@ -374,7 +374,12 @@ class EventStream(OpenRead):
     # ---- as the source of a feed
 
     def heartbeat(self, position: int) -> bytes:
-        return self._encode("heartbeat", Heartbeat(self._info().high_watermark, position))
+        event = self._encode("heartbeat", Heartbeat(self._info().high_watermark, position))
+        is_filtered = self._query.key_bytes is not None or self._query.times is not None
+        if is_filtered and position and self._encode is as_event:
+            # Otherwise a browser resumes at its last record, and gets a gap for what did not match.
+            return b"id: %d\n%b" % (position - 1, event)
+        return event
 
     async def wait(self, position: int, timeout_s: float) -> None:
         if position == self._info().high_watermark:
