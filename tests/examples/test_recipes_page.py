@@ -94,21 +94,21 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-def test_outbox_is_sent_once_despite_a_sender_crash(log: Client, page: Programs) -> None:
-    shop, sender = RECIPES["From a database into a stream"]
-    page.run(shop)
-    page.run(shop)
-    with sqlite3.connect(page.folder / "shop.db") as db:
-        rows = db.execute("SELECT * FROM outbox").fetchall()
-        assert len(rows) == 2
-        for _ in range(2):
-            with page.started(sender):
-                until(lambda: db.execute("SELECT count(*) FROM outbox").fetchone() == (0,))
-            with db:  # as if it had died before it deleted them
-                db.executemany("INSERT INTO outbox VALUES (?, ?, ?)", rows)
-    db.close()
-    orders = log.read("orders", consistency="linearizable")
-    assert [(each.key, each.value) for each in orders] == [(b"alice", b"two apples")] * 2
+def test_duckdb_counts_the_records_of_yesterday(log: Client, page: Programs) -> None:
+    (program,) = RECIPES["A day in DuckDB or polars"]
+    log.create_stream("audit", {"immutable": True})
+    actions = {
+        "2025-03-01T23:59Z": "order",
+        "2025-03-02T00:00Z": "order",
+        "2025-03-01T00:00Z": "view",
+    }
+    for moment, action in actions.items():
+        log.produce("audit", json={"action": action}, timestamp=moment)
+    # Fixed days, so that the test passes at midnight.
+    program = program.replace("yesterday", "2025-03-01T00:00Z").replace(
+        "today", "2025-03-02T00:00Z"
+    )
+    assert page.run(program) == "[('order', 1), ('view', 1)]\n"
 
 
 def test_sqlite_counts_each_record_once(log: Client, page: Programs) -> None:

@@ -73,6 +73,11 @@ def simulate(sim):
 
 RECIPES = """
 import http.client, sqlite3, time
+from cute_logger import Client
+
+def order(urls):
+    with Client(urls) as log:
+        log.produce("orders", "two apples", key="alice", idempotency_key="first", create=True)
 
 def browse(host, port, seen):
     time.sleep(2)
@@ -86,8 +91,7 @@ def browse(host, port, seen):
 
 def simulate(sim):
     seen = set()
-    sim.program("shop", "from_a_database_into_a_stream_0.py", crashes=False)
-    sim.program("outbox", "from_a_database_into_a_stream_1.py")
+    sim.run("shop", order, sim.urls)
     sim.program("customers", "from_a_stream_into_sqlite_0.py")
     app = "live_updates_for_browsers_with_fastapi_0:app"
     sim.program("fastapi", "-m", "uvicorn", app, "--host", "0.0.0.0")
