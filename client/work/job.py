@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from os import getpid
 from time import monotonic
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
@@ -36,6 +37,7 @@ class Job:
     __slots__ = (
         "_cancelled",
         "_end",
+        "_pid",
         "_stream",
         "_taker",
         "attempt",
@@ -76,6 +78,7 @@ class Job:
         """True once the cluster knows the job's outcome."""
         self.taken_at = monotonic()
         self._end = end
+        self._pid = getpid()
         self._cancelled = cancelled
         self._taker: asyncio.Task[Any] | None = None
         """The task whose loop took the job."""
@@ -108,6 +111,8 @@ class Job:
     ) -> bool:
         if error is None:
             self._end(self, self.said("done"))
+        elif self._pid != getpid():
+            pass  # the child of a fork is ending; the job belongs to its parent
         elif isinstance(error, Exception):
             self._end(self, self._failure(error))
             return True
