@@ -8,6 +8,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 from weakref import WeakSet
 
@@ -41,9 +42,16 @@ async def connected(
             addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
         )
         _enable_keepalive(connection)
-        _, made = await loop.create_connection(
-            protocol, sock=connection, ssl=trust, server_hostname=None if trust is None else host
-        )
+        name = None if trust is None else host
+        try:
+            _, made = await loop.create_connection(
+                protocol, sock=connection, ssl=trust, server_hostname=name
+            )
+        except asyncio.CancelledError:
+            # After a completed handshake, asyncio would keep it open until the peer closes TLS.
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+            raise
     return made
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import socket
+import ssl
 import subprocess
 import sys
 import threading
@@ -16,8 +18,10 @@ from pathlib import Path
 import pytest
 
 from cute_logger import AsyncClient, Client, ClientUnusable, LogHandler, OutcomeUnknown
+from cute_logger.client.transport.connecting import connected
+from cute_logger.client.transport.trust import trust_in
 from cute_logger.testing.cluster import ProcessCluster
-from support.certificates import certified
+from support.certificates import HOST, certified, files_of
 from support.extent import sampled
 from support.scripted_node import Plays, ScriptedNode
 
@@ -233,3 +237,33 @@ def test_callback_that_exits_does_not_end_the_loop_thread(
         producer.flush()
         assert second.result(60) == 1
     assert "callback tried to exit" in caplog.text
+
+
+# --- closing
+
+
+async def test_connection_cancelled_just_after_its_tls_handshake_is_closed_at_once(
+    tmp_path: Path,
+) -> None:
+    certified(tmp_path, "n1")
+    files = files_of(tmp_path, "n1")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    is_lost = asyncio.Event()
+
+    class Cancelling(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            connecting.cancel()
+
+        def connection_lost(self, error: Exception | None) -> None:
+            is_lost.set()
+
+    with socket.create_server((HOST, 0)) as node:
+        port = node.getsockname()[1]
+        connecting = asyncio.create_task(connected(Cancelling, HOST, port, trust_in(files.ca)))
+        silent = await asyncio.to_thread(
+            lambda: context.wrap_socket(node.accept()[0], server_side=True)
+        )
+        with silent:
+            await asyncio.wait({connecting})
+            await asyncio.wait_for(is_lost.wait(), 10)  # asyncio would wait 30 s for the peer
