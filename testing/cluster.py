@@ -23,10 +23,10 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final, Self
 
-from ..client import Client, Forbidden, LeaseLost
+from ..client import Client, LeaseLost
 from ..node.cli.local_cluster import HOST, NodePlace, ask
 from ..replication.model.partitions import whole_of
-from .local_node import LocalNode
+from .local_node import CLEARING, LocalNode
 
 NAMES: Final = ("n1", "n2", "n3")
 SETTLE_S: Final = 60.0
@@ -90,11 +90,14 @@ class CuteCluster:
         self.close_clients()
         if self.is_harmed or len(self._working()) < len(NAMES):
             return False
-        # Immutable streams cannot be deleted, and a lease on the global order outlives its streams.
-        with Client(self.urls) as log, suppress(Forbidden, LeaseLost):
-            for stream in log.streams():
-                if not stream.name.startswith("_") and whole_of(stream.name) == stream.name:
-                    log.delete_stream(stream.name)
+        with Client(self.urls) as log, suppress(LeaseLost):  # a consumer may still be running
+            _delete_streams(log)
+            for group in log.groups():
+                for each in group.streams:  # a lease on the global order outlives its streams
+                    if each.lease is not None:
+                        log.release_lease(
+                            log.lease(group.name, each.stream, member=each.lease.member)
+                        )
             for group in log.groups():
                 log.delete_group(group.name)
             for token in log.tokens():
@@ -418,6 +421,16 @@ def _certify(folder: Path, count: int) -> Path:
     for number in range(1, count + 1):
         write(folder, authority.certify(f"n{number}", {HOST}, 365))
     return folder
+
+
+def _delete_streams(log: Client) -> None:
+    streams = [each for each in log.streams() if not each.name.startswith("_")]
+    names = [each.name for each in streams if whole_of(each.name) == each.name]
+    if any(each.config.get("immutable") for each in streams):
+        log.create_stream(CLEARING)
+        names.append(CLEARING)
+    for name in names:
+        log.delete_stream(name)
 
 
 def _reserved_port() -> socket.socket:

@@ -8,6 +8,8 @@ parent process is gone, and the node exits at once.
 
 A node that is cut off from another one sends it nothing, and cannot connect to it to forward
 requests; both ends get the fault. Clients still reach every node.
+
+Between two tests, the fixture can delete immutable streams: see `_delete_stream`.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import Any, Final
 
 from ..node.cli.main import main
 from ..node.cli.node_command import quick_imports
+from .local_node import CLEARING
 
 with quick_imports():
     from aiohttp import web
@@ -31,11 +34,15 @@ with quick_imports():
     from ..node.http.request import Request
     from ..replication import replica
     from ..replication.raft.messages import Message
+    from ..replication.state.commands import DeleteStream
+    from ..replication.state.machine import StateMachine
+    from ..replication.state.settings import IMMUTABLE
     from ..replication.transport.peers import Peers
 
 CONNECT_S: Final = 1.0
 """The time for which a node tries to connect to the leader before it gives up."""
 _true_time_ns: Final = time.time_ns
+_true_delete_stream: Final = StateMachine._delete_stream
 _orders: Final = open(0, "rb", buffering=0)  # noqa: SIM115  # open as long as the process lives
 """Unbuffered stdin: a thread would still hold a buffer's lock when the process exits."""
 
@@ -96,13 +103,24 @@ class FaultyForwarder(forward.Forwarder):
         return await super()._send(request, body, base_url, timeout_s)
 
 
+def _delete_stream(machine: StateMachine, command: DeleteStream, index: int, term: int) -> object:
+    """Delete a stream, even an immutable one while the stream `CLEARING` exists.
+
+    That switch is replicated state, so a node that replays its log decides the same again.
+    """
+    if CLEARING in machine.streams and (stream := machine.streams.get(command.name)):
+        stream.config = {**stream.config, IMMUTABLE: False}
+    return _true_delete_stream(machine, command, index, term)
+
+
 def install_hooks() -> None:
-    """Replace the node's clock, peers and forwarder by the faulty ones."""
+    """Replace the node's clock, peers, forwarder and deletion of streams."""
     replaced: list[tuple[Any, str, Any]] = [
         (time, "time_ns", _faults.time_ns),
         (time, "time", lambda: _faults.time_ns() / 1e9),
         (replica, "Peers", FaultyPeers),
         (app, "Forwarder", FaultyForwarder),
+        (StateMachine, "_delete_stream", _delete_stream),
     ]
     for owner, name, value in replaced:
         setattr(owner, name, value)

@@ -14,6 +14,8 @@ from typing import Final
 from ..node.cli.local_cluster import NodePlace, node_command, open_log
 
 STOP_S: Final = 30.0
+CLEARING: Final = "cute-cluster.clearing"
+"""Name of a stream. While it exists, these nodes also delete immutable streams."""
 
 
 class LocalNode:
