@@ -18,6 +18,8 @@ from .json_values import decoder_for, to_json
 T = TypeVar("T")
 Data: TypeAlias = bytes | bytearray | memoryview | str
 """A key or value to send; a str is sent as UTF-8."""
+MaybeNone: TypeAlias = Any
+"""Stands for None where a program usually knows that a field is set, as in typeshed."""
 
 _log = logging.getLogger(__name__)
 
@@ -49,21 +51,19 @@ class _RecordFields(msgspec.Struct, frozen=True, gc=False):
     dataclass takes, and the garbage collector does not track it.
     """
 
-    value: bytes | None
+    value: bytes | MaybeNone
     """The payload; None is a tombstone, which marks the key's earlier records as deleted."""
-    key: bytes | None = None
+    key: bytes | MaybeNone = None
     headers: Mapping[str, str] = {}
     """Header values by name. Repeated names, bytes and None are complete only in `header_list`."""
-    # `| Any` stands for None. These fields are set in the records that were read, so type checkers
-    # should allow a test for None, but not demand one.
-    timestamp: int | Any = None
+    timestamp: int | MaybeNone = None
     """Time in ms since the epoch; if it is sent as None, the leader's clock is used."""
-    offset: int | Any = None
+    offset: int | MaybeNone = None
     """Number of the record in its stream; None unless the record was read."""
     header_list: HeaderList | None = None
-    stream: str | Any = None
+    stream: str | MaybeNone = None
     """Name of the record's stream or partition, if it was read from the global order."""
-    index: int | Any = None
+    index: int | MaybeNone = None
     """Raft index of the entry that appended it, if it was read from the global order. An entry may
     have many records.
     """
@@ -73,7 +73,8 @@ class Record(_RecordFields, frozen=True, gc=False):
     """One record. `offset` is None unless the record was read from a stream.
 
     In a record to be sent, `value` and `key` may also be a str, and `timestamp` a datetime with a
-    time zone, or a string.
+    time zone, or a string. A field marked `MaybeNone` can be None, but type checkers do not demand
+    a test for it.
     """
 
     if TYPE_CHECKING:
