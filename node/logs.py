@@ -13,7 +13,7 @@ import os
 import stat
 import sys
 import time
-from collections import deque
+from collections import Counter
 from typing import Any, Final
 
 import msgspec
@@ -168,14 +168,22 @@ class Line(msgspec.Struct, frozen=True):
 
 
 class LastLines(logging.Handler):
-    """A handler that keeps the last lines in memory, for the web UI."""
+    """A handler that keeps the last lines in memory, for the web UI.
+
+    When it is full, it drops the oldest line of the most frequent event. So routine lines, such as
+    those of retention, do not displace a rare election.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self._records: deque[logging.LogRecord] = deque(maxlen=LINES_KEPT)
+        self._records: list[logging.LogRecord] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         self._records.append(record)
+        if len(self._records) > LINES_KEPT:
+            events = [str(each.msg) for each in self._records]
+            [(most_frequent, _)] = Counter(events).most_common(1)
+            del self._records[events.index(most_frequent)]
 
     def since(self, moment: int) -> list[Line]:
         """Return the lines after `moment`, ms since the Unix epoch."""

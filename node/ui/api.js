@@ -62,13 +62,23 @@ export function useToken(token) {
 /** Read: any node may answer. */
 export async function get(path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
   const response = await fromAny(path, { signal, timeoutMs });
-  return response.json();
+  return parse(await response.text());
 }
 
 /** A read whose query is in the body. */
 export async function post(path, body, { signal }) {
   const options = { method: "POST", body: JSON.stringify(body), signal, timeoutMs: TIMEOUT_MS };
-  return (await fromAny(path, options)).json();
+  return parse(await (await fromAny(path, options)).text());
+}
+
+/** A timestamp may exceed the precision of a number: keep its digits for downloads. */
+function parse(text) {
+  if (!JSON.rawJSON || !/"timestamp":\d{16}/.test(text)) return JSON.parse(text);
+  return JSON.parse(text, (key, value, { source }) =>
+    key === "timestamp" && typeof value === "number"
+      ? Object.assign(Object(value), { toJSON: () => JSON.rawJSON(source) })
+      : value,
+  );
 }
 
 /** Write: sent only once, because without a response its outcome is unknown. */
@@ -104,7 +114,7 @@ export async function* follow(path, signal) {
       if (done) return;
       const lines = (rest + value).split("\n");
       rest = lines.pop();
-      yield lines.filter(Boolean).map((line) => JSON.parse(line));
+      yield lines.filter(Boolean).map(parse);
     }
   } finally {
     reader.cancel().catch(() => {});

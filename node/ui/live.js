@@ -8,6 +8,7 @@ const SEARCHING_MS = 200; // While there is no leader.
 const PATIENCE_MS = 1_000;
 const PATIENCE_AGAIN_MS = 3_000; // A node without a leader takes a second to refuse a token.
 const KEPT_MS = 30 * 60_000;
+const KEPT_LINES = 200; // Of each node's log.
 
 /** `cluster`: the latest response; `problem`: why there is no newer one. */
 export const live = store({ cluster: null, problem: null });
@@ -33,6 +34,17 @@ export async function watch() {
 /** Each node's report, by id: its view of the cluster, samples, lines of its log. */
 const told = new Map();
 
+/** Return the last lines. As on the nodes, the most frequent event gives way to the others. */
+function newest(lines) {
+  while (lines.length > KEPT_LINES) {
+    const counts = new Map();
+    for (const { event } of lines) counts.set(event, (counts.get(event) ?? 0) + 1);
+    const most = Math.max(...counts.values());
+    lines.splice(lines.findIndex(({ event }) => counts.get(event) === most), 1);
+  }
+  return lines;
+}
+
 async function askMember(id, signal) {
   const old = told.get(id) ?? { samples: [], events: [] };
   const last = Math.max(0, old.samples.at(-1)?.at ?? 0, old.events.at(-1)?.at ?? 0);
@@ -42,7 +54,7 @@ async function askMember(id, signal) {
   told.set(id, {
     cluster: news.cluster,
     samples: [...old.samples, ...news.samples].filter((sample) => sample.at > horizon),
-    events: [...old.events, ...news.events].slice(-200),
+    events: newest([...old.events, ...news.events]),
   });
 }
 

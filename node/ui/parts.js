@@ -109,6 +109,11 @@ export function Long({ all, wanted = "", textOf, children }) {
     </p>`}`;
 }
 
+/** The mark of an immutable stream. */
+export const Immutable = ({ stream }) =>
+  stream.config.immutable === true &&
+  html` <span class="tag" title="Its records can never be trimmed or deleted">immutable</span>`;
+
 /** How fast a stream grows. */
 export function Growth({ perSecond }) {
   if (perSecond === null) return "…";

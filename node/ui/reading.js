@@ -6,6 +6,7 @@ import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { searchByQuery, timeOf } from "./views/query.js";
 
 const PAGE = 50;
+const BULK_PAGE = 1_000; // Records of a page for a download.
 const PAGE_BYTES = 256 << 10;
 const PAGES = 40; // Pages scanned for a match before the user must ask for more.
 const KEPT = 300; // Records of a tail.
@@ -13,7 +14,7 @@ const READABLE = 100; // Records a second; of more, only the newest are shown.
 
 const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
 
-/** `asked`: `{by, q, index, type, from, to}`, as in the address. Returns `{records, isBusy, problem, more}`. */
+/** `asked`: `{by, q, index, type, from, to}`, as in the address. Returns `{records, isBusy, problem, more, pages}`. */
 export function usePages(stream, asked) {
   const [state, setState] = useState({ records: [], isBusy: true });
   const under = useRef();
@@ -33,7 +34,14 @@ export function usePages(stream, asked) {
     return () => under.current.abort();
   }, [stream.id, asked.by, asked.q, asked.index, asked.type, asked.from, asked.to]);
   const { next, records } = state;
-  return { ...state, more: next == null ? null : () => load(records, next) };
+  async function* pages(signal) {
+    let page = { next: null };
+    do {
+      page = await look(stream, { ...asked, limit: BULK_PAGE }, page.next, signal);
+      yield page.records;
+    } while (page.next !== null);
+  }
+  return { ...state, pages, more: next == null ? null : () => load(records, next) };
 }
 
 /** Return the next page that has records, `next` being where to continue, or null at the end. */
@@ -46,9 +54,9 @@ async function look(stream, asked, next, signal) {
   return page;
 }
 
-async function read(stream, { by, q }, next, signal) {
+async function read(stream, { by, q, limit = PAGE }, next, signal) {
   const isDown = by === "newest" || by === "key";
-  const query = new URLSearchParams({ limit: PAGE, max_bytes: PAGE_BYTES });
+  const query = new URLSearchParams({ limit, max_bytes: PAGE_BYTES });
   if (isDown) query.set("order", "desc");
   if (by === "key") query.set("key", q);
   if (next !== null) query.set("offset", next);
@@ -61,8 +69,8 @@ async function read(stream, { by, q }, next, signal) {
   return { records: page.records, next: isEnd ? null : page.next_offset };
 }
 
-async function search(stream, { q, index, type }, cursor, signal) {
-  const query = new URLSearchParams({ index, eq: q, order: "desc", limit: PAGE });
+async function search(stream, { q, index, type, limit = PAGE }, cursor, signal) {
+  const query = new URLSearchParams({ index, eq: q, order: "desc", limit });
   if (type) query.set("type", type);
   if (cursor !== null) query.set("cursor", cursor);
   const page = await get(`${pathOf(stream)}/search?${query}`, { signal });
@@ -70,7 +78,7 @@ async function search(stream, { q, index, type }, cursor, signal) {
 }
 
 const byQuery = (stream, asked, cursor, signal) =>
-  searchByQuery(pathOf(stream), asked, cursor, PAGE, signal);
+  searchByQuery(pathOf(stream), asked, cursor, asked.limit ?? PAGE, signal);
 
 /** The newest records, and new ones as they come. Returns `{records, skipped, problem}`. */
 export function useTail(stream) {
@@ -125,10 +133,11 @@ async function lap(stream, from, next, signal, show) {
 }
 
 /**
- * The global order of `asked`: `{streams, key, until, jump}`, which stay as they are. A time in `until`
- * chooses records by their own; with `jump` only those before the first later record.
+ * The global order of `asked`: `{streams, key, until, jump, group, origin}`, which stay as they are.
+ * `group` and `origin` select dead letters. A time in `until` selects records by their own time;
+ * with `jump` only those before the first later record.
  *
- * Returns `{records, streams, isBusy, hasSkipped, problem, more}`.
+ * Returns `{records, streams, isBusy, hasSkipped, problem, more, pages}`.
  */
 export function useLog(asked, isFollowing) {
   const [state, setState] = useState({ records: [], isBusy: true });
@@ -144,8 +153,7 @@ export function useLog(asked, isFollowing) {
   const older = async (old, from) => {
     setState((known) => ({ ...known, isBusy: true }));
     const page = await lookDown(asked, from, signal);
-    const next = page.more ? { until: page.next, within: page.within ?? "" } : null;
-    setState({ records: [...old, ...page.records], streams: page.streams, next });
+    setState({ records: [...old, ...page.records], streams: page.streams, next: nextOf(page) });
   };
   const live = async () => {
     let after = null;
@@ -170,8 +178,17 @@ export function useLog(asked, isFollowing) {
     return () => stop.abort();
   }, []);
   const { next, records } = state;
-  return { ...state, more: next ? () => attempt(() => older(records, next)) : null };
+  async function* pages(signal) {
+    for (let from = beginOf(asked); from; ) {
+      const page = await lookDown(asked, { ...from, limit: BULK_PAGE }, signal);
+      yield page.records;
+      from = nextOf(page);
+    }
+  }
+  return { ...state, pages, more: next ? () => attempt(() => older(records, next)) : null };
 }
+
+const nextOf = (page) => (page.more ? { until: page.next, within: page.within ?? "" } : null);
 
 /** Whether `until` is a time rather than a Raft index. */
 export const isTime = (until) => Boolean(until) && !/^\s*\d{1,12}\s*$/.test(until);
@@ -182,9 +199,11 @@ function beginOf({ until, jump }) {
 }
 
 /** Return the next page of the global order that has records, the newest first, or the last page. */
-async function lookDown({ streams, key, until }, from, signal) {
+async function lookDown({ streams, key, until, group, origin }, from, signal) {
   const query = new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from });
   if (key) query.set("key", key);
+  if (group) query.set("header.cute-group", group);
+  if (origin) query.set("header.cute-stream", origin);
   if (isTime(until)) query.set("to_time", timeOf(until));
   for (let pages = 1; ; pages += 1) {
     const page = await get(`v1/log?${query}`, { signal });

@@ -9,6 +9,9 @@ export const CHOICES = {
   "immutable": ["false", "true"],
 };
 
+/** Whether an immutable stream refuses to change this setting. */
+export const isLocked = (name) => /^immutable$|clean|retention|compaction/.test(name);
+
 /** What a stream keeps: `everything`, `7 days`, `10 GiB and 7 days`. */
 export function kept(config) {
   const limits = [

@@ -12,6 +12,7 @@ import argparse
 import asyncio
 import base64
 import json
+import logging
 import random
 import tempfile
 from collections.abc import Callable
@@ -45,7 +46,8 @@ async def work(log: AsyncClient) -> None:
     """Fill streams until cancelled."""
     settings: dict[str, dict[str, str]] = {
         "clicks": {"retention.bytes": "10GiB"},
-        "invoices": {},
+        "invoices": {"immutable": "true"},
+        "mails.dead": {},
         "orders": {"retention.ms": "30d"},
         "users": {"cleanup.policy": "compact"},
     }
@@ -58,6 +60,7 @@ async def work(log: AsyncClient) -> None:
         group.create_task(fill(log, "clicks", lambda n: f"GET /products/{n % 400}", 40, 0.1))
         group.create_task(fill(log, "invoices", order, 1, 1.5))
         group.create_task(fill(log, "users", lambda _: '{"city": "Porto"}', 1, 4))
+        group.create_task(send_mails(log))
         for name, stream, behind in (("billing", "orders", 3), ("reports", "clicks", 9000)):
             group.create_task(read_on(log, name, stream, behind))
 
@@ -68,13 +71,27 @@ def order(number: int) -> str:
     return json.dumps({"order": 100_000 + number, "user": user, "items": items, "paid": True})
 
 
+def headers(number: int) -> dict[str, str]:
+    kind = ("Placed", "Paid", "Shipped")[number % 3]
+    return {"type": kind, "shop": ("north", "south")[number % 2]}
+
+
+async def send_mails(log: AsyncClient) -> None:
+    """Work on a job for each invoice, and fail some, so that there are dead letters."""
+    async with log.work("invoices", group="mailers", attempts=1, dead_letters="mails.dead") as jobs:
+        async for job in jobs:
+            with job:
+                if job.record.offset % 40 == 7:
+                    raise ValueError("no such address")
+
+
 async def fill(
     log: AsyncClient, stream: str, make: Callable[[int], str], count: int, pause_s: float
 ) -> None:
     number = 0
     while True:
         numbers = range(number, number := number + count)
-        await log.produce(stream, [Record(make(n), key=f"c{n % 97}") for n in numbers])
+        await log.produce(stream, [Record(make(n), f"c{n % 97}", headers(n)) for n in numbers])
         await asyncio.sleep(pause_s * random.uniform(0.4, 1.6))
 
 
@@ -129,4 +146,5 @@ if __name__ == "__main__":
     reason = missing()
     if reason is not None:
         parser.error(reason)
+    logging.disable(logging.WARNING)  # the failed jobs are intended
     asyncio.run(main(arguments.minutes))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.logs import QUIET_S, LoopErrors, RateLimit, facts_of
+from cute_logger.node.logs import LINES_KEPT, QUIET_S, LastLines, LoopErrors, RateLimit, facts_of
 
 NO_FILE = {"exception": OSError(errno.EMFILE, "too many open files"), "socket": object()}
 
@@ -82,3 +82,14 @@ def test_errors_caused_by_unknown_clients_are_rate_limited_with_a_count() -> Non
     assert passes(20, "refused a connection") == {}
     assert passes(20, "Unhandled exception", "aiohttp.server") == {}
     assert passes(21, "Error handling request", "aiohttp.server") is None
+
+
+def test_frequent_events_do_not_displace_rare_ones() -> None:
+    lines = LastLines()
+    for number in range(3 * LINES_KEPT):
+        routine = ("retention removed records", "audit event")[number % 2]
+        lines.emit(
+            logging.makeLogRecord({"msg": routine if number else "became leader", "n": number})
+        )
+    kept = [line.facts["n"] for line in lines.since(0)]
+    assert kept == [0, *range(2 * LINES_KEPT + 1, 3 * LINES_KEPT)]

@@ -7,6 +7,8 @@ import { Dot, Empty, Long, Runbook, Time } from "../parts.js";
 import { html, useState } from "../vendor/preact.js";
 
 const OVER = /^over: /;
+const RETENTION = "retention removed records";
+const NAMED_STREAMS = 5;
 const LEVELS = { info: "wait", warning: "warn", error: "bad", critical: "bad" };
 
 const UNITS = [
@@ -53,16 +55,34 @@ export function merged(members) {
   return shown.reverse();
 }
 
+/** Replace all lines about retention by one, at the time of the newest. */
+export function summarized(lines) {
+  const routine = lines.filter((line) => line.event === RETENTION);
+  if (routine.length < 2) return lines;
+  const streams = [...new Set(routine.map((line) => line.facts.stream))];
+  const rest = streams.splice(NAMED_STREAMS).length;
+  const summary = {
+    ...routine[0],
+    nodes: [...new Set(routine.flatMap((line) => line.nodes))].sort(),
+    facts: { streams: streams.join(", ") + (rest ? ` and ${count(rest)} more` : ""), times: routine.length },
+  };
+  return lines.flatMap((line) => (line === routine[0] ? [summary] : line.event === RETENTION ? [] : [line]));
+}
+
+const FILTERS = {
+  all: ["All", summarized],
+  bad: ["Warnings and errors", (lines) => lines.filter((line) => line.level !== "info")],
+  retention: ["Retention in detail", (lines) => lines.filter((line) => line.event === RETENTION)],
+};
+
 export function Events() {
   const [chosen, setChosen] = useState("all");
   const members = useMembers();
-  const lines = merged(members);
-  const shown = chosen === "all" ? lines : lines.filter((line) => line.level !== "info");
+  const shown = FILTERS[chosen][1](merged(members));
   return html`<div class="heading">
       <h1>Events</h1>
       <select aria-label="Level" value=${chosen} onChange=${(e) => setChosen(e.target.value)}>
-        <option value="all">All</option>
-        <option value="bad">Warnings and errors</option>
+        ${Object.entries(FILTERS).map(([key, [text]]) => html`<option value=${key}>${text}</option>`)}
       </select>
     </div>
     ${members.size
@@ -76,7 +96,7 @@ export function Lines({ lines }) {
   }
   if (!lines.length) {
     return html`<${Empty} title="No events">
-      The last 200 lines of each node's log since it started are shown here.
+      Up to 200 lines of each node's log since it started are shown here.
     <//>`;
   }
   return html`<ol class="lines">

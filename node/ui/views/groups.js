@@ -6,6 +6,7 @@ import { Ago, Empty, Find, Loaded, Long, Table } from "../parts.js";
 import { link } from "../router.js";
 import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
+import { DeadLetters, useDeadLetters } from "./dead_letters.js";
 import { UnderWay } from "./jobs.js";
 
 export function Groups({ path: [name] }) {
@@ -52,13 +53,15 @@ function addressOf({ stream }, offset) {
 /** One row for each stream of each group, those furthest behind first. */
 export function Positions({ positions, wanted }) {
   const most = Math.max(1, positions.reduce((lag, each) => Math.max(lag, each.lag), 0));
+  const hasWorkers = positions.some((each) => each.jobs);
+  const letters = useDeadLetters(hasWorkers);
   const textOf = (each) => `${each.group} ${each.stream}`;
   return html`<${Long} all=${positions.sort(byLag)} wanted=${wanted} textOf=${textOf}>
-    ${(found) => html`<${Rows} positions=${found} most=${most} />`}
+    ${(found) => html`<${Rows} positions=${found} most=${most} letters=${hasWorkers && letters} />`}
   <//>`;
 }
 
-const Rows = ({ positions, most }) =>
+const Rows = ({ positions, most, letters }) =>
   html`<${Table}
     label="Groups"
     columns=${[
@@ -67,6 +70,7 @@ const Rows = ({ positions, most }) =>
       ["Lag", "number"],
       ["", "wide"],
       ["Offset", "number"],
+      ...(letters ? [["Dead letters"]] : []),
       ["Committed", "wide"],
       ["Member", "wide"],
     ]}
@@ -84,6 +88,7 @@ const Rows = ({ positions, most }) =>
                 ${count(each.offset)}
               </a>`}
         </td>
+        ${letters && html`<td><${DeadLetters} of=${each} found=${letters} /></td>`}
         <td class="wide"><${Ago} at=${each.committed_at} /></td>
         <td class="wide"><${Member} of=${each} /></td>
       </tr>`,

@@ -5,11 +5,13 @@ import { Empty, Failure } from "../parts.js";
 import { isTime, useLog } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useState } from "../vendor/preact.js";
+import { Download } from "./download.js";
 import { Columns, Outcome } from "./found.js";
 import { Row } from "./record.js";
 
 export function Log({ query }) {
-  const asked = { streams: query.streams || "*", key: query.key, until: query.until, jump: query.jump };
+  const { key, until, jump, group, origin } = query;
+  const asked = { streams: query.streams || "*", key, until, jump, group, origin };
   const isFollowing = query.follow === "1";
   const identity = JSON.stringify([asked, isFollowing]);
   return html`<h1>Log</h1>
@@ -50,11 +52,14 @@ function Found({ asked, isFollowing }) {
   return html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
       ${streams !== undefined && `${plural(streams, "stream")}, in commit order. `}
+      ${asked.group && html`<${OfGroup} asked=${asked} />`}
       ${isFollowing && "Live: new records appear at the top. "}
       ${hasSkipped && "Some were skipped: they arrive too fast to display."}
       ${isTime(asked.until) && (asked.jump || !records.length) && html`<${Jump} asked=${asked} />`}
     </p>
-    ${records.length > 0 && html`<${Columns} isLog />`}
+    ${records.length > 0 &&
+    html`<${Download} name="log" pages=${isFollowing ? () => [records] : found.pages} />
+      <${Columns} isLog />`}
     <ul class="records log" aria-label="Records" aria-busy=${Boolean(isBusy)}>
       ${records.map(
         (record) => html`<${Row}
@@ -75,6 +80,10 @@ function Found({ asked, isFollowing }) {
       ${streams === 0 && `No stream matches ${asked.streams}.`}
     <//>`}`;
 }
+
+const OfGroup = ({ asked }) =>
+  html`Only the dead letters of group ${asked.group}.${" "}
+    <a href=${link(["log"], { ...asked, group: null, origin: null })}>Show all records</a>${" "}`;
 
 /** Records of an earlier time may be anywhere, and in a long log the search for them takes long. */
 const Jump = ({ asked }) =>

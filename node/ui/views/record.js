@@ -7,6 +7,7 @@ import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js"
 import { Resend, originOf } from "./jobs.js";
 
 const LINE_CHARS = 400;
+const LINE_HEADERS = 8;
 const FOLDED_CHARS = 4_000;
 const FOLDED_BYTES = 512;
 const COLOURED_TOKENS = 10_000;
@@ -18,7 +19,10 @@ export function Row({ stream, record, isOpen }) {
     if (isOpen) element.current.scrollIntoView({ block: "nearest" });
   }, []);
   const toggle = (event) => setIsUnfolded(event.target.open);
-  const [key, value] = useMemo(() => [line(record, "key"), line(record, "value")], [record]);
+  const [key, value, headers] = useMemo(
+    () => [line(record, "key"), line(record, "value"), headerLine(record)],
+    [record],
+  );
   return html`<li><details ref=${element} open=${isUnfolded} onToggle=${toggle}>
     <summary>
       <span class="offset">${record.index ?? record.offset}</span>
@@ -26,6 +30,7 @@ export function Row({ stream, record, isOpen }) {
       <${Time} at=${record.timestamp} ms />
       <span class="data key">${key ?? html`<i>${NOTHING}</i>`}</span>
       <span class="data">${value ?? html`<i>tombstone</i>`}</span>
+      ${headers}
     </summary>
     ${isUnfolded && html`<${Whole} stream=${stream} record=${record} />`}
   </details></li>`;
@@ -38,9 +43,24 @@ function line(record, name) {
   return record[name]?.slice(0, LINE_CHARS).replace(/\s+/g, " ") ?? null;
 }
 
+const headersOf = (record) => record.header_list ?? Object.entries(record.headers ?? {});
+
+/** The beginnings of the first headers; null if there are none. */
+function headerLine(record) {
+  const all = headersOf(record);
+  if (!all.length) return null;
+  const brief = (text) => text.slice(0, LINE_CHARS);
+  const shown = all.slice(0, LINE_HEADERS).map(([name, value]) => {
+    const text = typeof value === "string" ? brief(value) : html`<i>${value === null ? "null" : "binary"}</i>`;
+    return html`<span class="tag data"><i>${brief(name)}=</i><bdi>${text}</bdi></span>`;
+  });
+  const rest = all.length - shown.length;
+  return html`<span class="headers">${shown}${rest > 0 && html`<small>and ${count(rest)} more</small>`}</span>`;
+}
+
 function Whole({ stream, record }) {
   const address = link(["streams", stream, String(record.offset)]);
-  const headers = record.header_list ?? Object.entries(record.headers ?? {});
+  const headers = headersOf(record);
   const [isSending, setIsSending] = useState(false);
   return html`<div class="record">
     <dl class="facts">

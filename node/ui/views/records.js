@@ -5,6 +5,7 @@ import { Failure } from "../parts.js";
 import { usePages, useTail } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useState } from "../vendor/preact.js";
+import { Download } from "./download.js";
 import { Columns, Outcome } from "./found.js";
 import { QueryFields } from "./query.js";
 import { Row } from "./record.js";
@@ -87,6 +88,7 @@ function Pages({ stream, asked, opened }) {
   const found = usePages(stream, asked);
   return html`<${Failure} problem=${found.problem} />
     ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
+    ${found.records.length > 0 && html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} />`}
     <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} />
     <${Outcome} found=${found}>
       ${asked.by === "newest" ? html`<${First} stream=${stream} />` : noneIn(stream)}
@@ -121,6 +123,7 @@ function Tail({ stream }) {
         ? `Live. ${count(skipped)} records were skipped: they arrive too fast to display.`
         : "Live: new records appear at the top."}
     </p>
+    ${records.length > 0 && html`<${Download} name=${stream.name} pages=${() => [records]} />`}
     <${List} stream=${stream} records=${records} />`;
 }
 

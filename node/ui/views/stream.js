@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { count, plural, size } from "../format.js";
-import { Ago, Empty, Growth, Loaded } from "../parts.js";
+import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
 import { partitionsOf, useStreams } from "../rates.js";
 import { link } from "../router.js";
 import { inWords, kept } from "../settings.js";
@@ -39,9 +39,9 @@ function Whole({ stream, offset, query }) {
   const button = (dialog, text, kind) =>
     html`<button type="button" class=${kind} onClick=${() => setOpen(() => dialog)}>${text}</button>`;
   return html`<div class="heading">
-      <h1 class="data">${stream.name}</h1>
-      ${button(AlterStream, "Alter")} ${button(TrimStream, "Trim")}
-      ${button(DeleteStream, "Delete", "danger")}
+      <div class="title"><h1 class="data">${stream.name}</h1><${Immutable} stream=${stream} /></div>
+      ${button(AlterStream, "Alter")}
+      ${stream.config.immutable !== true && [button(TrimStream, "Trim"), button(DeleteStream, "Delete", "danger")]}
     </div>
     <dl class="strip">
       <${Fact} name="Records">${count(stream.count)}<//>

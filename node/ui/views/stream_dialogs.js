@@ -4,7 +4,7 @@ import { get, send } from "../api.js";
 import { capital, count, list, plural, size, time } from "../format.js";
 import { Dialog, Failure, Field } from "../parts.js";
 import { go } from "../router.js";
-import { CHOICES, inWords } from "../settings.js";
+import { CHOICES, inWords, isLocked } from "../settings.js";
 import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 
@@ -61,6 +61,7 @@ export function CreateStream({ onClose }) {
 export function AlterStream({ stream: { all }, onClose }) {
   const stream = all[0]; // partitions are altered together
   const [given, setGiven] = useState({});
+  const isImmutable = stream.config.immutable === true;
   const changes = Object.entries(given).filter(([name, value]) => {
     return value !== "" && value !== String(stream.config[name]);
   });
@@ -78,12 +79,13 @@ export function AlterStream({ stream: { all }, onClose }) {
     <div class="settings">
       ${Object.entries(stream.config).map(([name, value]) => {
         const set = (event) => setGiven({ ...given, [name]: event.target.value });
+        const disabled = isImmutable && isLocked(name);
         return html`<${Field} label=${name}>
           ${CHOICES[name]
-            ? html`<select value=${given[name] ?? String(value)} onChange=${set}>
+            ? html`<select disabled=${disabled} value=${given[name] ?? String(value)} onChange=${set}>
                 ${CHOICES[name].map((choice) => html`<option value=${choice}>${choice}</option>`)}
               </select>`
-            : html`<input value=${given[name] ?? ""} placeholder=${inWords(name, value)} onInput=${set} />`}
+            : html`<input disabled=${disabled} value=${given[name] ?? ""} placeholder=${inWords(name, value)} onInput=${set} />`}
         <//>`;
       })}
     </div>
@@ -96,6 +98,9 @@ export function AlterStream({ stream: { all }, onClose }) {
           )}
         </ul>`
       : html`<p>Sizes and times as in 64MiB, 7d; -1 is no limit.</p>`}
+    ${isImmutable && html`<p>This stream is immutable, so its retention and compaction cannot be changed.</p>`}
+    ${changes.some(([name]) => name === "immutable") &&
+    html`<p><b>An immutable stream can never be trimmed or deleted. This cannot be undone.</b></p>`}
     ${all.length > 1 && html`<p>This applies to all ${count(all.length)} partitions.</p>`}
     ${changes.some(([name]) => name.startsWith("retention.")) &&
     html`<p>Records beyond the new limits are deleted within seconds, and cannot be recovered.</p>`}

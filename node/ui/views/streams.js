@@ -2,7 +2,7 @@
 
 import { Spark } from "../chart.js";
 import { count, size } from "../format.js";
-import { Ago, Empty, Find, Growth, Loaded, Long, Table } from "../parts.js";
+import { Ago, Empty, Find, Growth, Immutable, Loaded, Long, Table } from "../parts.js";
 import { useStreams } from "../rates.js";
 import { link } from "../router.js";
 import { kept } from "../settings.js";
@@ -52,7 +52,7 @@ const Rows = ({ streams }) =>
     ${streams.map(
       (stream) => html`<tr key=${stream.id}>
         <th scope="row">
-          <a href=${link(["streams", stream.name])}>${stream.name}</a>
+          <a href=${link(["streams", stream.name])}>${stream.name}</a><${Immutable} stream=${stream} />
           ${stream.partitions && html` <span class="hint">partition 0 of ${stream.partitions.length}</span>`}
         </th>
         <td class="number">${count(stream.count)}</td>
@@ -81,7 +81,7 @@ export function Busiest() {
       >
         ${busiest.map(
           (stream) => html`<tr key=${stream.id}>
-            <th scope="row"><a href=${link(["streams", stream.name])}>${stream.name}</a></th>
+            <th scope="row"><a href=${link(["streams", stream.name])}>${stream.name}</a><${Immutable} stream=${stream} /></th>
             <td class="number">${count(stream.count)}</td>
             <td class="number">${size(stream.bytes)}</td>
             <td class="number"><${Growth} perSecond=${stream.perSecond} /></td>
