@@ -36,9 +36,9 @@ class BackupCalls(Calls):
         call = Call("GET", wire.path_of("v1", "backup", "segment"), query)
         return await self._caller.call(call, self._attempts(None), bytes)
 
-    async def log(self, first: int, *, timeout: float) -> bytes:
+    async def log(self, first: int, *, digest: bool = False, timeout: float) -> bytes:
         """Return committed entries from Raft index `first` on, from a node that is up to date."""
-        query: dict[str, Any] = {"first": first}
+        query: dict[str, Any] = {"first": first, "digest": int(digest)}
         call = Call("GET", wire.path_of("v1", "backup", "log"), query)
         return await self._caller.call(call, self._attempts(timeout), bytes)
 

@@ -91,7 +91,7 @@ class Backups(BatchReads):
     def now_ms(self) -> int:
         return self._writes.wall_ms()
 
-    async def log(self, first: int, timestamp: int) -> RaftEntries:
+    async def log(self, first: int, timestamp: int, *, digest: bool) -> RaftEntries:
         """Return applied entries from Raft index `first` on, about `PIECE_BYTES` of them.
 
         `timestamp` is a wall time before which everything acknowledged is applied here. Raises
@@ -107,7 +107,7 @@ class Backups(BatchReads):
             found.term_before = wal.term_at(first - 1)
             entries = await self._entries(first, applied + 1)
             found.entries = [(each.term, each.payload) for each in entries]
-            for before in await self._entries(first - 1, first):
+            for before in await self._entries(first - 1, first) if digest else ():
                 found.digest_before = entry_digest(before.payload)
         return found
 

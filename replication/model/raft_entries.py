@@ -21,7 +21,7 @@ class RaftEntries(msgspec.Struct):
     is the nearest one that it could serve, and there are no entries."""
     term_before: int = 0
     digest_before: bytes | None = None
-    """The `entry_digest` of the entry before `first`; None if the node has dropped that entry."""
+    """The `entry_digest` of the entry before `first`; None if not requested, or dropped."""
     entries: list[tuple[int, bytes]] = []
     """Each entry's term and payload."""
 

@@ -24,6 +24,7 @@ from cute_logger.node.cli.backup.archive import Archive, write_piece
 from cute_logger.node.cli.backup.following import Archiver, Diverged
 from cute_logger.node.cli.backup.location import Folder, UnreachableLocation
 from cute_logger.node.cli.health.findings import Survey, diagnose
+from cute_logger.node.cli.output import ByteBar
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.raft.upstream import COMMAND
@@ -339,9 +340,16 @@ async def test_time_before_the_archive_is_restored_from_the_backups(site: Site) 
         assert (done["streams"]["orders"]["records"], "archive" in done) == (2, False)
 
 
-async def test_two_archivers_overlap_harmlessly(site: Site) -> None:
+async def test_two_archivers_overlap_and_stand_in_for_a_damaged_piece(site: Site) -> None:
     async with site.following(), site.following():
         await site.produce(*"abcd")
+    assert await site.count() == 4
+    archive = site.archive()
+    whole = archive.read(archive.pieces[0])
+    entries = archive.entries(whole.last, whole.entries[-1][0], ByteBar(None, ""))
+    whole.entries += [(each.term, each.payload) for each in entries]
+    write_piece(site.location, whole)
+    flip(site.path / archive.pieces[0].name, 40)
     assert await site.count() == 4
     assert not (await site.cute("verify", "--json"))["damages"]
 

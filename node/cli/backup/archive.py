@@ -22,7 +22,7 @@ from cute_logger.storage.wal.wal import Entry
 
 from ..output import ByteBar
 from .catalog import BadBackup, names_in, owner_of, read_checked, time_text, write_named
-from .location import BackupLocation
+from .location import BackupLocation, read_ahead
 
 FORMAT = 1
 _NAME = re.compile(r"archive/[^/]+/([0-9]{20})\.([0-9]{20})\.([0-9]{1,15})\.[0-9a-f]{32}", re.ASCII)
@@ -182,6 +182,12 @@ class Archive:
             raise BadBackup(f"{path} has the content of {piece.label}")
         return piece
 
+    def _read_or_error(self, file: PieceFile) -> ArchivePiece | BadBackup:
+        try:
+            return self.read(file)
+        except BadBackup as error:
+            return error
+
     def entries(self, index: int, term: int, bar: ByteBar) -> Iterator[Entry]:
         """Yield the entries that follow the one with this index and term, up to the first gap.
 
@@ -189,13 +195,14 @@ class Archive:
         """
         digest: bytes | None = None
         damages = list[tuple[int, BadBackup]]()
-        for file in self.pieces:
-            if not file.first <= index + 1 <= file.last:
+        files = [each for each in self.pieces if each.last > index]
+        for file, piece in zip(files, read_ahead(self._read_or_error, files), strict=True):
+            if file.first > index + 1:
+                break
+            if isinstance(piece, BadBackup):
+                damages.append((file.last, piece))
                 continue
-            try:
-                piece = self.read(file)
-            except BadBackup as error:
-                damages.append((file.last, error))
+            if file.last <= index:
                 continue
             if not piece.continues(index, term, digest):
                 raise BadBackup(

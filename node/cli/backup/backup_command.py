@@ -244,11 +244,11 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
         print_table(("TIME", "INDEX", "STREAMS", "BYTES", "CLUSTER"), rows)
         if ranges:
             print()
-            columns = ("from", "until", "first_index", "last_index", "bytes", "cluster_id")
-            print_table(
-                ("SOURCE", "FROM", "UNTIL", "FIRST INDEX", "LAST INDEX", "BYTES", "CLUSTER"),
-                [("archive", *(each[column] for column in columns)) for each in ranges],
-            )
+            periods = [
+                ("archive", each["from"], each["until"], each["last_index"], each["cluster_id"][:8])
+                for each in ranges
+            ]
+            print_table(("SOURCE", "FROM", "UNTIL", "LAST INDEX", "CLUSTER"), periods)
         for damage in damages or ([] if found else [f"there is no backup at {location.url}"]):
             click.echo(f"cute: {damage}", err=True)
     if damages:

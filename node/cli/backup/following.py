@@ -85,13 +85,13 @@ class Archiver:
     async def run(self) -> None:
         """Run until cancelled. Raises Diverged, Unauthenticated and Forbidden; retries the rest."""
         steps = {
-            "cannot archive": self._copy,
-            "cannot report the archive's progress to the cluster": self._report,
-            "cannot remove old pieces": self._expire,
+            "archiving": self._copy,
+            "reporting to the cluster": self._report,
+            "removing old pieces": self._expire,
         }
         with self._writer:
             try:
-                await all_of(_repeat(step, failure) for failure, step in steps.items())
+                await all_of(_repeat(step, activity) for activity, step in steps.items())
             finally:
                 await self._write()
 
@@ -117,9 +117,11 @@ class Archiver:
 
     async def _extend(self, piece: ArchivePiece) -> bool:
         """Add entries to the piece until it is full or has all of them; return True if it has."""
+        start = piece.last + 1
         while self._piece_bytes < PIECE_BYTES:
             asked_at, first = time.monotonic(), piece.last + 1
-            got = await self._read(first)
+            # A digest makes the node read an entry again; after a pause it is worth that.
+            got = await self._read(first, digest=first == start)
             if got.cluster_id != piece.cluster_id:
                 await self._write()
                 self._piece = self._target = self._gap = None
@@ -147,13 +149,14 @@ class Archiver:
                 return piece.last >= got.applied_index
         return False
 
-    async def _read(self, first: int) -> RaftEntries:
+    async def _read(self, first: int, *, digest: bool = False) -> RaftEntries:
         """Return entries from a node that has `first`, else the response with the longest log."""
         best: RaftEntries | None = None
         for _ in range(self._reads.node_count):
             timeout_s, self._read_s = self._read_s, min(2 * self._read_s, READ_S_MAX)
             try:
-                got = RaftEntries.decode(await self._reads.log(first, timeout=timeout_s))
+                data = await self._reads.log(first, digest=digest, timeout=timeout_s)
+                got = RaftEntries.decode(data)
             except ValueError as error:
                 self._reads.leave_node()
                 raise NotReady(f"a node sent damaged entries: {error}") from None
@@ -281,9 +284,9 @@ def _after_backup(location: BackupLocation, backup: Backup) -> ArchivePiece:
     )
 
 
-async def _repeat(step: Callable[[], Awaitable[None]], failure: str) -> NoReturn:
-    """Repeat a step forever, and print its errors as `failure`, at most once a minute."""
-    warn_at = 0.0
+async def _repeat(step: Callable[[], Awaitable[None]], activity: str) -> NoReturn:
+    """Repeat a step forever, and print its errors at most once a minute."""
+    warn_at, has_warned = 0.0, False
     while True:
         try:
             await step()
@@ -291,9 +294,13 @@ async def _repeat(step: Callable[[], Awaitable[None]], failure: str) -> NoReturn
             raise
         except (CuteError, StorageError, OSError) as error:
             if time.monotonic() >= warn_at:
-                warn_at = time.monotonic() + REPORT_S
-                _say(f"{failure}: {error}; retrying")
+                warn_at, has_warned = time.monotonic() + REPORT_S, True
+                _say(f"{activity} failed: {error}; retrying")
             await asyncio.sleep(RETRY_S)
+        else:
+            if has_warned:
+                has_warned = False
+                _say(f"{activity} works again")
 
 
 def _say(text: str) -> None:

@@ -9,10 +9,12 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from urllib.parse import unquote
 
 from cute_logger.storage.errors import StorageError
@@ -30,6 +32,10 @@ _NOISE = re.compile(
 """Boilerplate in the error messages of Amazon's library."""
 SYNC_BYTES = 1 << 20
 """Bytes per fsync: the fsync of a node on the same disk waits behind all unsynced writes."""
+READS_AHEAD = 3
+
+K = TypeVar("K")
+T = TypeVar("T")
 
 
 class InvalidLocation(StorageError):
@@ -56,6 +62,18 @@ class BackupLocation(Protocol):
     def age_s(self, name: str) -> float:
         """Return how long ago the file was written."""
         ...
+
+
+def read_ahead(read: Callable[[K], T], files: Iterable[K]) -> Iterator[T]:
+    """Read files in order, several at a time."""
+    waiting: deque[Future[T]] = deque()
+    with ThreadPoolExecutor(READS_AHEAD) as readers:
+        for file in files:
+            waiting.append(readers.submit(read, file))
+            if len(waiting) == READS_AHEAD:
+                yield waiting.popleft().result()
+        while waiting:
+            yield waiting.popleft().result()
 
 
 def location_at(url: str) -> BackupLocation:

@@ -8,10 +8,10 @@ over.
 from __future__ import annotations
 
 import posixpath
-from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import Recovery, rebootstrap
@@ -28,14 +28,13 @@ from cute_logger.storage.wal.wal import Wal
 from ..output import ByteBar
 from .catalog import Backup, BadBackup, Piece, read_checked, state_of
 from .chain import Chain, Link
-from .location import BackupLocation
+from .location import BackupLocation, read_ahead
 from .point_in_time import PointInTimeRestore
 from .replaying import Replay
 
 BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
 """Parts of a data folder, in the order in which they are moved into place."""
-READS_AHEAD = 3
 
 
 def build(
@@ -143,7 +142,7 @@ def contents(
     ]
     wanted = [name for _, _, names in segments for name in names if name not in known]
     bar.begin(sum(piece.end - piece.start for piece in map(Piece.parse, wanted) if piece))
-    data_of = _read_ahead(location, wanted)
+    data_of = read_ahead(partial(read_checked, location), wanted)
     chains = {
         stream: Chain.from_offset(log.segments[0][0])
         for stream, log in logs.items()
@@ -180,15 +179,3 @@ def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[st
         if end == size:
             return [name for _, name in pieces]
     raise BadBackup(f"{what}: missing data from byte {end} of {size}")
-
-
-def _read_ahead(location: BackupLocation, names: Iterable[str]) -> Iterator[bytes]:
-    """Read files in order, some at a time."""
-    waiting: deque[Future[bytes]] = deque()
-    with ThreadPoolExecutor(READS_AHEAD) as readers:
-        for name in names:
-            waiting.append(readers.submit(read_checked, location, name))
-            if len(waiting) == READS_AHEAD:
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()

@@ -39,6 +39,8 @@ class SegmentQuery(Query, frozen=True, kw_only=True):
 class LogQuery(Query, frozen=True, kw_only=True):
     first: Count
     """Raft index of the first entry to return."""
+    digest: Annotated[int, Meta(ge=0, le=1)] = 0
+    """1 to also return a digest of the entry before `first`, to compare with a copy of it."""
 
 
 class ArchiveBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -106,7 +108,9 @@ async def get_log(request: Request, query: LogQuery) -> web.Response:
     """
     now_ms = request.context.live_replica().backups.now_ms()
     await reach_level(request, LevelQuery(consistency="linearizable"))
-    found = await request.context.live_replica().backups.log(query.first, now_ms)
+    found = await request.context.live_replica().backups.log(
+        query.first, now_ms, digest=bool(query.digest)
+    )
     return web.Response(body=found.encode(), content_type=BYTES)
 
 
