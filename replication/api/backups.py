@@ -106,7 +106,7 @@ class Backups(BatchReads):
         if nearest == first:
             found.term_before = wal.term_at(first - 1)
             entries = await self._entries(first, applied + 1)
-            found.entries = [(each.term, each.payload) for each in entries]
+            found.entries = [(each.term, memoryview(each.payload)) for each in entries]
             for before in await self._entries(first - 1, first) if digest else ():
                 found.digest_before = entry_digest(before.payload)
         return found

@@ -22,7 +22,7 @@ class RaftEntries(msgspec.Struct):
     term_before: int = 0
     digest_before: bytes | None = None
     """The `entry_digest` of the entry before `first`; None if not requested, or dropped."""
-    entries: list[tuple[int, bytes]] = []
+    entries: list[tuple[int, memoryview]] = []
     """Each entry's term and payload."""
 
     def encode(self) -> bytes:
@@ -38,6 +38,6 @@ class RaftEntries(msgspec.Struct):
         return msgspec.msgpack.decode(body, type=cls)
 
 
-def entry_digest(payload: bytes) -> bytes:
+def entry_digest(payload: bytes | memoryview) -> bytes:
     """Return a digest that tells apart entries of two histories with the same index and term."""
     return xxhash.xxh3_64_digest(payload)

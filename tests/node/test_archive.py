@@ -391,7 +391,9 @@ async def test_verify_compares_the_replayed_state_with_the_next_backup(
     archive = site.archive()
     for file in archive.pieces:
         piece = archive.read(file)
-        piece.entries = [(term, payload.replace(old, new)) for term, payload in piece.entries]
+        piece.entries = [
+            (term, bytes(payload).replace(old, new)) for term, payload in piece.entries
+        ]
         piece.digest_before = None
         site.location.remove(file.name)
         write_piece(site.location, piece)

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from operator import attrgetter
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, cast
 
 import msgspec
 
@@ -40,8 +40,8 @@ class ArchivePiece(msgspec.Struct):
     """The `entry_digest` of the entry before `first`; None if the piece continues a backup."""
     complete_until: int
     """Wall time in ms before which everything acknowledged is in this piece or precedes it."""
-    entries: list[tuple[int, bytes]]
-    """Each entry's term and payload."""
+    entries: list[tuple[int, memoryview]]
+    """Each entry's term and payload; decoding does not copy the payloads."""
 
     @property
     def last(self) -> int:
@@ -53,7 +53,8 @@ class ArchivePiece(msgspec.Struct):
 
     def numbered(self) -> list[Entry]:
         return [
-            Entry(payload, at, term) for at, (term, payload) in enumerate(self.entries, self.first)
+            Entry(cast("bytes", payload), at, term)
+            for at, (term, payload) in enumerate(self.entries, self.first)
         ]
 
     def continues(self, index: int, term: int, digest: bytes | None) -> bool:

@@ -38,7 +38,7 @@ REPORT_S = 60.0
 CURRENT_S = 30.0
 """Greatest lag at which the archive is reported as up to date."""
 EXPIRY_S = 3600.0
-_ENTRY_OVERHEAD = 128
+_ENTRY_OVERHEAD = 256
 """Bytes of memory that an entry takes besides its payload."""
 
 
