@@ -14,7 +14,7 @@ from typing import Any, get_args
 
 from msgspec import UNSET, UnsetType
 
-from ..common.moments import NOT_BEFORE, moment_ms, parse_place
+from ..common.moments import NOT_BEFORE, moment_ms, parse_position
 from .api.base import DEFAULT_TIMEOUT_S
 from .api.cluster import ClusterCalls
 from .api.conditions import NO_CONDITIONS, Conditions, conditions_of
@@ -44,7 +44,7 @@ from .models.streams import Page, Receipt, producer_from, receipt_from
 from .producer.producer import BATCH_RECORDS_MAX, BatchingProducer, ProducerConfig
 from .producer.producer_pool import ProducerPool, RegisteredProducer, Stamp
 from .protocol import wire
-from .protocol.batches import Packed, append_of, largest_record, pack_rows_aside, row_of
+from .protocol.batches import Packed, append_of, largest_record, pack_rows_in_thread, row_of
 from .record import Data, Record, records_of
 from .signatures import takes_as
 from .tail.pushed_pages import PushedPages, ReadPosition
@@ -155,7 +155,7 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
             due = due_after(delay)
             records = [due_at(record, due) for record in records]
         if only_if is not None:
-            only_if = await self._worded(name, only_if, timeout)
+            only_if = await self._for_feature_level(name, only_if, timeout)
         conditions = conditions_of(if_offset, only_if, stream_id)
         checked_compression(compression)
         if idempotency_key is not None:
@@ -235,7 +235,7 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
         try:
             receipt = await self._caller.call(call, attempts, receipt_from)
         except BatchTooLarge as refusal:
-            raise await self._blamed(refusal, [(stream, largest_record(body))]) from None
+            raise await self._size_refusal(refusal, [(stream, largest_record(body))]) from None
         except InvalidRequest as refusal:
             await self._check_stream_ids(refusal, [(stream, conditions.stream_id)], attempts)
             return await self._append(stream, body, attempts, conditions.without_stream_id(), key)
@@ -340,7 +340,7 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
         if not (isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit())):
             offset = None if start is None else checked_offset("start", start)
             return ResumablePages(partial(tail_at(offset).pages, progress=progress))
-        moment_ms("start", start, parse_place)
+        moment_ms("start", start, parse_position)
         tail: Tail | None = None
 
         async def resume() -> AsyncGenerator[Page, None]:
@@ -477,7 +477,7 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
 
 
 async def _packed(records: Sequence[Record], compression: str | None) -> Packed:
-    return await pack_rows_aside([row_of(record) for record in records], compression)
+    return await pack_rows_in_thread([row_of(record) for record in records], compression)
 
 
 @lru_cache(maxsize=1024)

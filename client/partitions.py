@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 _log = logging.getLogger(__name__)
-_TOLD_MAX = 100
+_WARNED_MAX = 100
 told: set[str] = set()
 """Streams for which the warning about partitions has been logged, or is not needed."""
 _SEED = 0x9747B28C
@@ -13,7 +13,7 @@ _FACTOR = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
 
-def tell_of_partitions(about: str, count: int) -> None:
+def warn_of_partitions(about: str, count: int) -> None:
     """Warn, once for each stream, that a call covered only the first of `count` partitions.
 
     `about` is the stream's name or a call's path. A path that ends with the name covers them all.
@@ -21,7 +21,7 @@ def tell_of_partitions(about: str, count: int) -> None:
     if count == 1:
         return
     stream, _, rest = about.rpartition("/streams/")[2].partition("/")
-    if (rest or stream == about) and stream not in told and len(told) < _TOLD_MAX:
+    if (rest or stream == about) and stream not in told and len(told) < _WARNED_MAX:
         told.add(stream)
         last = "" if count == 2 else f" to {stream}@{count - 1}"
         _log.warning(

@@ -82,7 +82,7 @@ class Client:
         if self._thread.is_inherited:
             parent = self._client._caller
             self._open()
-            self._client._caller.go_on_for(parent)
+            self._client._caller.inherit_from(parent)
             for producer in self._producers:
                 producer.begin()
 

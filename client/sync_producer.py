@@ -91,16 +91,16 @@ class SyncProducer:
             row = row_of(record if delay is None else due_at(record, due_after(delay)))
             size = row_size(row)
         outcome: SentFuture[int] = SentFuture()
-        while not self._hand_over(row, size, outcome):
+        while not self._enqueue(row, size, outcome):
             self._thread.run(self._wait_for_room(size))
         return outcome
 
     def offer(self, record: Record, outcome: SentFuture[int]) -> bool:
         """Accept a record with `outcome` as its future; return False if the buffer is full."""
         row = row_of(record_of(record))
-        return self._hand_over(row, row_size(row), outcome)
+        return self._enqueue(row, row_size(row), outcome)
 
-    def _hand_over(self, row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> bool:
+    def _enqueue(self, row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> bool:
         """Queue a record for the event loop; return False if there is no room."""
         with self._lock:
             before = self._handed_bytes - self._taken_bytes
@@ -112,7 +112,7 @@ class SyncProducer:
             if before < self._batch_bytes <= after:
                 self._expect(0, self.take_over)
             elif not self._is_expected:
-                self._expect(self._linger_s, self._send_handed)
+                self._expect(self._linger_s, self._send_queued)
             return True
 
     def _expect(self, seconds: float, taking: Callable[[], None]) -> None:
@@ -130,7 +130,7 @@ class SyncProducer:
                 self._handed.pop()
                 raise
 
-    def _send_handed(self) -> None:
+    def _send_queued(self) -> None:
         self.take_over()
         self._producer.end_linger()
 

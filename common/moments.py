@@ -44,7 +44,7 @@ class Local(IntEnum):
     ALL = 2
 
 
-def parse_place(text: str, local: Local = Local.NONE) -> int:
+def parse_position(text: str, local: Local = Local.NONE) -> int:
     """Return the ms since the epoch of a point in time, or of a stream's `start` or `end`."""
     ends = {"start": 0, "earliest": 0, "end": END_MS, "latest": END_MS}
     word = text.strip().lower()

@@ -111,7 +111,7 @@ class Calls:
             "after": after,
         }
 
-    async def _blamed(
+    async def _size_refusal(
         self, refusal: BatchTooLarge, largest: Iterable[tuple[str, int]]
     ) -> CuteError:
         """Return RecordTooLarge if one record exceeds its stream's limit, else `refusal`.

@@ -210,7 +210,10 @@ class GroupCalls(TermCalls):
         appends = [
             append
             if append.only_if is None
-            else replace(append, only_if=await self._worded(append.stream, append.only_if, timeout))
+            else replace(
+                append,
+                only_if=await self._for_feature_level(append.stream, append.only_if, timeout),
+            )
             for append in appends
         ]
         conditions = [
@@ -244,7 +247,7 @@ class GroupCalls(TermCalls):
                 receipt = await send(each.without_stream_id() for each in conditions)
         except BatchTooLarge as refusal:
             largest = [(append.stream, _largest(append)) for append in appends]
-            raise await self._blamed(refusal, largest) from None
+            raise await self._size_refusal(refusal, largest) from None
         except Refused as refusal:
             unanswered = attempts.unanswered
             raise _resolved(refusal, appends, commits, unanswered=unanswered) from None

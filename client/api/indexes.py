@@ -8,7 +8,7 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import Any
 
-from ...common.moments import moment_ms, parse_place
+from ...common.moments import moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_index, checked_stream
 from ..errors import InvalidRequest, UnknownIndex
 from ..iterators import ResumablePages, each_record
@@ -209,7 +209,7 @@ class IndexCalls(TermCalls):
         }
         for name, time in (("from_time", from_time), ("to_time", to_time)):
             if time is not None:
-                body[name] = moment_ms(name, time, parse_place)
+                body[name] = moment_ms(name, time, parse_position)
         query = self._freshness(consistency, max_lag_ms, session_token)
         path = wire.path_of("v1", "streams", checked_stream(stream), "search")
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence, Set
 
 from ..arguments import checked_index
 
-_WANTED = 'expected a list of terms such as [("type", ["Joined"]), ("tag", "course:1")]'
+_EXPECTED = 'expected a list of terms such as [("type", ["Joined"]), ("tag", "course:1")]'
 
 
 def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
@@ -46,7 +46,7 @@ def _terms_of(item: object) -> Sequence[tuple[object, object]]:
     if isinstance(item, Mapping):
         return list(item.items())
     if not isinstance(item, list | tuple) or not all(map(_is_term, item)):
-        raise TypeError(f"item: {_WANTED}, got {item!r:.100}")
+        raise TypeError(f"item: {_EXPECTED}, got {item!r:.100}")
     return item
 
 

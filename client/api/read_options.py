@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from time import time
 
-from ...common.moments import is_recent, is_time_not_offset, moment_ms, parse_place
+from ...common.moments import is_recent, is_time_not_offset, moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_key, checked_offset
 from ..models.streams import Page
 from ..record import utf8
@@ -54,7 +54,7 @@ class ReadOptions:
             if value is not None:
                 checked_count(name, value)
         if self.timestamp is not None:
-            timestamp = moment_ms("timestamp", self.timestamp, parse_place)
+            timestamp = moment_ms("timestamp", self.timestamp, parse_position)
             checked_count("timestamp", timestamp)
         if self.offset is not None and self.timestamp is not None and self.order == "asc":
             raise ValueError("offset and timestamp are mutually exclusive")
@@ -102,7 +102,7 @@ class ReadOptions:
             "offset": self.offset,
             "timestamp": None
             if timestamp is None
-            else moment_ms("timestamp", timestamp, parse_place),
+            else moment_ms("timestamp", timestamp, parse_position),
             "limit": self.limit,
             "max_bytes": self.max_bytes,
             "until": self.until,
@@ -121,7 +121,7 @@ def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
     """Return a time in ms, so that "-10m" is the same for all pages. TypeError, ValueError."""
     if moment is None:
         return None
-    ms = moment_ms(name, moment, parse_place)
+    ms = moment_ms(name, moment, parse_position)
     return checked_count(name, max(0, ms) if isinstance(moment, datetime) else ms)
 
 
@@ -135,12 +135,12 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
     if isinstance(end, str) and end.strip().isdigit() and len(end.strip()) <= 12:
         raise TypeError(f"{name}: expected an offset as int or a time, got the string {end!r}")
     if isinstance(end, str | datetime):
-        return None, checked_count(name, moment_ms(name, end, parse_place))
+        return None, checked_count(name, moment_ms(name, end, parse_position))
     if not isinstance(end, int) or isinstance(end, bool):
         wanted = "expected an offset as int or a time as datetime or str"
         raise TypeError(f"{name}: {wanted}, got {type(end).__name__}")
     if is_time_not_offset(end, start if isinstance(start, int) else None):
-        _tell(
+        _warn_once(
             f"{name}=%d is interpreted as a time in ms, although an int normally means an offset",
             end,
         )
@@ -148,13 +148,15 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
     return checked_count(name, end), None
 
 
-def tell_of_seconds(until: int | None, high_watermark: int) -> None:
+def warn_of_seconds(until: int | None, high_watermark: int) -> None:
     """Warn if the offset `until` is far beyond the stream's end, and looks like Unix seconds."""
     if until is not None and until > max(10**9, 2 * high_watermark) and is_recent(1000 * until):
-        _tell("%d is interpreted as an offset past the end, but looks like Unix seconds", until)
+        _warn_once(
+            "%d is interpreted as an offset past the end, but looks like Unix seconds", until
+        )
 
 
-def _tell(warning: str, number: int) -> None:
+def _warn_once(warning: str, number: int) -> None:
     if warning not in _told:
         _told.add(warning)
         _log.warning(f"{warning}: pass a time as a datetime or a string", number)

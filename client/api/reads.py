@@ -12,7 +12,7 @@ from math import ceil
 from time import monotonic
 from typing import Any
 
-from ...common.moments import looks_like_seconds, moment_ms, parse_place
+from ...common.moments import looks_like_seconds, moment_ms, parse_position
 from ...common.partitions import only_in_first
 from ..arguments import (
     checked_choice,
@@ -31,14 +31,14 @@ from ..transport.call import Call
 from ..transport.proxies import survives_in_path
 from .base import Calls
 from .gathered import Gathered, filtered, page_within
-from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, ms_of, tell_of_seconds
+from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, ms_of, warn_of_seconds
 
 _log = logging.getLogger("cute_logger.client.calls.reads")  # the released name
 
 PAGE_BYTES = 4 * 1024 * 1024
 BATCHES_FROM_RECORDS = 500
 """Smallest `limit` that asks for whole stored batches; fewer records are cheaper one by one."""
-_TOLD_MAX = 100
+_WARNED_MAX = 100
 _told: set[str] = set()
 """Streams for which the warning about a truncated read has been logged."""
 _out_of_order: set[str] = set()
@@ -156,7 +156,7 @@ class ReadCalls(Calls):
         if since is not None:
             _warn_of_older(stream, since, gathered.records)
         if not (is_limited or gathered.is_whole):
-            _tell_of_more(stream, len(gathered.records))
+            _warn_of_truncation(stream, len(gathered.records))
         return gathered.records
 
     async def _gather(
@@ -305,7 +305,7 @@ class ReadCalls(Calls):
         self, stream: str, timestamp: int | str | datetime, *, timeout: float | None = None
     ) -> int:
         """Return the offset of the first record at or after a time, else the high watermark."""
-        since = moment_ms("timestamp", timestamp, parse_place)
+        since = moment_ms("timestamp", timestamp, parse_position)
         options = ReadOptions(timestamp=since, order="desc")
         return (await self._by_offsets(stream, options, timeout)).until or 0
 
@@ -384,7 +384,7 @@ class ReadCalls(Calls):
                 raise
             return filtered(await self._page(stream, wider, timeout, is_exact=True), options)
         self._caller.session.see(page.index)
-        tell_of_seconds(options.until, page.high_watermark)
+        warn_of_seconds(options.until, page.high_watermark)
         return page
 
     async def _resolve_end(self, stream: str, rest: _Range, timeout: float | None) -> None:
@@ -460,7 +460,7 @@ def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | Non
 
 def _warn_of_older(stream: str, ms: int, records: list[Record]) -> None:
     """Warn once if a record is older than `ms`; all of `records` follow one that is not."""
-    if stream in _out_of_order or len(_out_of_order) >= _TOLD_MAX:
+    if stream in _out_of_order or len(_out_of_order) >= _WARNED_MAX:
         return
     if older := next((each for each in records if (each.timestamp or 0) < ms), None):
         _out_of_order.add(stream)
@@ -472,8 +472,8 @@ def _warn_of_older(stream: str, ms: int, records: list[Record]) -> None:
         )
 
 
-def _tell_of_more(stream: str, count: int) -> None:
-    if stream not in _told and len(_told) < _TOLD_MAX:
+def _warn_of_truncation(stream: str, count: int) -> None:
+    if stream not in _told and len(_told) < _WARNED_MAX:
         _told.add(stream)
         _log.warning(
             "read(%r) returned %d records, and there may be more: use read_iter() to get them all,"

@@ -67,7 +67,7 @@ class TermCalls(Calls):
             sent |= {name: _quoted(sent[name]) for name in mistakable}
         return sent
 
-    async def _worded(
+    async def _for_feature_level(
         self, stream: str, only_if: Condition | Sequence[Condition], timeout: float | None
     ) -> Sequence[Condition]:
         """Return the conditions, with terms that spell a JSON literal in an older node's form."""

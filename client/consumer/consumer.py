@@ -20,7 +20,7 @@ from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
 from ..models.log import LogPage
 from ..models.streams import Page
 from ..record import Record
-from .held_lease import LOOK_S, HeldLease
+from .held_lease import POLL_S, HeldLease
 
 _log = logging.getLogger(__name__)
 
@@ -226,7 +226,7 @@ class Consumer:
             return False
         if self._unread:
             # This process slept past its lease: wait until the lease is renewed or lost.
-            await asyncio.wait(self._upkeep, timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(self._upkeep, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
         else:
             await self._fetch_page()
         return not self.is_stopped

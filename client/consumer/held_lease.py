@@ -26,7 +26,7 @@ HOLD_MS = 4_000
 """
 TRY_S = 2.0
 """Time limit of a renewal beyond `HOLD_MS`; short, so that retries fit before the lease expires."""
-LOOK_S = 0.25
+POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 _WATCHED_POLL_S = 0.005
 """First interval of polling for the first held renewal; it doubles."""
@@ -78,7 +78,7 @@ class HeldLease:
                     await self._log.lease(self._group, self._stream, member=older, ttl_ms=1)
             else:
                 while await self._is_taken():
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
 
     async def until_watched(self, keeping: asyncio.Task[Any]) -> None:
         """Wait, for `TRY_S` at most, until the leader holds the first renewal of `keeping`.
@@ -127,7 +127,7 @@ class HeldLease:
         while True:
             asked_at = uptime_s()
             try:
-                renewed = await self._held()
+                renewed = await self._renew_watched()
             except CuteError as failure:
                 if not failure.retryable:
                     raise
@@ -138,7 +138,7 @@ class HeldLease:
                     failure.detail,
                     extra={"error": failure.detail},
                 )
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
                 continue
             if renewed.number != lease.number:
                 with suppress(CuteError):
@@ -154,7 +154,7 @@ class HeldLease:
                 raise LeaseLost("another member took the lease or changed the group's offset")
             self._ends_at = asked_at + TTL_MS / 1000
 
-    async def _held(self) -> Lease:
+    async def _renew_watched(self) -> Lease:
         """Renew the lease, returning after `HOLD_MS` in which a node watches this process; return
         at once if half of the lease has elapsed.
         """

@@ -228,7 +228,7 @@ class LogCalls(GroupCalls):
         except SessionLost as lost:
             if seen is None or "log_end" not in lost.facts:
                 raise
-            session.begin_anew(lost.detail)  # retry, checking only `after`
+            session.reset(lost.detail)  # retry, checking only `after`
             return await self._log_page(options, timeout)
         except Refused as refusal:
             if refusal.code == "not_found":

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TypeAlias
 
-from ...common.moments import moment_ms, parse_place
+from ...common.moments import moment_ms, parse_position
 from ..api.read_options import CONSISTENCIES, ORDERS
 from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
@@ -69,7 +69,7 @@ class LogOptions:
         for name, count in (("max_bytes", self.max_bytes), ("max_lag_ms", self.max_lag_ms)):
             query[name] = None if count is None else checked_count(name, count)
         if self.timestamp is not None:
-            query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_place)
+            query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_position)
         return query | _header_parameters({} if self.headers is None else self.headers)
 
     def at(self, after: int | str) -> LogOptions:
@@ -125,7 +125,7 @@ def _until(until: object) -> int | str | None:
     if isinstance(until, str) and until.strip().isdigit() and len(until.strip()) <= 12:
         raise TypeError(f"until: expected a Raft index as int or a time, got the string {until!r}")
     if isinstance(until, str | datetime):
-        return time_text(moment_ms("until", until, parse_place))
+        return time_text(moment_ms("until", until, parse_position))
     return checked_count("until", until)
 
 

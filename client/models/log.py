@@ -92,7 +92,7 @@ class _Gap(msgspec.Struct):
     why: str
 
 
-class _Answer(msgspec.Struct):
+class _Response(msgspec.Struct):
     """`application/vnd.cute.log`, which `node/http/handlers/global_order/forms.py` describes."""
 
     names: list[tuple[str, str]]
@@ -108,7 +108,7 @@ class _Answer(msgspec.Struct):
     within: str | None = None
 
 
-_decoder = msgspec.msgpack.Decoder(_Answer)
+_decoder = msgspec.msgpack.Decoder(_Response)
 
 
 def log_page_from(body: Any, *, is_down: bool) -> LogPage:

@@ -39,19 +39,19 @@ class BulkPart:
     def succeed(self, first_offset: int) -> int:
         """Mark the part as written from `first_offset` on; return the offset after it."""
         end = first_offset + self.count
-        self._settle(range(first_offset, end))
+        self._resolve(range(first_offset, end))
         return end
 
     def fail(self, failure: CuteError) -> None:
-        self._settle(failure)
+        self._resolve(failure)
 
     def outcomes(self) -> Iterable[tuple[AnyFuture, int]]:
         """Return the bulk's future, with the number of records in this part."""
         return [(self._bulk.future, self.count)]
 
-    def _settle(self, outcome: Outcome) -> None:
+    def _resolve(self, outcome: Outcome) -> None:
         self.outcome = outcome
-        self._bulk.see_settled()
+        self._bulk.part_done()
 
 
 class Bulk:
@@ -98,7 +98,7 @@ class Bulk:
         _, _, part = self.take(len(self._rows), self._ends[-1])
         part.fail(refusal)
 
-    def see_settled(self) -> None:
+    def part_done(self) -> None:
         """Count one part as finished, and resolve the future after the last one."""
         self._settled_count += 1
         if self._settled_count == len(self._parts) and not self.next_size:

@@ -9,7 +9,7 @@ from itertools import chain, repeat
 
 from ..errors import CuteError
 from ..models.streams import Receipt
-from ..protocol.batches import Packed, RecordRow, pack_rows_aside
+from ..protocol.batches import Packed, RecordRow, pack_rows_in_thread
 from .bulk import BulkPart
 from .sent_future import SentFuture
 from .unseen import AnyFuture
@@ -87,7 +87,7 @@ class PendingBatch:
     async def packed(self, compression: str | None) -> Packed:
         """Return the batch without its header; packed once, so that every retry is identical."""
         if self._packed is None:
-            self._packed = await pack_rows_aside(self.rows, compression)
+            self._packed = await pack_rows_in_thread(self.rows, compression)
             self.rows = []
         return self._packed
 

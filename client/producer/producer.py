@@ -116,7 +116,7 @@ class BatchingProducer:
             append=append,
             register=register,
             close_open_batch=self.close_batch,
-            on_settled=self._on_settled,
+            on_resolved=self._on_resolved,
             unseen=self._unseen,
         )
 
@@ -170,7 +170,7 @@ class BatchingProducer:
         elif batch.size + size > self._batch_bytes:
             batch = self._batch_for(size)
         batch.add(row, size, future)
-        self._see_added(batch, size)
+        self._on_added(batch, size)
 
     async def send_many(
         self,
@@ -211,7 +211,7 @@ class BatchingProducer:
             room = min(self._batch_bytes - batch.size, self._buffer_bytes - self._buffered_bytes)
             rows, taken, part = bulk.take(self._batch_records - len(batch.rows), room)
             batch.add_part(rows, taken, part)
-            self._see_added(batch, taken)
+            self._on_added(batch, taken)
 
     def _bound_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running loop; called once per batch, since the look-up costs a system call.
@@ -244,7 +244,7 @@ class BatchingProducer:
             await asyncio.sleep(0)
         while self._buffered_bytes + size > self._buffer_bytes:
             self.close_batch()
-            await self._next_settled()
+            await self._next_resolved()
 
     def _batch_for(self, size: int) -> PendingBatch:
         """Return the open batch, a new one if it has no room for a record of `size`."""
@@ -252,7 +252,7 @@ class BatchingProducer:
             self.close_batch()
         return self._open
 
-    def _see_added(self, batch: PendingBatch, size: int) -> None:
+    def _on_added(self, batch: PendingBatch, size: int) -> None:
         """Close the open batch if it is full now, else at the end of its linger."""
         self._buffered_bytes += size
         if batch.size >= self._batch_bytes or len(batch.rows) >= self._batch_records:
@@ -285,7 +285,7 @@ class BatchingProducer:
         if self._runner is None or self._runner.done():
             self._runner = asyncio.create_task(self._window.run())
 
-    def _on_settled(self, batch: PendingBatch) -> None:
+    def _on_resolved(self, batch: PendingBatch) -> None:
         self._buffered_bytes -= batch.size
         self._settled_count += 1
         if self._settling is not None:
@@ -294,7 +294,7 @@ class BatchingProducer:
         if self._is_due:
             self.end_linger()
 
-    async def _next_settled(self) -> None:
+    async def _next_resolved(self) -> None:
         """Wait until the next batch has an outcome."""
         if self._settling is None:
             self._settling = asyncio.get_running_loop().create_future()
@@ -308,7 +308,7 @@ class BatchingProducer:
         self.close_batch()
         wanted = self._closed_count
         while self._settled_count < wanted:
-            await self._next_settled()
+            await self._next_resolved()
 
     async def close(self) -> None:
         """Flush, then accept nothing more. Raises the first failure that was never inspected.

@@ -76,7 +76,7 @@ class SendWindow:
         append: SendBatch,
         register: Callable[[float], Awaitable[RegisteredProducer]],
         close_open_batch: Callable[[], None],
-        on_settled: Callable[[PendingBatch], None],
+        on_resolved: Callable[[PendingBatch], None],
         unseen: Unseen,
     ) -> None:
         self._stream = stream
@@ -86,7 +86,7 @@ class SendWindow:
         self._append = append
         self._register = register
         self._close_open_batch = close_open_batch
-        self._on_settled = on_settled
+        self._on_resolved = on_resolved
         self._unseen = unseen
         self._queue: deque[PendingBatch] = deque()
         self._flights: deque[_Flight] = deque()
@@ -115,7 +115,7 @@ class SendWindow:
             while True:
                 self._wake.clear()
                 while self._flights and _is_done(self._flights[0]):
-                    await self._settle_oldest()
+                    await self._resolve_oldest()
                 await self._fill()
                 if not (self._flights and _is_done(self._flights[0])):
                     await self._wake.wait()
@@ -142,7 +142,7 @@ class SendWindow:
             self._sequence += 1
             self._flights.append(flight)
             self._flights[0].is_oldest.set()
-            flight.task = asyncio.create_task(self._fly(flight))
+            flight.task = asyncio.create_task(self._send_with_retries(flight))
             flight.task.add_done_callback(lambda _: self._wake.set())
 
     async def _register_producer(self) -> bool:
@@ -156,7 +156,7 @@ class SendWindow:
         self._sequence = 0
         return True
 
-    async def _fly(self, flight: _Flight) -> Receipt:
+    async def _send_with_retries(self, flight: _Flight) -> Receipt:
         """Send until the outcome is final; a batch that overtook another is resent after it."""
         packed = await flight.batch.packed(self._compression)
         body = packed.with_stamp(flight.stamp)
@@ -170,19 +170,19 @@ class SendWindow:
                 await flight.is_oldest.wait()
                 flight.attempts.deadline = monotonic() + self._timeout_s
 
-    async def _settle_oldest(self) -> None:
+    async def _resolve_oldest(self) -> None:
         flight = self._flights[0]
         assert flight.task is not None
         try:
             receipt = flight.task.result()
         except PRODUCER_LOST as lost:
-            await self._settle_lost(flight, lost)
+            await self._resolve_lost(flight, lost)
         except Refused as refusal:
             failure = settled(refusal, unanswered=flight.attempts.unanswered)
             if isinstance(failure, OutcomeUnknown):
                 await self._abandon(failure)
             else:
-                await self._settle_refused(flight, refusal)
+                await self._resolve_refused(flight, refusal)
         except OutcomeUnknown as failure:
             await self._abandon(failure)
         else:
@@ -190,9 +190,9 @@ class SendWindow:
             if self._flights:
                 self._flights[0].is_oldest.set()
             flight.batch.succeed(receipt)
-            self._on_settled(flight.batch)
+            self._on_resolved(flight.batch)
 
-    async def _settle_refused(self, flight: _Flight, refusal: Refused) -> None:
+    async def _resolve_refused(self, flight: _Flight, refusal: Refused) -> None:
         self._flights.popleft()
         if self._flights or flight.attempts.unanswered:
             await self._recall()
@@ -204,19 +204,19 @@ class SendWindow:
             # make a flush last for hours.
             self._fail_waiting(flight.started_at, refusal)
 
-    async def _settle_lost(self, flight: _Flight, lost: Refused) -> None:
+    async def _resolve_lost(self, flight: _Flight, lost: Refused) -> None:
         """Resend everything with a new producer, if nothing can have been appended."""
         flight.batch.losses += 1
         if flight.attempts.unanswered:
             await self._abandon(unknown(lost))
         elif flight.batch.losses > _LOSSES_MAX:
-            await self._settle_refused(flight, lost)
+            await self._resolve_refused(flight, lost)
         else:
             await self._recall()
 
     async def _recall(self) -> None:
         """Put the batches in flight back into the queue, for another producer to send."""
-        flights = await self._ground()
+        flights = await self._cancel_flights()
         self._queue.extendleft(flight.batch for flight in reversed(flights))
 
     async def _abandon(self, failure: OutcomeUnknown) -> None:
@@ -225,12 +225,12 @@ class SendWindow:
         waiting = [*self._queue]
         self._queue.clear()
         try:
-            waiting[:0] = [flight.batch for flight in await self._ground()]
+            waiting[:0] = [flight.batch for flight in await self._cancel_flights()]
         finally:
             for batch in waiting:
                 self._fail(batch, failure)
 
-    async def _ground(self) -> list[_Flight]:
+    async def _cancel_flights(self) -> list[_Flight]:
         """Stop all flights and return those without a receipt; the producer is discarded."""
         flights = list(self._flights)
         self._flights.clear()
@@ -246,7 +246,7 @@ class SendWindow:
                 grounded.append(flight)
             else:
                 flight.batch.succeed(receipt)
-                self._on_settled(flight.batch)
+                self._on_resolved(flight.batch)
         return grounded
 
     def _fail_waiting(self, since: float, failure: CuteError) -> None:
@@ -256,7 +256,7 @@ class SendWindow:
 
     def _fail(self, batch: PendingBatch, failure: CuteError) -> None:
         self._unseen.add(batch.fail(failure))
-        self._on_settled(batch)
+        self._on_resolved(batch)
 
 
 def _is_done(flight: _Flight) -> bool:

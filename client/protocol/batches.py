@@ -125,7 +125,7 @@ def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None)
     return packed if compression is None else _compressed(packed, CODECS[compression])
 
 
-async def pack_rows_aside(rows: Sequence[RecordRow | bytes], compression: str | None) -> Packed:
+async def pack_rows_in_thread(rows: Sequence[RecordRow | bytes], compression: str | None) -> Packed:
     """Do what `pack_rows` does, on another thread if compressing may take some milliseconds."""
     packed = pack_rows(rows)
     if compression is None:
@@ -211,7 +211,7 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
             return records, next_offset
         looked_at += len(body)
         position += header[4]
-        records += _wanted(header, body, cut)
+        records += _selected(header, body, cut)
         next_offset = min(header[7] + header[6], cut.end)
     if len(records) > limit:
         first_left = records[limit].offset
@@ -231,7 +231,7 @@ def _check(header: tuple[Any, ...], data: memoryview) -> None:
         raise MalformedAnswer("batch checksum mismatch")
 
 
-def _wanted(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> Iterable[Record]:
+def _selected(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> Iterable[Record]:
     count, span, base, timestamp = header[5:9]
     try:
         if count == span:

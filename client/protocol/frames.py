@@ -23,7 +23,7 @@ CREDIT: Final = 7
 UNFOLLOW: Final = 8
 TOKEN: Final = 9
 
-ANSWER_BYTES_MAX: Final = 17 << 20
+RESPONSE_BYTES_MAX: Final = 17 << 20
 """Largest frame from a node: one stored batch may take 16 MiB."""
 
 _FRAME: Final = struct.Struct("<IIB")
@@ -40,7 +40,7 @@ class Hello(msgspec.Struct, frozen=True):
     leader: str | None
     cluster: str | UnsetType | None = UNSET
     """Id of the node's cluster; None if the node does not know it yet, UNSET from an older node."""
-    frame_bytes_max: int = ANSWER_BYTES_MAX
+    frame_bytes_max: int = RESPONSE_BYTES_MAX
     """Largest frame that the node accepts, without its size field."""
     needs_token: bool = False
     """True if the node sends its real HELLO only after a valid TOKEN."""
@@ -80,7 +80,7 @@ class PageHead(msgspec.Struct, frozen=True):
     """Number of the stream's partitions; the page covers only one."""
 
 
-class ReceiptAnswer(msgspec.Struct, frozen=True):
+class ReceiptResponse(msgspec.Struct, frozen=True):
     receipt: dict[str, Any]
     """The receipt, with the fields that it has over HTTP."""
     leader: str | None
@@ -88,7 +88,7 @@ class ReceiptAnswer(msgspec.Struct, frozen=True):
     partitions: int = 1
 
 
-class ProblemAnswer(msgspec.Struct, frozen=True):
+class ProblemResponse(msgspec.Struct, frozen=True):
     problem: dict[str, Any]
     """The problem details of RFC 9457."""
     retry_after_s: int | None
@@ -167,7 +167,7 @@ def frames_in(data: bytes) -> tuple[list[Frame], bytes]:
     frames, at = [], 0
     while len(data) - at >= _FRAME.size:
         size, request_id, kind = _FRAME.unpack_from(data, at)
-        if not _SIZE_MIN <= size <= ANSWER_BYTES_MAX:
+        if not _SIZE_MIN <= size <= RESPONSE_BYTES_MAX:
             raise MalformedFrame(f"invalid frame size: {size} bytes")
         end = at + _SIZE_BYTES + size
         if end > len(data):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from ...common.units import MiB
 from ..errors import SessionLost, UnknownStream
 from ..models.streams import Page
-from ..partitions import tell_of_partitions
+from ..partitions import warn_of_partitions
 from ..protocol.batches import Cut, records_in
 from ..protocol.frames import PageHead
 from ..transport.caller import ClusterCaller
@@ -84,7 +84,7 @@ class PushedPages:
                 if self._subscription is None:
                     return None
             head, batches = self._rest or await self._caller.next_page(self._subscription)
-            tell_of_partitions(self.stream, head.partitions)
+            warn_of_partitions(self.stream, head.partitions)
             page = _page_of(self.stream, head, batches)
             self._rest = None
             if page.next_offset < head.next_offset:

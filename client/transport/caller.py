@@ -23,14 +23,14 @@ from ..errors import (
     Unavailable,
 )
 from ..models.cluster import ClusterInfo, cluster_from
-from ..partitions import tell_of_partitions
+from ..partitions import warn_of_partitions
 from ..protocol import wire
 from ..protocol.frames import MalformedFrame, PageHead
 from .call import Call
 from .endpoints import Endpoints
 from .failures import NoAnswer, NotSent, RefusedByProxy
 from .framed import Subscription
-from .framed_pool import FramedAnswer, FramedPool
+from .framed_pool import FramedPool, FramedResponse
 from .http import HttpAnswer, HttpPool
 from .leader_watch import LeaderWatch
 from .lifetime import Lifetime
@@ -82,10 +82,10 @@ class ClusterCaller:
     def urls(self) -> list[str]:
         return self._endpoints.urls
 
-    def go_on_for(self, parent: ClusterCaller) -> None:
+    def inherit_from(self, parent: ClusterCaller) -> None:
         """Copy the session and the known nodes from the caller in the parent of a fork."""
         self.session = copy(parent.session)
-        self._endpoints.take_over(parent._endpoints)
+        self._endpoints.copy_from(parent._endpoints)
 
     async def call(self, call: Call, attempts: Attempts, decode: Callable[[Any], T]) -> T:
         """Send `call` and return `decode` of its 2xx response; `decode` may raise MalformedAnswer.
@@ -98,7 +98,7 @@ class ClusterCaller:
         """
         self.lifetime.check_loop()
         outcome = await self._outcome(call, attempts, decode)
-        if isinstance(outcome, _Answered):
+        if isinstance(outcome, _Responded):
             return outcome.value
         try:
             raise outcome
@@ -107,7 +107,7 @@ class ClusterCaller:
 
     async def _outcome(
         self, call: Call, attempts: Attempts, decode: Callable[[Any], T]
-    ) -> _Answered[T] | CuteError:
+    ) -> _Responded[T] | CuteError:
         """Return the response, or the failure that `call` raises."""
         tried: set[str] = set()
         """Nodes asked in this round."""
@@ -123,13 +123,13 @@ class ClusterCaller:
                 return final(refusal or late, attempts, told, writes=call.writes)
             node = (self._untried(call, tried) or self._untried(call, ()))[0]
             outcome = await self._attempt(call, node, attempts, decode)
-            if isinstance(outcome, _Answered):
+            if isinstance(outcome, _Responded):
                 return outcome
             failure = outcome
             tried.add(node)
             told[node] = failure.detail
             if isinstance(failure, SessionLost) and call.shows_session and self.session.index:
-                self.session.begin_anew(failure.detail)
+                self.session.reset(failure.detail)
                 self._endpoints.forget_cluster()
                 continue
             if is_from_proxy(failure):
@@ -140,7 +140,7 @@ class ClusterCaller:
             if is_said or not isinstance(failure, ClusterUnreachable | OutcomeUnknown):
                 refusal = failure
             all_tried = not self._untried(call, tried)
-            if all_tried and (barred := self._barred(proxies)):
+            if all_tried and (barred := self._proxy_failure(proxies)):
                 return barred
             if all_tried and self.session.follow_cluster(round_began):
                 self._endpoints.forget_cluster()
@@ -156,7 +156,7 @@ class ClusterCaller:
                 round_began = monotonic()
             await self.lifetime.sleep(pause)
 
-    def _barred(self, proxies: dict[str, CuteError]) -> CuteError | None:
+    def _proxy_failure(self, proxies: dict[str, CuteError]) -> CuteError | None:
         """Return the proxy's refusal that ends a call after a round in which no node served it.
 
         One wrong URL among several ends nothing: another may lead to a node that is restarting.
@@ -204,7 +204,7 @@ class ClusterCaller:
         except (NoAnswer, MalformedFrame) as error:
             if self.lifetime.is_over:
                 raise ClientUnusable("the client is closed") from error
-            self._framed.doubt(node, began)
+            self._framed.drop_if_silent(node, began)
             self._endpoints.failed(node, monotonic())
             raise ClusterUnreachable(f"{node}: {error}") from error
         except Unavailable:
@@ -230,7 +230,7 @@ class ClusterCaller:
 
     async def _attempt(
         self, call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
-    ) -> _Answered[T] | CuteError:
+    ) -> _Responded[T] | CuteError:
         """Ask one node; return its response or failure; track unknown outcomes in `attempts`."""
         known = self.session.cluster
         if known is not None and attempts.cluster not in (None, known):
@@ -238,7 +238,7 @@ class ClusterCaller:
                 f"the request was meant for cluster {attempts.cluster}, which has been replaced"
             )
         try:
-            answer = await self._ask_watched(call, node, attempts)
+            answer = await self._request_watched(call, node, attempts)
         except (ClientUnusable, BatchTooLarge) as refusal:
             return refusal
         except NotSent as error:
@@ -255,7 +255,7 @@ class ClusterCaller:
             return ClusterUnreachable(f"{node}: belongs to cluster {answer.cluster}")
         self._endpoints.answered(node, answer.leader, answer.term)
         self._watch.heard(node)
-        tell_of_partitions(call.path, answer.partitions)
+        warn_of_partitions(call.path, answer.partitions)
         if failure is None:
             return _decoded(answer, attempts, decode)
         if isinstance(failure, OutcomeUnknown):
@@ -281,12 +281,12 @@ class ClusterCaller:
         if isinstance(leader, str) and isinstance(url, str):
             self._endpoints.leads(leader, url)
 
-    async def _ask_watched(
+    async def _request_watched(
         self, call: Call, node: str, attempts: Attempts
-    ) -> HttpAnswer | FramedAnswer:
+    ) -> HttpAnswer | FramedResponse:
         """Ask one node, until the leader watch abandons the attempt. Raises NotSent, NoAnswer."""
         if not call.repeatable:
-            return await self._ask(call, node, attempts)
+            return await self._request(call, node, attempts)
         began = monotonic()
         patience = asyncio.Timeout(None)
         reasons: list[str] = []
@@ -298,12 +298,14 @@ class ClusterCaller:
         with self._watch.over(node, give_up, hold_s=call.wait_s, writes=call.writes):
             try:
                 async with patience:
-                    return await self._ask(call, node, attempts)
+                    return await self._request(call, node, attempts)
             except TimeoutError as error:
-                self._framed.doubt(node, began)
+                self._framed.drop_if_silent(node, began)
                 raise NoAnswer(*reasons) from error
 
-    async def _ask(self, call: Call, node: str, attempts: Attempts) -> HttpAnswer | FramedAnswer:
+    async def _request(
+        self, call: Call, node: str, attempts: Attempts
+    ) -> HttpAnswer | FramedResponse:
         """Send an append as a frame if the node may be the leader, else over HTTP.
 
         Raises NotSent, NoAnswer.
@@ -319,12 +321,12 @@ class ClusterCaller:
                 timeout_s=timeout_s,
                 timeout_ms=_share_ms(timeout_s),
             )
-            if answer is not None and not self._is_to_pass_on(answer.failure()):
+            if answer is not None and not self._must_forward(answer.failure()):
                 return answer
             # Over HTTP the node waits for a leader, and forwards the append.
         return await self._send(call, node, attempts)
 
-    def _is_to_pass_on(self, failure: CuteError | None) -> bool:
+    def _must_forward(self, failure: CuteError | None) -> bool:
         """Return whether the node that refused a framed append must forward it over HTTP: it knows
         no leader yet, or one that this client has not reached.
         """
@@ -397,15 +399,15 @@ class ClusterCaller:
 
 
 @dataclass(frozen=True, slots=True)
-class _Answered(Generic[T]):
+class _Responded(Generic[T]):
     value: T
 
 
 def _decoded(
-    answer: HttpAnswer | FramedAnswer, attempts: Attempts, decode: Callable[[Any], T]
-) -> _Answered[T] | CuteError:
+    answer: HttpAnswer | FramedResponse, attempts: Attempts, decode: Callable[[Any], T]
+) -> _Responded[T] | CuteError:
     try:
-        return _Answered(decode(answer.shape()))
+        return _Responded(decode(answer.shape()))
     except wire.MalformedAnswer as error:
         # A 2xx that cannot be read: the request has been applied.
         attempts.unanswered = True

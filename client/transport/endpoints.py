@@ -21,17 +21,17 @@ from urllib.parse import urlsplit
 
 from ..arguments import checked_items
 
-ASIDE_S_FIRST = 1.0
-ASIDE_S_MAX = 30.0
+AVOID_S_FIRST = 1.0
+AVOID_S_MAX = 30.0
 LEARN_S = 30.0
 """Interval at which a client in use refreshes the list of members."""
-LEARN_S_IN_TROUBLE = 5.0
+LEARN_S_AFTER_FAILURE = 5.0
 """Interval of that refresh after a node failed, or an unknown one was named as the leader."""
 FAR_S = 0.01
 """Margin by which a far node's fastest probe exceeds twice that of the nearest node."""
 BEHIND_MS = 2_000
 """Age of the oldest entry that a node lacks, from which it counts as catching up."""
-PROBES_SURE = 3
+PROBES_NEEDED = 3
 """Number of probes before a node counts as far; as many of the newest are remembered."""
 _PASSWORD = re.compile(r"://[^/:,@]*:(?!\d+,)[^/@]*@")
 """The credentials in a URL; digits before a comma are a port."""
@@ -118,7 +118,7 @@ class Endpoints:
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
         return [endpoint.url for endpoint in sorted(usable or known, key=rank)]
 
-    def take_over(self, other: Endpoints) -> None:
+    def copy_from(self, other: Endpoints) -> None:
         """Replace this object's state with a copy of `other`'s."""
         vars(self).update(deepcopy(vars(other)))
 
@@ -160,9 +160,9 @@ class Endpoints:
             known = self._url_of[node] = base_url(url)
         except ValueError:
             return
-        self._hear_of(known)
+        self._discover(known)
 
-    def _hear_of(self, url: str) -> None:
+    def _discover(self, url: str) -> None:
         if url not in self._endpoints and (url.startswith("https:") or not self._is_secret):
             self._endpoints[url] = _Endpoint(url, given=False, is_aside=True)
 
@@ -192,7 +192,7 @@ class Endpoints:
         """Note the time that the node at `url` took to respond to a probe, and its lag."""
         if endpoint := self._endpoints.get(url):
             endpoint.is_behind = behind_ms >= BEHIND_MS
-            endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_SURE:]
+            endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_NEEDED:]
             self._find_far()
 
     def _slow(self) -> list[_Endpoint]:
@@ -203,7 +203,7 @@ class Endpoints:
         return [each for each in known if min(each.probes_s) > limit_s]
 
     def _find_far(self) -> None:
-        self._far = {each.url for each in self._slow() if len(each.probes_s) == PROBES_SURE}
+        self._far = {each.url for each in self._slow() if len(each.probes_s) == PROBES_NEEDED}
 
     def has_nearer(self, url: str) -> bool:
         """Return whether the node at `url` is far, and a read would now go to a near one."""
@@ -226,7 +226,7 @@ class Endpoints:
             self._find_far()
         self._is_in_trouble = True
         for endpoint in self._endpoints.values():
-            endpoint.ask_at = min(endpoint.ask_at, now + ASIDE_S_FIRST)
+            endpoint.ask_at = min(endpoint.ask_at, now + AVOID_S_FIRST)
 
     def leave(self, now: float) -> None:
         """Set the node that responded last aside."""
@@ -243,7 +243,7 @@ class Endpoints:
         self._is_in_trouble = True
         endpoint = self._endpoints.get(url)
         if endpoint is not None and not (endpoint.is_aside and now < endpoint.ask_at):
-            pause = min(ASIDE_S_MAX, ASIDE_S_FIRST * 2 ** min(endpoint.failures, 16))
+            pause = min(AVOID_S_MAX, AVOID_S_FIRST * 2 ** min(endpoint.failures, 16))
             endpoint.failures += 1
             endpoint.is_aside = True
             endpoint.ask_at = now + pause
@@ -258,14 +258,14 @@ class Endpoints:
         known = self._endpoints.values()
         due = [endpoint.url for endpoint in known if endpoint.is_aside and endpoint.ask_at <= now]
         is_in_trouble = self._is_in_trouble or self._leader not in self._url_of
-        if now >= self._learnt_at + (LEARN_S_IN_TROUBLE if is_in_trouble else LEARN_S):
+        if now >= self._learnt_at + (LEARN_S_AFTER_FAILURE if is_in_trouble else LEARN_S):
             self._learnt_at, self._is_in_trouble = now, False
             due += [each.url for each in known if each.is_behind and not each.is_aside]
             usable = [endpoint.url for endpoint in known if not endpoint.is_aside]
             due += usable[self._turn % len(usable) :][:1] if usable else []
             self._turn += 1
         if len(known) > 1:
-            unsure = [each for each in self._slow() if len(each.probes_s) < PROBES_SURE]
+            unsure = [each for each in self._slow() if len(each.probes_s) < PROBES_NEEDED]
             new = [each for each in known if not each.is_probed]
             due += [each.url for each in (*new, *unsure) if not each.is_aside]
         for url in due:
@@ -303,7 +303,7 @@ class Endpoints:
             if endpoint.given or url in listed
         }
         for url in sorted(listed):
-            self._hear_of(url)
+            self._discover(url)
 
 
 def split_urls(text: str) -> list[str]:

@@ -16,7 +16,7 @@ import msgspec
 
 from ..errors import BatchTooLarge, CuteError
 from ..protocol import frames, wire
-from ..protocol.frames import Hello, MalformedFrame, PageHead, ProblemAnswer, ReceiptAnswer
+from ..protocol.frames import Hello, MalformedFrame, PageHead, ProblemResponse, ReceiptResponse
 from .failures import NoAnswer, NotSent
 
 _log = logging.getLogger(__name__)
@@ -36,8 +36,8 @@ _RECEIVED_BYTES_MAX = 256 * 1024
 """Size of the receive buffer. Without one, asyncio allocates this much for each response."""
 
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
-_receipt_decoder = msgspec.msgpack.Decoder(ReceiptAnswer)
-_problem_decoder = msgspec.msgpack.Decoder(ProblemAnswer)
+_receipt_decoder = msgspec.msgpack.Decoder(ReceiptResponse)
+_problem_decoder = msgspec.msgpack.Decoder(ProblemResponse)
 
 
 class NoFrames(Exception):
@@ -66,7 +66,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         self._partial: list[bytes] = []
         self._missing_bytes = 0
         """Lower bound of the bytes that the partly received frame lacks."""
-        self._waiting: dict[int, asyncio.Future[ReceiptAnswer | ProblemAnswer]] = {}
+        self._waiting: dict[int, asyncio.Future[ReceiptResponse | ProblemResponse]] = {}
         self._subscriptions: dict[int, Subscription] = {}
         self._last_id = 0
         self._outgoing: list[bytes] = []
@@ -114,7 +114,7 @@ class FramedConnection(asyncio.BufferedProtocol):
 
     async def append(
         self, head: bytes, batch: bytes, timeout_s: float
-    ) -> ReceiptAnswer | ProblemAnswer:
+    ) -> ReceiptResponse | ProblemResponse:
         """Send an append and return its response. Raises NotSent, NoAnswer, BatchTooLarge."""
         began = monotonic()
         limit = self.frame_bytes_max
@@ -127,7 +127,7 @@ class FramedConnection(asyncio.BufferedProtocol):
             raise NotSent("the connection was lost")
         self._used_at = began
         request_id = self._last_id = self._last_id % 0xFFFF_FFFF + 1
-        answer: asyncio.Future[ReceiptAnswer | ProblemAnswer] = self._loop.create_future()
+        answer: asyncio.Future[ReceiptResponse | ProblemResponse] = self._loop.create_future()
         self._send(frames.append_frame(request_id, head, batch))
         self._waiting[request_id] = answer
         timer = self._loop.call_later(timeout_s, self._late, request_id, began, timeout_s)
@@ -162,10 +162,10 @@ class FramedConnection(asyncio.BufferedProtocol):
             unset if stream_id is None or self._cluster is unset else stream_id,
         )
         subscription = self._subscriptions[request_id] = Subscription(self, node, request_id)
-        self.tell(frames.follow_frame(request_id, head))
+        self.send_oneway(frames.follow_frame(request_id, head))
         return subscription
 
-    def tell(self, frame: bytes) -> None:
+    def send_oneway(self, frame: bytes) -> None:
         """Send a frame that has no response, without flow control: these are few and small."""
         if not self._is_lost:
             self._used_at = monotonic()
@@ -173,7 +173,7 @@ class FramedConnection(asyncio.BufferedProtocol):
 
     def unfollow(self, request_id: int) -> None:
         if self._subscriptions.pop(request_id, None) is not None:
-            self.tell(frames.unfollow_frame(request_id))
+            self.send_oneway(frames.unfollow_frame(request_id))
 
     def _send(self, frame: bytes) -> None:
         """Write now if the connection is idle or enough is queued; else in the next iteration."""
@@ -321,7 +321,7 @@ class Subscription:
         payload = self._pages.popleft()
         self._taken_bytes += len(payload)
         if self._taken_bytes >= CREDIT_BYTES // 2:
-            self._connection.tell(frames.credit_frame(self._request_id, self._taken_bytes))
+            self._connection.send_oneway(frames.credit_frame(self._request_id, self._taken_bytes))
             self._taken_bytes = 0
         return frames.page_parts(payload)
 
@@ -356,7 +356,7 @@ class Subscription:
         self._end = None  # once raised, its traceback holds this subscription: a cycle
 
 
-def failure_in(answer: ProblemAnswer) -> CuteError:
+def failure_in(answer: ProblemResponse) -> CuteError:
     """Return the exception for a PROBLEM frame."""
     status, retry_after_s = answer.problem.get("status"), answer.retry_after_s
     return wire.failure_of(

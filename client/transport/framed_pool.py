@@ -19,7 +19,7 @@ import msgspec
 
 from ..errors import ClientUnusable, CuteError
 from ..protocol import frames
-from ..protocol.frames import AppendHead, ProblemAnswer, ReceiptAnswer
+from ..protocol.frames import AppendHead, ProblemResponse, ReceiptResponse
 from .connecting import CONNECT_TIMEOUT_S, connected
 from .failures import NotSent
 from .framed import SILENT_S, FramedConnection, NoFrames, failure_in
@@ -52,11 +52,11 @@ class FramedAppend:
 
 
 @dataclass(frozen=True, slots=True)
-class FramedAnswer:
+class FramedResponse:
     """A node's response to a framed append, with the interface of an `HttpAnswer`."""
 
     node: str
-    answer: ReceiptAnswer | ProblemAnswer
+    answer: ReceiptResponse | ProblemResponse
     cluster: str | None
 
     @property
@@ -69,15 +69,15 @@ class FramedAnswer:
 
     @property
     def partitions(self) -> int:
-        return 1 if isinstance(self.answer, ProblemAnswer) else self.answer.partitions
+        return 1 if isinstance(self.answer, ProblemResponse) else self.answer.partitions
 
     def failure(self) -> CuteError | None:
         """Return the response's failure, or None for a receipt."""
-        return None if isinstance(self.answer, ReceiptAnswer) else failure_in(self.answer)
+        return None if isinstance(self.answer, ReceiptResponse) else failure_in(self.answer)
 
     def shape(self) -> dict[str, Any]:
         """Return the receipt's fields; the response must be a receipt."""
-        assert isinstance(self.answer, ReceiptAnswer)
+        assert isinstance(self.answer, ReceiptResponse)
         return self.answer.receipt
 
 
@@ -106,7 +106,7 @@ class FramedPool:
         cluster: str | None,
         timeout_s: float,
         timeout_ms: int,
-    ) -> FramedAnswer | None:
+    ) -> FramedResponse | None:
         """Send one append to `node` and return its response; None if it lacks the framed protocol,
         or does not belong to `cluster`.
 
@@ -126,7 +126,7 @@ class FramedPool:
             if connection is None or not connection.is_of(cluster):
                 return None
         answer = await connection.append(head, batch, timeout_s)
-        return FramedAnswer(node, answer, connection.cluster)
+        return FramedResponse(node, answer, connection.cluster)
 
     async def opened(
         self, node: str, cluster: str | None, timeout_s: float
@@ -205,7 +205,7 @@ class FramedPool:
         self._connections[node] = connection
         return connection
 
-    def doubt(self, node: str, since: float) -> None:
+    def drop_if_silent(self, node: str, since: float) -> None:
         """Drop `node`'s connection if it has been silent after `since`: a new one may work."""
         connection = self._connections.get(node)
         if connection is not None:

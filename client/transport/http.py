@@ -256,7 +256,7 @@ class HttpPool:
                 continue  # the node closed it while it was idle
             finally:
                 self._put_back(node, connection)
-            return _answer_of(place.url, response, content)
+            return _response_of(place.url, response, content)
 
     def _take_idle(self, node: str) -> HttpConnection | None:
         if self._closed:
@@ -301,7 +301,7 @@ class HttpPool:
         await asyncio.gather(*(connection.closed.wait() for connection in self._open))
 
 
-def _answer_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
+def _response_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
     """Return an `HttpAnswer`. Raises NotSent if it is not from a node, and had no effect."""
     headers = {name.decode().title(): value.decode("latin-1") for name, value in response.headers}
     may_be_done = response.status_code >= 500 and response.status_code != 501

@@ -40,11 +40,11 @@ SILENT_S = 1.0
 """Silence after which a node is abandoned for another one."""
 LEADER_SILENT_S = 2.0
 """Silence after which a write leaves a node, unless another node is the leader."""
-UNHEARD_MS = 500
+NO_CONTACT_MS = 500
 """Time without leader contact after which a node's readers treat it as down."""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
-ANSWER_S = 5.0
+RESPONSE_S = 5.0
 """Time limit of a probe while no attempt waits for it."""
 
 
@@ -73,7 +73,7 @@ class View:
     leader: str | None
     """Base URL of the leader, as far as that node knows."""
     unheard: Collection[str | None] = ()
-    """Base URLs of the nodes that it has not heard from for `UNHEARD_MS`."""
+    """Base URLs of the nodes that it has not heard from for `NO_CONTACT_MS`."""
 
 
 def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
@@ -130,7 +130,7 @@ class LeaderWatch:
             node, since, self._endpoints.term, writes, give_up, hold_s > 0 and not writes
         )
         self._waiting[waiting] = None
-        self._look_by(since + WAITED_S)
+        self._schedule_probe(since + WAITED_S)
         try:
             yield
         finally:
@@ -140,23 +140,23 @@ class LeaderWatch:
         """Note that `node` has responded."""
         now = self._heard_at[node] = monotonic()
         if now - self._looked_around_at >= PERIOD_S:
-            self._look_around(now)
+            self._probe_due(now)
 
-    def _look_around(self, now: float) -> None:
+    def _probe_due(self, now: float) -> None:
         """Probe the nodes that are due."""
         self._looked_around_at = now
         for due in self._endpoints.due(now):
-            self._ask_beside(due, ANSWER_S)
+            self._start_probe(due, RESPONSE_S)
 
-    def _look_by(self, at: float) -> None:
+    def _schedule_probe(self, at: float) -> None:
         if self._timer is not None:
             if self._looks_at <= at:
                 return
             self._timer.cancel()
         self._looks_at = at
-        self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._look)
+        self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._probe_all)
 
-    def _look(self) -> None:
+    def _probe_all(self) -> None:
         """Probe all nodes, if an attempt has waited long and there is another node to go to."""
         self._timer = None
         if not self._waiting:
@@ -166,14 +166,14 @@ class LeaderWatch:
             best = self._endpoints.candidates(leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
             for node in islice(everybody, ASKED_MAX):
-                self._ask_beside(node, SILENT_S)
-        self._look_by(max(late_at, now + PERIOD_S))
+                self._start_probe(node, SILENT_S)
+        self._schedule_probe(max(late_at, now + PERIOD_S))
 
-    def _ask_beside(self, node: str, timeout_s: float) -> None:
+    def _start_probe(self, node: str, timeout_s: float) -> None:
         if node not in self._asking:
-            self._asking[node] = asyncio.create_task(self._ask_one(node, timeout_s))
+            self._asking[node] = asyncio.create_task(self._probe_node(node, timeout_s))
 
-    async def _ask_one(self, node: str, timeout_s: float) -> None:
+    async def _probe_node(self, node: str, timeout_s: float) -> None:
         began = monotonic()
         try:
             info = await self._ask(node, timeout_s)
@@ -190,12 +190,12 @@ class LeaderWatch:
         self._endpoints.measured(node, now - began, max(own, default=0))
         if info is not None:
             self._learn(info)
-            gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= UNHEARD_MS]
+            gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
             unheard = [_url_in(info, each) for each in gone]
-            self._judge(View(node, info.term, _url_in(info, info.leader), unheard), now)
-            self._look_around(now)  # the view may list new nodes
+            self._abandon_stalled(View(node, info.term, _url_in(info, info.leader), unheard), now)
+            self._probe_due(now)  # the view may list new nodes
 
-    def _judge(self, view: View, now: float) -> None:
+    def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
             heard_at = self._heard_at.get(waiting.node, 0.0)
             reason = reason_to_leave(waiting, view, heard_at, now)

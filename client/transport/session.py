@@ -61,11 +61,11 @@ class Session:
         """Switch to the other cluster if only its nodes responded after `since`; True if so."""
         if not self._heard_at < since <= self._other_at:
             return False
-        self.begin_anew(f"the nodes now belong to cluster {self._other}")
+        self.reset(f"the nodes now belong to cluster {self._other}")
         self.cluster, self._heard_at = self._other, self._other_at
         return True
 
-    def begin_anew(self, reason: str) -> None:
+    def reset(self, reason: str) -> None:
         """Forget the session token and the feature level, and log a warning."""
         _log.warning(
             "client session lost, starting a new one: %s",

@@ -39,16 +39,16 @@ class Suspects:
         self._wanted = wanted
         self._held = held
         self._ended = ended
-        self._report_begun = report_begun
+        self._report_started = report_begun
         self._hand_out = hand_out
         self._moved = asyncio.Event()
 
     def add(self, jobs: list[Job]) -> None:
         self.waiting.extend(jobs)
         self.are_there = True
-        self.look()
+        self.wake()
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wake `run` after a change: a loop waits, a job has ended, or time has passed."""
         self._moved.set()
 
@@ -94,7 +94,7 @@ class Suspects:
 
     async def _begin(self, jobs: list[Job]) -> None:
         if any(job.is_suspect for job in jobs):
-            jobs = await self._report_begun(jobs)
+            jobs = await self._report_started(jobs)
         self._hand_out(jobs)
         if jobs and self._is_last_try(jobs[0]):
             await self._until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)

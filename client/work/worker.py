@@ -94,7 +94,7 @@ class Worker:
             lambda: 0 if self._ready else self._fetching,
             lambda: self._held.keys(),
             self._ended,
-            self._report_begun,
+            self._report_started,
             self._hand_out,
         )
         self._ahead = 1
@@ -181,7 +181,7 @@ class Worker:
         )
         self._held.pop(job, None)
         job.is_noted = True
-        self._suspects.look()
+        self._suspects.wake()
         return receipt
 
     # ---- any thread
@@ -189,7 +189,7 @@ class Worker:
     def take(self) -> Job | None:
         """Return a job if one is ready, else None. Raises Gap, or the worker's fatal error."""
         if self._last is not None and not self._last.is_begun:
-            if self._passed is None or not self._is_unbegun(self._passed[0]):
+            if self._passed is None or not self._is_unstarted(self._passed[0]):
                 self._passed = self._last, monotonic()
             self._last = None
         if self.is_stopped:
@@ -215,7 +215,7 @@ class Worker:
                 self._end(job, job.said("returned"))
         return None
 
-    def _is_unbegun(self, job: Job) -> bool:
+    def _is_unstarted(self, job: Job) -> bool:
         return not job.is_begun and job in self._held
 
     def _cancel(self, job: Job, cause: BaseException) -> None:
@@ -264,7 +264,7 @@ class Worker:
 
     def _update(self) -> None:
         self._is_scheduled = False
-        self._suspects.look()
+        self._suspects.wake()
         if self._ended:
             self._has_reports.set()
         if self._room():
@@ -279,7 +279,7 @@ class Worker:
         assert running is not None
         self._fetching += 1
         self._wanted.set()
-        self._suspects.look()
+        self._suspects.wake()
         try:
             while not (self._ready or self._gaps or self.is_stopped or running.done()):
                 self._arrived.clear()
@@ -359,7 +359,7 @@ class Worker:
         self._ready.extend(jobs)
         self._arrived.set()
 
-    async def _report_begun(self, jobs: list[Job]) -> list[Job]:
+    async def _report_started(self, jobs: list[Job]) -> list[Job]:
         """Report `jobs` as begun; return those that no other worker has taken."""
         while True:
             try:
@@ -385,7 +385,7 @@ class Worker:
         keep_at = monotonic() + self._ttl_s / 3
         while True:
             await self._exchange.pause(min(IDLE_S, self._ttl_s / 3))
-            self._suspects.look()
+            self._suspects.wake()
             now, waiting = monotonic(), [*self._ready, *self._suspects.waiting]
             if waiting and waiting[0].taken_at < now - IDLE_S:
                 self._ahead, self._may_be_more = 1, False
@@ -405,12 +405,12 @@ class Worker:
         The loop may have queued it for a thread or task, so wait a moment, and for running jobs.
         """
         job, passed_at = self._passed or (None, 0.0)
-        if job is None or not self._is_unbegun(job) or monotonic() - passed_at < older_than_s:
+        if job is None or not self._is_unstarted(job) or monotonic() - passed_at < older_than_s:
             return
         if not any(each.is_begun for each in self._held):
-            self._warn_of_unbegun(job)
+            self._warn_of_unstarted(job)
 
-    def _warn_of_unbegun(self, job: Job) -> None:
+    def _warn_of_unstarted(self, job: Job) -> None:
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
@@ -486,7 +486,7 @@ class Worker:
             raise
         for job, _ in ended:
             job.is_noted = True
-        self._suspects.look()
+        self._suspects.wake()
         for job in kept:
             if job.record.offset not in taken.lost:
                 job.ends_at = ends_at
@@ -516,7 +516,7 @@ class Worker:
         for job in [job for job in self._held if not job.is_begun and now >= job.ends_at]:
             del self._held[job]
             if job not in waiting and not job.is_noted:
-                self._warn_of_unbegun(job)
+                self._warn_of_unstarted(job)
         return [job for job in self._held if job.is_begun or job in waiting]
 
     async def _wait_or_raise(self, failure: CuteError, pause_s: float) -> None:

@@ -17,14 +17,14 @@ from ..setting_values import parse_cluster
 from .connect import json_option, on_loop, reaching, server_option, urls_of
 from .failback import fail_back
 from .health.findings import Survey, other_clusters
-from .health.quorum import Answer, may_stop
+from .health.quorum import Verdict, may_stop
 from .health.views import only_cluster, views_at
 from .output import Size, Span, in_words, print_json, print_result, print_table
 from .positions import seconds_type
 
 CATCH_UP_S: Final = 3.0
 """Longest wait of `can-stop` for nodes that are catching up."""
-ANSWER_S: Final = 1.0
+RESPONSE_S: Final = 1.0
 """Longest wait of `status` for a node that the queried node cannot reach."""
 LATE_MS: Final = 1_000
 """Lag at which `status` reports a voter; learners are always reported."""
@@ -67,7 +67,7 @@ async def status(server: str | None, as_json: bool) -> None:
         info = await client.cluster()
     heard = {node.http for node in info.nodes if node.connected}
     rest = [url for url in urls_of(server) if url not in heard]
-    survey = Survey(await views_at(rest, ANSWER_S) | {"": info}, {})
+    survey = Survey(await views_at(rest, RESPONSE_S) | {"": info}, {})
     best = survey.best()
     if info.cluster_id in best.replaces or (info.fenced_by and not best.fenced_by):
         info = best
@@ -223,9 +223,9 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
     """
     try:
         async with reaching(ClusterCalls, server) as client:
-            answer = await _ask_about(client, node)
+            answer = await _check_can_stop(client, node)
     except (Unavailable, ClusterUnreachable) as error:
-        answer, code = Answer(False, str(error)), DOWN
+        answer, code = Verdict(False, str(error)), DOWN
     else:
         code = FINE if answer.can_stop else ATTENTION
     text = f"{'yes' if answer.can_stop else 'no'}: {answer.reason}"
@@ -233,7 +233,7 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
     return code
 
 
-async def _ask_about(client: ClusterCalls, node: str) -> Answer:
+async def _check_can_stop(client: ClusterCalls, node: str) -> Verdict:
     """Check whether `node` can stop, giving others time to catch up. Raises NoLeader."""
     until = monotonic() + CATCH_UP_S
     info = await client.cluster()

@@ -83,7 +83,7 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     print_table(("STREAM", "OFFSET", "STATE", "ATTEMPTS", "MEMBER", "FREE IN MS"), rows)
     for each in streams:
         if each.jobs is not None:
-            told = f"{each.stream}: {_in_words(each.jobs)}; {each.lag:,} behind"
+            told = f"{each.stream}: {_counts_text(each.jobs)}; {each.lag:,} behind"
             if each.offset is not None and each.offset < each.log_start_offset:
                 told += f"; unfinished jobs below offset {each.log_start_offset} were removed"
             print(told, file=sys.stderr)
@@ -242,13 +242,13 @@ async def _offset_of(client: AsyncClient, stream: str, position: Position) -> in
     return (page.records[0].offset or 0) if page.records else page.high_watermark
 
 
-def _who_works(position: GroupPosition) -> str | None:
+def _holder_text(position: GroupPosition) -> str | None:
     if position.lease is not None:
         return position.lease.member
-    return None if position.jobs is None else f"workers: {_in_words(position.jobs)}"
+    return None if position.jobs is None else f"workers: {_counts_text(position.jobs)}"
 
 
-def _in_words(jobs: JobCounts) -> str:
+def _counts_text(jobs: JobCounts) -> str:
     """Return the nonzero job counts by state, such as `3 taken, 1 delayed`."""
     counts = [f"{count:,} {state}" for state, count in asdict(jobs).items() if count]
     return ", ".join(counts) or "nothing under way"
@@ -262,7 +262,7 @@ def _print_positions(groups: list[GroupInfo]) -> None:
             position.offset,
             position.high_watermark,
             position.lag,
-            _who_works(position),
+            _holder_text(position),
             position.lease.expires_in_ms if position.lease is not None else None,
         )
         for each in groups

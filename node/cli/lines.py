@@ -135,7 +135,7 @@ def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", 
     return " | ".join([*programs, typed])
 
 
-def tell_file(count: int) -> None:
+def report_file(count: int) -> None:
     """If stdout is a regular file, report its path and the record count on stderr."""
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):

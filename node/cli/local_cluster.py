@@ -21,7 +21,7 @@ from ..secret_files import read_secret
 
 HOST = "127.0.0.1"
 POLL_S = 0.05
-ANSWER_TIMEOUT_S = 2.0
+RESPONSE_TIMEOUT_S = 2.0
 _ENDED, _NO_MEMBER, _REFUSED = "ended", "not_a_member", "refused"
 _STUCK = {_ENDED, _NO_MEMBER, _REFUSED, "founding"}
 """Reasons for not being ready that do not resolve on their own."""
@@ -194,7 +194,7 @@ def ask(place: NodePlace) -> tuple[int, str, dict[str, object]]:
     Uses the standard library: importing the client takes as long as starting a node, and would
     compete with the starting nodes for CPU.
     """
-    connection = HTTPConnection(HOST, place.http_port, timeout=ANSWER_TIMEOUT_S)
+    connection = HTTPConnection(HOST, place.http_port, timeout=RESPONSE_TIMEOUT_S)
     try:
         headers = {"Accept": "application/json"}
         if path := os.environ.get("CUTE_ROOT_TOKEN_FILE"):  # the nodes have it, too

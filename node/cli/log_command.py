@@ -22,7 +22,7 @@ from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.findings import Finding
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .connect import json_option
-from .lines import tell_file
+from .lines import report_file
 from .output import byte_progress, print_json
 from .positions import LocalPath
 from .read_command import FORMATS
@@ -111,7 +111,7 @@ def export(path: str, stream: str, unshared: bool) -> None:
         except UnknownName as error:
             raise click.ClickException(str(error)) from error
     sys.stdout.buffer.flush()
-    tell_file(exported)
+    report_file(exported)
 
 
 def exported_line(record: StoredRecord, partition: str | None) -> bytes:

@@ -107,7 +107,7 @@ GROUPS_OF_VERBS = {
 """The group to suggest for each subcommand that is typed without one."""
 
 
-class ReaderHasEnough(Exception):
+class StdoutClosed(Exception):
     """The reader of stdout has closed it, as `head` does. click would exit with 1."""
 
 
@@ -155,7 +155,7 @@ class LazyGroup(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError as error:
-            raise ReaderHasEnough from error
+            raise StdoutClosed from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -208,7 +208,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         return error.exit_code
     except (KeyboardInterrupt, click.Abort):
         return INTERRUPTED
-    except (BrokenPipeError, ReaderHasEnough):
+    except (BrokenPipeError, StdoutClosed):
         # What is still buffered must not fail again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
@@ -216,13 +216,13 @@ def _run(arguments: Sequence[str] | None) -> int:
         code = _exit_code_of(error)
         if code is None:
             raise
-        click.echo(f"cute: {_told(error)}", err=True)
+        click.echo(f"cute: {_error_text(error)}", err=True)
         if step := _next_step(error):
             click.echo(f"  {step}", err=True)
         return code
 
 
-def _told(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     """Return the message for a failure; for an OSError without its errno."""
     if isinstance(error, OSError) and type(error).__str__ is OSError.__str__ and error.strerror:
         return ": ".join(str(part) for part in (error.filename, error.strerror) if part is not None)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...common.moments import Local, looks_like_seconds, moment_text, parse_place
+from ...common.moments import Local, looks_like_seconds, moment_text, parse_position
 from ...common.units import DURATIONS, parse_period_ms, parse_size, parse_span_ms
 from ..setting_values import parse_path
 
@@ -55,7 +55,7 @@ class PositionType(ParamType[Position]):
                 click.echo(f"{value} is read as an offset; for a time, use @{value}", err=True)
             return Position(offset=int(value))
         try:
-            timestamp = parse_place(value, Local.ALL)
+            timestamp = parse_position(value, Local.ALL)
         except ValueError as error:
             self.fail(f"{error}; not an offset either", param, ctx)
         if not has_zone(value):
@@ -63,7 +63,7 @@ class PositionType(ParamType[Position]):
         return Position(timestamp=timestamp)
 
 
-def tell_of_each(partitions: int, start: Position, stop: Position | None = None) -> None:
+def note_per_partition(partitions: int, start: Position, stop: Position | None = None) -> None:
     """Note on stderr that a negative offset applies to each partition, if there are several."""
     for position in (start, stop):
         if partitions > 1 and position is not None and (offset := position.offset or 0) < 0:
@@ -75,7 +75,7 @@ def tell_of_each(partitions: int, start: Position, stop: Position | None = None)
 def has_zone(text: str) -> bool:
     """Return whether `text` is a non-numeric time that does not depend on the local time zone."""
     try:
-        return not text.isdigit() and parse_place(text) >= 0
+        return not text.isdigit() and parse_position(text) >= 0
     except ValueError:
         return False
 

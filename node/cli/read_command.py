@@ -25,7 +25,7 @@ from .global_order.gaps import ReadPages, past_gaps, skip_gaps_option
 from .global_order.log import read_order, tail_order
 from .global_order.partitions import by_time
 from .output import progress
-from .positions import Position, PositionType, tell_of_each
+from .positions import Position, PositionType, note_per_partition
 
 Format = Literal["value", "json"]
 
@@ -153,7 +153,7 @@ async def read(
             told_as: await _range_of(client, name, start, end, key, consistency)
             for name, told_as in await partitions_of(client, stream)
         }
-        tell_of_each(len(ranges), start, stop)
+        note_per_partition(len(ranges), start, stop)
         read: ReadPages = partial(
             client.read_pages,
             key=key,
@@ -319,7 +319,7 @@ async def tail(
                 return
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
-            tell_of_each(len(names), first)
+            note_per_partition(len(names), first)
             ranges = {
                 told_as: await _range_from(client, name, first, key) for name, told_as in names
             }

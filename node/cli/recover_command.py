@@ -108,7 +108,7 @@ def force_(
     try:
         done = force(path, node, addresses, confirm, is_rehearsal=rehearsal, check=check)
     except (StorageError, OSError) as error:
-        raise click.ClickException(_told(path, error)) from error
+        raise click.ClickException(_error_text(path, error)) from error
     if as_json:
         print_json(asdict(done))
     else:
@@ -153,7 +153,7 @@ def rejoin_(path: str, discard: bool, target: str | None, as_json: bool) -> None
     try:
         done = rejoin(path, discards=discard, save=None if target is None else save)
     except (StorageError, OSError) as error:
-        raise click.ClickException(_told(path, error)) from error
+        raise click.ClickException(_error_text(path, error)) from error
     text = "".join(f"saved {count} records in {file}\n" for file, count in saved.items()) + (
         f"{done.node} belongs to cluster {done.cluster_id}, and keeps {about_size(done.kept_bytes)}"
         ": start it, then run `cute cluster failback` or `cute cluster add` unless it is a member"
@@ -177,7 +177,7 @@ def unfence(path: str, confirm: str | None, as_json: bool) -> None:
             raise click.UsageError(f"confirm the cluster to abandon: --confirm {given_up}")
         node = overrule(path, confirm)
     except (StorageError, OSError) as error:
-        raise click.ClickException(_told(path, error)) from error
+        raise click.ClickException(_error_text(path, error)) from error
     text = f"cluster {confirm} fences {node} no more: start it"
     print_result({"node": node, "overruled": confirm}, text, as_json=as_json)
 
@@ -198,10 +198,10 @@ def _survey(path: str) -> Survey:
         with StoppedFolder.open(path) as folder:
             return survey(folder)
     except (StorageError, OSError) as error:
-        raise click.ClickException(_told(path, error)) from error
+        raise click.ClickException(_error_text(path, error)) from error
 
 
-def _told(path: str, error: Exception) -> str:
+def _error_text(path: str, error: Exception) -> str:
     return (
         f"{path} is in use: stop the node first" if isinstance(error, FolderLocked) else str(error)
     )

@@ -78,7 +78,7 @@ async def up(
     """
     if os.environ.get("CUTE_TLS_CERT"):
         raise click.UsageError("CUTE_TLS_CERT is set, but `cute up` does not support TLS")
-    places, claim = _find_places(node_count, data, http_port, raft_port)
+    places, claim = _find_layouts(node_count, data, http_port, raft_port)
     stopping = asyncio.Event()
     nodes: list[NodeProcess] = []
     _on_signals(stopping, nodes)
@@ -97,7 +97,7 @@ async def up(
         claim.close()
 
 
-def _find_places(
+def _find_layouts(
     node_count: int, data: str, http_port: int | None, raft_port: int | None
 ) -> tuple[list[NodePlace], socket.socket]:
     """Return the nodes' ports and folders; by default, the first free block of ports.
@@ -106,10 +106,10 @@ def _find_places(
     click.ClickException that names a port in use.
     """
     if http_port is not None or raft_port is not None:
-        places = _places(node_count, data, http_port or HTTP_PORT, raft_port or RAFT_PORT)
+        places = _layouts(node_count, data, http_port or HTTP_PORT, raft_port or RAFT_PORT)
         return places, _claim(places)
     for shift in range(0, BLOCK * BLOCKS_MAX, BLOCK):
-        places = _places(node_count, data, HTTP_PORT + shift, RAFT_PORT + shift)
+        places = _layouts(node_count, data, HTTP_PORT + shift, RAFT_PORT + shift)
         with contextlib.suppress(click.ClickException):
             return places, _claim(places)
     raise click.ClickException("no free ports; choose some with --http-port and --raft-port")
@@ -134,7 +134,7 @@ def _claim(places: Sequence[NodePlace]) -> socket.socket:
     return claim
 
 
-def _places(node_count: int, data: str, http_port: int, raft_port: int) -> list[NodePlace]:
+def _layouts(node_count: int, data: str, http_port: int, raft_port: int) -> list[NodePlace]:
     folder = os.path.abspath(data)
     return [
         NodePlace(f"n{i}", http_port + i, raft_port + i, os.path.join(folder, f"n{i}"))
@@ -174,7 +174,7 @@ async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_js
 
     ready = asyncio.create_task(_print_ready(nodes, stop, as_json=as_json))
     try:
-        ends = [asyncio.create_task(_tell_end(node, places, stopping)) for node in nodes]
+        ends = [asyncio.create_task(_report_exit(node, places, stopping)) for node in nodes]
         are_well = await asyncio.gather(*ends)
     finally:
         ready.cancel()
@@ -182,7 +182,7 @@ async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_js
     return 0 if stopping.is_set() and all(are_well) else 1
 
 
-async def _tell_end(
+async def _report_exit(
     node: NodeProcess, places: Sequence[NodePlace], stopping: asyncio.Event
 ) -> bool:
     """Wait for the node to exit; return whether it stopped cleanly, and report it if not."""

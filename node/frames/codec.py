@@ -13,9 +13,9 @@ follow. Numbers are little-endian.
     1     node    HELLO    msgpack `Hello`, request_id 0: the node's first frame
     2     client  APPEND   head_size u16 │ head: msgpack `AppendHead` │ batch, to the frame's end:
                            as the body of a POST with `application/vnd.cute.batch`
-    3     node    RECEIPT  msgpack `ReceiptAnswer`
-    4     node    PROBLEM  msgpack `ProblemAnswer`; request_id 0: it is about the connection, which
-                           closes
+    3     node    RECEIPT  msgpack `ReceiptResponse`
+    4     node    PROBLEM  msgpack `ProblemResponse`; request_id 0: it is about the connection,
+                           which closes
     5     client  FOLLOW   msgpack `FollowHead`
     6     node    PAGE     head_size u16 │ head: msgpack `PageHead` │ stored batches, as they are in
                            a response to `Accept: application/vnd.cute.batch`
@@ -135,7 +135,7 @@ class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
     """The stream's number of partitions; the page comes from one of them."""
 
 
-class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
+class ReceiptResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """A receipt, and the facts that an HTTP response has in its `Cute-…` headers."""
 
     receipt: Receipt
@@ -146,7 +146,7 @@ class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     partitions: int = 1
 
 
-class ProblemAnswer(msgspec.Struct, frozen=True):
+class ProblemResponse(msgspec.Struct, frozen=True):
     problem: dict[str, Any]
     """The problem as in the body of an HTTP response (RFC 9457)."""
     retry_after_s: int | None

@@ -26,7 +26,9 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
 
 
 def receipt_frame(context: Context, request_id: int, receipt: Receipt) -> bytes:
-    response = frames.ReceiptAnswer(receipt, *_seen(context), _partitions(context, receipt.stream))
+    response = frames.ReceiptResponse(
+        receipt, *_seen(context), _partitions(context, receipt.stream)
+    )
     return frames.frame(frames.RECEIPT, request_id, response)
 
 
@@ -44,7 +46,7 @@ def problem_frame(
         retry_after_s = int(problem.headers.get("Retry-After", RETRY_AFTER_S))
     is_known = request_id and problem.code != "unauthenticated"
     seen = _seen(context) if is_known else (context.config.id, None, 0, 0)
-    response = frames.ProblemAnswer(described, retry_after_s, *seen)
+    response = frames.ProblemResponse(described, retry_after_s, *seen)
     return frames.frame(frames.PROBLEM, request_id, response)
 
 

@@ -128,7 +128,11 @@ def install() -> None:
             (AsyncClient, name, _traced(getattr(AsyncClient, name), _call_of(name)))
             for name in TRACED
         ),
-        (SendWindow, "_fly", _traced(SendWindow._fly, lambda *_: "the producer's batch")),
+        (
+            SendWindow,
+            "_send_with_retries",
+            _traced(SendWindow._send_with_retries, lambda *_: "the producer's batch"),
+        ),
         (Consumer, "__aenter__", _traced(Consumer.__aenter__, _consuming)),
         (Consumer, "take", _taking(Consumer.take)),
         (Worker, "take", _taking(Worker.take)),

@@ -12,7 +12,7 @@ from cute_logger.common.moments import (
     moment_ms,
     moment_text,
     parse_moment,
-    parse_place,
+    parse_position,
 )
 
 NOON = 1_769_860_800_000
@@ -56,8 +56,8 @@ def test_times_count_back_from_now(text, ago_ms) -> None:
 
 
 def test_start_and_end_keywords_parse_as_times() -> None:
-    assert (parse_place("start"), parse_place("end")) == (0, END_MS)
-    assert (parse_place("earliest"), parse_place("latest")) == (0, END_MS)
+    assert (parse_position("start"), parse_position("end")) == (0, END_MS)
+    assert (parse_position("earliest"), parse_position("latest")) == (0, END_MS)
     assert parse_moment("-1000000d") == parse_moment("1960-01-01T00:00Z") == 0
 
 

@@ -43,7 +43,7 @@ KEYS = [*map(str.encode, [*RECEIPT_KEYS, "a b", "é", "a\n", "/" * 4000]), b"\0\
 @pytest.fixture(autouse=True)
 def only_given_urls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep clients from going around the proxy, to the addresses that nodes advertise."""
-    monkeypatch.setattr(Endpoints, "_hear_of", lambda *_: None)
+    monkeypatch.setattr(Endpoints, "_discover", lambda *_: None)
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from .share import Share
 from .target import Sender, Target
 
 POOL_BYTES = 4 * 1024 * 1024
-UNDER_WAY_MAX = 4096
+IN_FLIGHT_MAX = 4096
 """Limit of appends in flight at a fixed rate; further ones start late, which adds to latency."""
 GRACE_S = 30.0
 """Time after the end that readers wait for records that were appended in time."""
@@ -160,7 +160,7 @@ class _Load:
         """Append at fixed times, whether or not earlier appends are done."""
         values = values_of(self._case.value_bytes)
         window, rate, streams = self._window, self._assignment.rate, self._assignment.streams
-        under_way = asyncio.Semaphore(UNDER_WAY_MAX)
+        under_way = asyncio.Semaphore(IN_FLIGHT_MAX)
         tasks: set[asyncio.Task[None]] = set()
 
         def done(task: asyncio.Task[None]) -> None:

@@ -21,7 +21,7 @@ LEAD_S = 0.05
 END_S = 120.0
 """Time that a worker may need to finish after the case's end."""
 FILL_S = 600.0
-ANSWER_BYTES_MAX = 1 << 20
+RESPONSE_BYTES_MAX = 1 << 20
 
 
 class WorkerFailed(Exception):
@@ -83,13 +83,13 @@ async def _run(
     try:
         async with asyncio.timeout(READY_S):
             for worker, assignment in zip(workers, assignments, strict=True):
-                await _tell(worker, json.dumps(assignment.to_dict()))
+                await _send_line(worker, json.dumps(assignment.to_dict()))
             for worker in workers:
                 await _line(worker)
         begins()
         start = time.monotonic() + LEAD_S
         for worker in workers:
-            await _tell(worker, repr(start))
+            await _send_line(worker, repr(start))
         async with asyncio.timeout(timeout_s):
             shares = [Share.from_dict(json.loads(await _line(worker))) for worker in workers]
             await asyncio.gather(*(worker.wait() for worker in workers))
@@ -106,12 +106,12 @@ async def _start(command: Sequence[str]) -> asyncio.subprocess.Process:
         *command,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        limit=ANSWER_BYTES_MAX,
+        limit=RESPONSE_BYTES_MAX,
         start_new_session=True,  # an interrupt is for the parent, which still has to clean up
     )
 
 
-async def _tell(worker: asyncio.subprocess.Process, line: str) -> None:
+async def _send_line(worker: asyncio.subprocess.Process, line: str) -> None:
     assert worker.stdin is not None
     worker.stdin.write(line.encode() + b"\n")
     try:

@@ -43,7 +43,7 @@ async def read_order(
     **options: Any,
 ) -> Records:
     """Yield the records of `[start, stop)`, or the `last` of them; `options` as in `read_log`."""
-    await _tell_of_none(client, streams)
+    await _note_unmatched(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
@@ -67,7 +67,7 @@ async def tail_order(
     on_gap: Literal["skip", "raise"],
 ) -> Records:
     """Yield the records from `start` on, or the `last` ones, and then all that come."""
-    await _tell_of_none(client, streams)
+    await _note_unmatched(client, streams)
     options: dict[str, Any] = {"key": key} | _range(start, None)
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
@@ -91,7 +91,7 @@ async def tail_order(
 
 async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
     """Return the Raft index after which a group resumes at `position`; a number is that index."""
-    await _tell_of_none(client, streams)
+    await _note_unmatched(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
             streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
@@ -139,10 +139,10 @@ async def _pages(
             yield replace(page, records=[each for each in early if (each.timestamp or 0) >= since])
             before, later = later, later + len(page.records) - len(early)
             if before < LATER_RECORDS_TOLD <= later:
-                await _tell_of_search(client, streams, int(until))
+                await _note_long_search(client, streams, int(until))
 
 
-async def _tell_of_search(client: AsyncClient, streams: str, until: int) -> None:
+async def _note_long_search(client: AsyncClient, streams: str, until: int) -> None:
     sys.stdout.buffer.flush()
     cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
     click.echo(
@@ -171,7 +171,7 @@ async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
     return records[:count], end
 
 
-async def _tell_of_none(client: AsyncClient, streams: str) -> None:
+async def _note_unmatched(client: AsyncClient, streams: str) -> None:
     """Report on stderr each name or pattern that matches no stream: it may be misspelt."""
     for each in checked_patterns(streams).split(","):
         if not (await client.read_log_page(each, until=0)).streams:

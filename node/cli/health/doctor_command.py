@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 VERDICTS: Final = ("fine", "attention", "down")
 """The verdict for each exit code."""
-ANSWER_S: Final = 2.0
+RESPONSE_S: Final = 2.0
 """Time after which a node counts as unresponsive."""
 
 
@@ -110,7 +110,7 @@ def _shown(by_url: dict[str, T]) -> dict[str, T]:
 async def _ask(url: str) -> ClusterInfo | str:
     try:
         async with client_of(ClusterCalls, url) as client:
-            return await client.cluster(timeout=ANSWER_S)
+            return await client.cluster(timeout=RESPONSE_S)
     except CuteError as error:
         return str(error)
 
@@ -128,7 +128,7 @@ def _certificate_end(url: str) -> float | None:
         return None
     try:
         with (
-            socket.create_connection((parts.hostname, parts.port or 443), ANSWER_S) as plain,
+            socket.create_connection((parts.hostname, parts.port or 443), RESPONSE_S) as plain,
             trust().wrap_socket(plain, server_hostname=parts.hostname) as secured,
         ):
             shown = secured.getpeercert() or {}

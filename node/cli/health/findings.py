@@ -140,13 +140,13 @@ def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
 def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     waits_for = {node.id: "does not respond" for node in info.nodes if node.http in survey.failures}
     for view in survey.views.values():
-        waits_for |= {n: why for n, why in view.waits_for.items() if n not in _there(survey)}
+        waits_for |= {n: why for n, why in view.waits_for.items() if n not in _responding(survey)}
     missing = "; ".join(
         f"{node.id} ({node.http or node.raft}) {waits_for[node.id]}"
         for node in info.nodes
         if node.id in waits_for
     )
-    there = ", ".join(sorted(_there(survey)))
+    there = ", ".join(sorted(_responding(survey)))
     if info.cluster_id is None:
         reason = f"the cluster cannot bootstrap until all nodes are present: {missing}"
         yield Finding("not_founded", reason, "first-start", is_down=True)
@@ -154,13 +154,13 @@ def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
     reason = f"no leader: {needed}. Reachable: {there}; {missing or 'no other node is missing'}"
     yield Finding("no_leader", reason, "no-leader", is_down=True)
-    learners = [node.id for node in info.nodes if node.id in _there(survey)]
-    if learners and not _there(survey) & {node.id for node in voters_of(info)}:
+    learners = [node.id for node in info.nodes if node.id in _responding(survey)]
+    if learners and not _responding(survey) & {node.id for node in voters_of(info)}:
         reason = f"no voter responds; if all are lost, {' or '.join(learners)} can take over"
         yield Finding("voters_gone", reason, "site-lost")
 
 
-def _there(survey: Survey) -> set[str]:
+def _responding(survey: Survey) -> set[str]:
     return {view.node for view in survey.views.values()}
 
 

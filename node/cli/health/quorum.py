@@ -22,34 +22,34 @@ def spare_count(info: ClusterInfo) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Verdict:
     """The verdict on whether a node may be stopped."""
 
     can_stop: bool
     reason: str
 
 
-def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Answer:
+def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
     """Decide from the leader's view; a node that has not reached `commit_index` does not count."""
     member = next((each for each in info.nodes if each.id == node), None)
     if member is None:
-        return Answer(False, f"there is no {node}, only {_names(info.nodes)}")
+        return Verdict(False, f"there is no {node}, only {_names(info.nodes)}")
     if member.role != "voter":
-        return Answer(True, f"{node} has no vote")
+        return Verdict(True, f"{node} has no vote")
     if not member.connected:
-        return Answer(True, f"{node} is not heard anyway")
+        return Verdict(True, f"{node} is not heard anyway")
     others = [each for each in voters_of(info) if each.id != node]
     silent = [each for each in others if not each.connected]
     behind = [each for each in others if each.connected and (each.match_index or 0) < commit_index]
     ready = len(others) - len(silent) - len(behind)
     if ready >= majority_of(info):
         handing = ". It leads, and hands leadership over first" if node == info.leader else ""
-        return Answer(
+        return Verdict(
             True, f"{ready} others have everything, {majority_of(info)} are needed{handing}"
         )
     reasons = [f"{_names(silent)} cannot be reached"] if silent else []
     reasons += [f"{_names(behind)} has yet to catch up"] if behind else []
-    return Answer(
+    return Verdict(
         False,
         f"without {node} appends would stop: {majority_of(info)} voters are needed, and "
         f"{' and '.join(reasons) or 'there are no others'}",

@@ -32,7 +32,7 @@ from .findings import Survey
 
 LOG_BYTES_MAX: Final = 16 << 20
 """Bytes taken from the end of each log."""
-ANSWER_S: Final = 5.0
+RESPONSE_S: Final = 5.0
 
 
 @click.command("support-bundle", epilog="Example: cute support-bundle --log /var/log/cute/n1.log")
@@ -69,7 +69,7 @@ async def support_bundle(
         "streams.json": _json(await _streams(server)),
     }
     given = {without_password(url): url for url in urls_of(server)}
-    for url, answer in _answers(survey).items():
+    for url, answer in _responses(survey).items():
         name = url.split("//")[-1].replace(":", "-").replace("/", "-")
         found[f"{name}/cluster.json"] = _json(answer)
         found[f"{name}/metrics.txt"] = await _page(f"{given.get(url, url)}/metrics")
@@ -83,20 +83,20 @@ async def support_bundle(
     print(f"{_write(target, found)}: {len(found)} files, no records, no secrets")
 
 
-def _answers(survey: Survey) -> dict[str, Any]:
+def _responses(survey: Survey) -> dict[str, Any]:
     return {url: asdict(view) for url, view in survey.views.items()} | dict(survey.failures)
 
 
 async def _streams(server: str | None) -> Any:
     try:
         async with connected(server) as client:
-            return [asdict(stream) for stream in await client.streams(timeout=ANSWER_S)]
+            return [asdict(stream) for stream in await client.streams(timeout=RESPONSE_S)]
     except CuteError as error:
         return str(error)
 
 
 async def _page(url: str) -> bytes:
-    timeout = aiohttp.ClientTimeout(total=ANSWER_S)
+    timeout = aiohttp.ClientTimeout(total=RESPONSE_S)
     token = os.environ.get("CUTE_TOKEN")
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     shown = without_password(url)

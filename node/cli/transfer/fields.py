@@ -26,7 +26,7 @@ class Fields:
         self._key_field = key_field
         self._time_field = time_field
         self._unit = "row" if is_rows else "line"
-        self._told: set[str] = set()
+        self._noted: set[str] = set()
 
     def record_of(self, line: bytes, number: int) -> Record:
         """Return a record whose value is `line`, unchanged. Raises click.ClickException."""
@@ -48,7 +48,9 @@ class Fields:
             return None
         key = _text(fields, self._key_field)
         if not key:
-            self._tell("key", f"{self._key_field} is empty in {place}: such records have no key")
+            self._note_once(
+                "key", f"{self._key_field} is empty in {place}: such records have no key"
+            )
         return key.encode() or None
 
     def _time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
@@ -59,16 +61,16 @@ class Fields:
         is_number = text.strip().isdigit()
         if is_number and looks_like_seconds(ms):
             ms *= 1000
-            self._tell("seconds", f"{text} is read as seconds: {moment_text(ms)}")
+            self._note_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
         elif ms < _MS_MIN:
             raise ValueError(f"{shown(text)} is in early 1970 or before: expected 2026-01-31 12:00")
-        elif not (is_number or "zone" in self._told or has_zone(text)):
-            self._tell("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
+        elif not (is_number or "zone" in self._noted or has_zone(text)):
+            self._note_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms
 
-    def _tell(self, kind: str, text: str) -> None:
-        if kind not in self._told:
-            self._told.add(kind)
+    def _note_once(self, kind: str, text: str) -> None:
+        if kind not in self._noted:
+            self._noted.add(kind)
             click.echo(f"cute: {text}", err=True)
 
 

@@ -77,7 +77,7 @@ class Importing:
                 click.echo(f"cute: {told}", err=True)
             raise
         if 0 < self._source_count < len(self._partitions):
-            self._tell_of_counts(
+            self._note_counts(
                 f"the input has records for the first {self._source_count} only. If its source had"
                 " fewer partitions, Kafka clients will map some keys to other partitions"
             )
@@ -115,7 +115,7 @@ class Importing:
         name = self._partitions[number % count]
         if number >= count >= self._source_count:
             rule = "all others" if count == 1 else f"partition N to N modulo {count}"
-            self._tell_of_counts(
+            self._note_counts(
                 f"the input has more: its partition {number} goes to {name}, and likewise {rule}."
                 " To keep them apart, import into a stream created with `cute stream create NAME"
                 " --partitions N`"
@@ -123,7 +123,7 @@ class Importing:
         self._source_count = max(self._source_count, number + 1)
         return name
 
-    def _tell_of_counts(self, text: str) -> None:
+    def _note_counts(self, text: str) -> None:
         count = len(self._partitions)
         has = "one partition" if count == 1 else f"{count} partitions"
         click.echo(f"cute: {self._stream} has {has}, and {text}", err=True)
@@ -184,7 +184,7 @@ class _Target:
 
     async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
         known = await self._alike(batch, self._ahead)
-        self._count_repeated(self._ahead[:known])
+        self._count_duplicates(self._ahead[:known])
         self._ahead = self._ahead[known:] if known == len(batch) else range(0)
         batch, keys = batch[known:], keys[known:]
         key = keys[0] + self._suffix if keys else ""
@@ -205,7 +205,7 @@ class _Target:
             if known < min(len(batch), len(offsets)):  # another import had the same prefix
                 key += f"-{keys[-1]}"
                 continue
-            self._count_repeated(offsets[:known])
+            self._count_duplicates(offsets[:known])
             self._ahead = offsets[known:]
             batch, keys = batch[known:], keys[known:]
             key = keys[0] + self._suffix if keys else ""
@@ -236,7 +236,7 @@ class _Target:
             self._suffix = suffix
         return bool(self._suffix)
 
-    def _count_repeated(self, offsets: range) -> None:
+    def _count_duplicates(self, offsets: range) -> None:
         self.repeated += len(offsets)
         self.removed += len(offsets) - len(self._kept(offsets))
 

@@ -18,7 +18,7 @@ import click
 from ..connect import connected, is_pattern, json_option, on_loop, server_option
 from ..global_order.gaps import ReadPages, past_gaps, skip_gaps_option
 from ..global_order.log import read_order
-from ..lines import LINE_BYTES_MAX, lines_of, opened, retyped, tell_file
+from ..lines import LINE_BYTES_MAX, lines_of, opened, report_file, retyped
 from ..output import print_json, progress
 from ..positions import LocalPath, Position
 from ..read_command import FORMATS, partitions_of, print_all
@@ -51,7 +51,7 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
             found = read_order(
                 client, stream, Position(), consistency="linearizable", on_gap=on_gap
             )
-            tell_file(await print_all(FORMATS["json"], found))
+            report_file(await print_all(FORMATS["json"], found))
             return
         read: ReadPages = partial(past_gaps, client.read_pages) if skip_gaps else client.read_pages
         with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
@@ -63,7 +63,7 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
                         exported += len(page.records)
                         count_more(len(page.records), len(text))
     sys.stdout.buffer.flush()
-    tell_file(exported)
+    report_file(exported)
 
 
 @click.command("import", epilog="Example: cute import orders orders.jsonl")

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.common.headers import HEADER_LIST, from_stored
-from cute_logger.common.moments import is_time_not_offset, looks_like_seconds, parse_place
+from cute_logger.common.moments import is_time_not_offset, looks_like_seconds, parse_position
 from cute_logger.replication.model.patterns import Patterns, patterns_of
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.storage.batches.record import StoredRecord
@@ -116,7 +116,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
 def time_of(name: str, moment: int | str) -> int:
     """Return the time in the parameter `name`, in ms. Raises Problem `invalid_request`."""
     try:
-        ms = parse_place(moment) if isinstance(moment, str) else moment
+        ms = parse_position(moment) if isinstance(moment, str) else moment
     except ValueError as error:
         raise invalid(name, str(error)) from error
     if looks_like_seconds(ms):

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from cute_logger.common.headers import ShownHeaders, from_stored, in_json
-from cute_logger.common.moments import SECONDS_END, looks_like_seconds, parse_place
+from cute_logger.common.moments import SECONDS_END, looks_like_seconds, parse_position
 from cute_logger.common.units import KiB
 from cute_logger.replication.api.decoder import INLINE_WEIGHT
 from cute_logger.replication.errors import BeyondHighWatermark
@@ -109,7 +109,7 @@ async def offset_at(context: Context, info: StreamInfo, timestamp: int | str) ->
 async def checked_ms(context: Context, info: StreamInfo, timestamp: int | str, field: str) -> int:
     """Return the time in a request's `field`, in ms since the epoch. Raises Problem."""
     try:
-        ms = parse_place(timestamp) if isinstance(timestamp, str) else timestamp
+        ms = parse_position(timestamp) if isinstance(timestamp, str) else timestamp
     except ValueError as error:
         raise invalid(field, str(error)) from error
     await check_unit(context, info, ms, field)
