@@ -26,8 +26,8 @@ BUGS = {
     ),
     "a record counts as done when it is handed out": Bug(
         "client.consumer.consumer:Consumer.take",
-        "self._unread.popleft()",
-        "self._unread.popleft(); self._done = self._behind(self._in_hand)",
+        "del self._unread[0]",
+        "del self._unread[0]; self._done = self._progress_after(self._in_hand)",
         "producer consumer",
     ),
     "a consumer's transaction leaves its commit for later": Bug(
@@ -78,7 +78,7 @@ BUGS = {
         "kill-leader",
     ),
     "jobs that a worker fetches ahead count as begun": Bug(
-        "client.work.worker:Worker._say", "is_ahead=is_ahead", "is_ahead=False", "producer worker"
+        "client.work.worker:Worker._send", "is_ahead=is_ahead", "is_ahead=False", "producer worker"
     ),
     "a client that only follows learns no other node": Bug(
         "client.transport.caller:ClusterCaller.next_page",
