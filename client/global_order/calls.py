@@ -14,7 +14,7 @@ from ..api.groups import GroupCalls
 from ..api.reads import PAGE_BYTES
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
 from ..consumer.consumer import Consumer, Start, starts_at_end
-from ..errors import Refused, SessionLost
+from ..errors import CuteError, Refused, SessionLost
 from ..iterators import ResumablePages, each_record
 from ..models.groups import Lease
 from ..models.log import LogPage, log_page_from
@@ -160,12 +160,42 @@ class LogCalls(GroupCalls):
     ) -> AsyncGenerator[LogPage, None]:
         """Yield the records of `tail_log` as pages, as they arrive.
 
-        While nothing matches, a page without records comes every few seconds if the position has
-        advanced. Store its `cursor` too, or a restart may get a Gap for records that did not match.
+        While `key` or `headers` leave out all new records, a page without records comes every few
+        seconds. Store its `cursor` too, or a restart may get a Gap for records that did not match.
+        A quiet reader also gets such a page once 10,000 other streams have been deleted.
         """
-        options = _following(streams, after, key, headers, cluster)
-        pages = LogPages(self._log_page, replace(options, timestamp=timestamp), on_gap)
-        return ResumablePages(lambda: _with_progress(pages.follow(self._caller.leave_node)))
+        options = replace(_following(streams, after, key, headers, cluster), timestamp=timestamp)
+        pages = LogPages(self._log_page, options, on_gap)
+
+        async def resume() -> AsyncGenerator[LogPage, None]:
+            nonlocal options  # the position that the caller has
+            checked_at = monotonic()
+            async with aclosing(pages.follow(self._caller.leave_node)) as following:
+                async for page in following:
+                    if not (page.records or page.gaps):
+                        if monotonic() - checked_at < PROGRESS_S:
+                            continue
+                        checked_at = monotonic()
+                        if not await self._has_skipped(options, page):
+                            continue
+                    options, checked_at = options.following(page, is_endless=True), monotonic()
+                    yield page
+
+        return ResumablePages(resume)
+
+    async def _has_skipped(self, start: LogOptions, page: LogPage) -> bool:
+        """Return whether records or removals lie between `start` and the end of an empty `page`.
+
+        Only then can a restart from `start` get a Gap that one from `page` does not get.
+        """
+        if page.next <= start.after:
+            return False
+        unfiltered = replace(start, until=page.next, key=None, headers=None, limit=1, wait_ms=0)
+        try:
+            found = await self._log_page(unfiltered)
+        except CuteError:
+            return False  # the tail's next request reports a lasting failure
+        return bool(found.records or found.gaps)
 
     @takes_as(tail_log_pages)
     def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
@@ -249,17 +279,6 @@ def _following(
 ) -> LogOptions:
     options = LogOptions(streams, 0, None, PAGE_RECORDS, PAGE_BYTES, None, key, headers)
     return replace(options, wait_ms=POLL_MS, cluster=cluster).at(after)
-
-
-async def _with_progress(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[LogPage, None]:
-    """Yield the pages with records or gaps, and now and then an empty one with a new cursor."""
-    reported, reported_at = None, monotonic()
-    async with aclosing(pages):
-        async for page in pages:
-            is_due = monotonic() - reported_at >= PROGRESS_S and page.cursor != reported
-            if page.records or page.gaps or is_due:
-                reported, reported_at = page.cursor, monotonic()
-                yield page
 
 
 def _limited(
