@@ -52,7 +52,7 @@ class SyncIterator(Generic[T]):
             for item in self._unread:
                 return item
             if not self._pages.thread.run(self._fetch()):
-                break
+                self._is_closed = True
         raise StopIteration
 
     async def _fetch(self) -> bool:

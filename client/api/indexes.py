@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeAlias
 
 from ...common.moments import moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_index, checked_stream
@@ -33,6 +33,9 @@ from .terms import Term, TermCalls, index_path, text_of
 KINDS = ("btree", "bloom")
 _PAGE_RECORDS = 10_000
 """Maximum number of records that a node returns in one page."""
+
+CallAt: TypeAlias = Callable[[str | None], Call]
+"""A function that returns the request for the page at a cursor."""
 
 
 class IndexCalls(TermCalls):
@@ -113,38 +116,34 @@ class IndexCalls(TermCalls):
         timeout: float | None = None,
     ) -> AsyncGenerator[SearchPage, None]:
         """Yield all pages of a search; the arguments are as in `search_page`."""
-        checked_choice("consistency", consistency, CONSISTENCIES)
-        checked_choice("order", order, ORDERS)
-        query: dict[str, int | str | bytes | None] = {
-            "index": checked_index(index),
-            "prefix": text_of("prefix", prefix),
-            "order": None if order == "asc" else order,
-            "limit": checked_count("limit", limit, least=1),
-        }
-        query |= self._freshness(consistency, max_lag_ms, after)
-        path = wire.path_of("v1", "streams", checked_stream(stream), "search")
-        terms = None
 
-        async def call_at(cursor: str | None) -> Call:
-            nonlocal terms
-            if terms is None:
-                terms = await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
-            return Call("GET", path, query={**query, **terms, "cursor": cursor})
+        async def prepare() -> CallAt:
+            checked_choice("consistency", consistency, CONSISTENCIES)
+            checked_choice("order", order, ORDERS)
+            query: dict[str, int | str | bytes | None] = {
+                "index": checked_index(index),
+                "prefix": text_of("prefix", prefix),
+                "order": None if order == "asc" else order,
+                "limit": checked_count("limit", limit, least=1),
+            }
+            query |= self._freshness(consistency, max_lag_ms, after)
+            path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+            query |= await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
+            return lambda at: Call("GET", path, query=query | {"cursor": at})
 
-        return self._pages_from(cursor, call_at, timeout)
+        return self._pages_from(cursor, prepare, timeout)
 
     def _pages_from(
-        self,
-        cursor: str | None,
-        call_at: Callable[[str | None], Awaitable[Call]],
-        timeout: float | None,
+        self, cursor: str | None, prepare: Callable[[], Awaitable[CallAt]], timeout: float | None
     ) -> AsyncGenerator[SearchPage, None]:
-        """Return the pages from `cursor` on; `call_at` makes the request for a cursor."""
+        """Return the pages from `cursor` on. `prepare` checks the arguments, at the first page."""
+        call_at = None
 
         async def resume() -> AsyncGenerator[SearchPage, None]:
-            nonlocal cursor
+            nonlocal cursor, call_at
+            call_at = call_at or await prepare()
             while True:
-                call = await call_at(cursor)
+                call = call_at(cursor)
                 page = await self._caller.call(call, self._attempts(timeout), search_page_from)
                 self._caller.session.see(page.index)
                 yield page
@@ -199,24 +198,24 @@ class IndexCalls(TermCalls):
 
         A page may be short, even empty. Its `cursor` resumes the same query, at any node.
         """
-        checked_choice("consistency", consistency, CONSISTENCIES)
-        checked_choice("order", order, ORDERS)
-        body: dict[str, object] = {
-            "any": packed_items(items),
-            "after": None if after is None else checked_after(after),
-            "order": order,
-            "limit": checked_count("limit", limit, least=1),
-        }
-        for name, time in (("from_time", from_time), ("to_time", to_time)):
-            if time is not None:
-                body[name] = moment_ms(name, time, parse_position)
-        query = self._freshness(consistency, max_lag_ms, session_token)
-        path = wire.path_of("v1", "streams", checked_stream(stream), "search")
 
-        async def call_at(cursor: str | None) -> Call:
-            return Call("POST", path, query=query, body=wire.json_body(body | {"cursor": cursor}))
+        async def prepare() -> CallAt:
+            checked_choice("consistency", consistency, CONSISTENCIES)
+            checked_choice("order", order, ORDERS)
+            body: dict[str, object] = {
+                "any": packed_items(items),
+                "after": None if after is None else checked_after(after),
+                "order": order,
+                "limit": checked_count("limit", limit, least=1),
+            }
+            for name, time in (("from_time", from_time), ("to_time", to_time)):
+                if time is not None:
+                    body[name] = moment_ms(name, time, parse_position)
+            query = self._freshness(consistency, max_lag_ms, session_token)
+            path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+            return lambda at: Call("POST", path, query, body=wire.json_body(body | {"cursor": at}))
 
-        return self._pages_from(cursor, call_at, timeout)
+        return self._pages_from(cursor, prepare, timeout)
 
     async def query(
         self,

@@ -162,3 +162,39 @@ async def test_filtered_tails_report_their_position(log: AsyncClient, monkeypatc
     for records in (log.tail_log("s", cursor, key="rare"), log.tail("s", offset, key="rare")):
         async with aclosing(records):
             assert (await anext(records)).value == b"found"
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_log_tail_that_skips_nothing_yields_no_empty_page(
+    log: AsyncClient, monkeypatch, key: str | None
+) -> None:
+    """Programs written for 0.3.0 may use `page.records[-1]`."""
+    monkeypatch.setattr(calls, "PROGRESS_S", 0)
+    monkeypatch.setattr(calls, "POLL_MS", 1)
+    async with aclosing(log.tail_log_pages("s", key=key)) as pages:
+        assert values_of([await anext(pages)]) == VALUES
+        waiting = asyncio.ensure_future(anext(pages))
+        for _ in range(10):
+            await log.produce("other", "x", create=True)
+        await log.produce("s", "later", key="k")
+        assert values_of([await waiting]) == [b"later"]
+
+
+async def test_searches_raise_for_bad_arguments_when_iterated(log: AsyncClient) -> None:
+    for pages in (
+        log.search_pages("s", "keys", eq="k", order="up"),
+        log.query_pages("s", {"keys": "k"}, from_time="teatime"),
+    ):
+        for _ in range(2):
+            with pytest.raises(ValueError, match=r"order|from_time"):
+                await anext(pages)
+
+
+async def test_finished_sync_iterator_outlives_its_client(node, log: AsyncClient) -> None:
+    def read() -> None:
+        with Client(node.config.http_url) as client:
+            records = client.read_iter("s")
+            assert values_of([*records]) == VALUES
+        assert next(records, None) is None
+
+    await asyncio.to_thread(read)
