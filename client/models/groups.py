@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field
+from datetime import timedelta
 
 from msgspec import UNSET, UnsetType
 
-from ..record import Data, Record, check_one_source
+from ..delays import due_after, due_at
+from ..record import Data, Record, check_one_source, records_of
 from .conditions import Condition
 from .decoding import Decoder, field_of, list_of
 from .streams import Receipt, receipt_from
@@ -115,11 +117,17 @@ class TxAppend:
     """A condition: the stream's id, from the page or receipt that gave `if_offset`."""
     json: InitVar[object] = field(default=UNSET, kw_only=True)
     """A value to encode as JSON, at once. For a key or headers, use `Record.with_json`."""
+    delay: InitVar[float | timedelta | None] = field(default=None, kw_only=True)
+    """A delay as in `produce`, counted from now; retry a transaction with the same `TxAppend`."""
 
-    def __post_init__(self, json: object) -> None:
+    def __post_init__(self, json: object, delay: float | timedelta | None) -> None:
         check_one_source("records", self.records, json)
         if json is not UNSET:
             object.__setattr__(self, "records", Record.with_json(json))
+        if delay is not None:
+            due = due_after(delay)
+            records = [due_at(record, due) for record in records_of(self.records)]
+            object.__setattr__(self, "records", records)
 
 
 @dataclass(frozen=True, slots=True)

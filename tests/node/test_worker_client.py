@@ -381,6 +381,16 @@ async def test_delayed_jobs_never_come_early(log: AsyncClient) -> None:
     assert max(early_ms) <= 0
 
 
+async def test_transaction_delays_jobs_and_can_be_retried(log: AsyncClient) -> None:
+    earliest = time.time() * 1000 + 60_000
+    appends = [TxAppend("jobs", ["x", "y"], delay=60), TxAppend("jobs", json=1, delay=60)]
+    for _ in range(2):
+        await log.transact(appends, idempotency_key="k")
+    records = await log.read("jobs")
+    assert [record.value for record in records] == [b"x", b"y", b"1"]
+    assert all(int(record.headers["cute-not-before"]) >= earliest for record in records)
+
+
 async def test_delay_replaces_the_header_and_is_idempotent(log: AsyncClient) -> None:
     record = Record(b"x", headers={"Cute-Not-Before": "2030-01-01T00:00:00Z", "a": "b"})
     before_ms = time.time() * 1000
