@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable
@@ -498,6 +500,29 @@ async def test_expiry_removes_pieces_up_to_the_newest_older_backup(site: Site) -
     assert not leftover.exists()
     assert await site.count(f"--until={limit}") == 2
     assert not (await site.cute("verify", "--json"))["damages"]
+
+
+@pytest.mark.parametrize("folder", ["archive", "backups"])
+async def test_unreadable_folder_is_not_taken_for_an_empty_one(
+    site: Site, monkeypatch: pytest.MonkeyPatch, folder: str
+) -> None:
+    """A restore would leave out the archive, and expiry would remove all of it."""
+    async with site.following():
+        await site.produce("a")
+    pieces, scandir = pieces_in(site.path), os.scandir
+
+    def refuse(path: Any) -> Any:
+        if str(path).startswith(str(site.path / folder)):
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+        return scandir(path)
+
+    with monkeypatch.context() as unreadable:
+        unreadable.setattr(os, "scandir", refuse)
+        with suppress(PermissionError):
+            site.archive().expire()
+        assert f"{site.path / folder}" in await site.restore(code=1)
+        assert "Permission denied" in await site.cute("verify", code=1)
+    assert pieces_in(site.path) == pieces
 
 
 async def test_archiver_takes_backups_so_that_pieces_can_expire(site: Site) -> None:

@@ -109,7 +109,7 @@ async def create(
                 removed = prune(location, owners, keep, time.time_ns() // 1_000_000)
                 for owner in owners:
                     Archive(location, owner).expire()
-            except StorageError as error:
+            except (StorageError, OSError) as error:
                 failure = (
                     f"the backup succeeded, but some old backups could not be removed: {error}"
                 )

@@ -121,6 +121,8 @@ class Folder:
 
     def sizes(self, folder: str = "") -> dict[str, int]:
         found = {}
+        with suppress(FileNotFoundError, NotADirectoryError):
+            os.scandir(self._root / folder).close()  # `rglob` treats an unreadable folder as empty
         for path in (self._root / folder).rglob("*"):
             with suppress(FileNotFoundError):  # removed meanwhile
                 if path.is_file():
