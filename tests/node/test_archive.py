@@ -197,6 +197,18 @@ async def test_offset_is_found_in_a_stream_that_no_backup_has(site: Site) -> Non
     assert await site.count("--until=orders:2") == 2
 
 
+@pytest.mark.parametrize("backups", [(), ("old",), ("new",), ("old", "new")], ids=str)
+async def test_offset_refers_to_the_newest_stream_of_that_name(site: Site, backups) -> None:
+    async with site.following():
+        for age in ("old", "new"):
+            if age == "new":
+                await site.client.delete_stream("orders")
+            written = await site.produce(age, age)
+            if age in backups:
+                await site.cute("create")
+    assert (await site.restore("--json", "--until=orders:1"))["last_index"] == written.index - 1
+
+
 async def test_backup_that_contains_a_later_deletion_is_not_the_base(site: Site) -> None:
     """A backup's time is that of its start, but it has what happened until its checkpoint."""
     async with site.following():

@@ -6,6 +6,8 @@ expired, or was given up. The restore then uses the backups alone. A point in a 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cute_logger.replication.state.machine import StateMachine
 
 from ..output import ByteBar
@@ -75,33 +77,52 @@ def _is_later(archive: Archive, index: int, until_ms: int) -> bool:
 
 
 def _to_offset(archive: Archive, point: RestorePoint, stream: str, bar: ByteBar) -> Replay | None:
-    """Find the newest entry that wrote the record, and stop before it."""
+    """Stop before the entry that wrote the record, in the newest stream of that name with one."""
     later: BackupFile | None = None
-    is_in_later = False
+    wanted: int | None = None  # the id of the stream that has the record in `later`
     for base in reversed(archive.backups):
         machine = state_of(archive.location, load(archive.location, base.name)).machine
-        if _has_record(machine, stream, point.offset):
-            later, is_in_later = base, True
-            continue
-        end = archive.range_from(base).last_index
-        end = end if later is None else min(end, later.raft_index)
-        chain = archive.chain(base.raft_index)
-        bar.restart("searching", sum(each.size for each in chain if each.first <= end))
-        for index in replay_in_memory(archive, machine, end, bar):
-            if _has_record(machine, stream, point.offset):
-                return Replay(archive, base, bar, last_index=index - 1)
-        if later is not None and is_in_later:
-            if _has_gap_after(archive, base):
-                raise _in_gap(archive, str(point), base, later, _APPROXIMATE)
-            return None
-        later = base
-    if is_in_later:
+        holder = _holder(machine, stream, point.offset)
+        if wanted is None or holder != wanted:
+            end = archive.range_from(base).last_index
+            end = end if later is None else min(end, later.raft_index)
+            chain = archive.chain(base.raft_index)
+            bar.restart("searching", sum(each.size for each in chain if each.first <= end))
+            entries = replay_in_memory(archive, machine, end, bar)
+            holders = ((index, _holder(machine, stream, point.offset)) for index in entries)
+            if wanted is None:
+                written_at = _last_change(holders, holder)
+            else:
+                written_at = next((index for index, each in holders if each == wanted), None)
+            if written_at is not None:
+                return Replay(archive, base, bar, last_index=written_at - 1)
+            if later is not None and wanted is not None:
+                if _has_gap_after(archive, base):
+                    raise _in_gap(archive, str(point), base, later, _APPROXIMATE)
+                return None
+        later, wanted = base, holder
+    if wanted is not None:
         return None
     raise BadBackup(f"no backup or archive at {archive.location.url} has the record {point}")
 
 
-def _has_record(machine: StateMachine, stream: str, offset: int) -> bool:
-    return stream in machine.streams and machine.streams[stream].next_offset > offset
+def _holder(machine: StateMachine, name: str, offset: int) -> int | None:
+    """Return the id of the stream `name` if it has reached past `offset`, else None."""
+    stream = machine.streams.get(name)
+    return stream.id if stream is not None and stream.next_offset > offset else None
+
+
+def _last_change(holders: Iterable[tuple[int, int | None]], holder: int | None) -> int | None:
+    """Return the last index at which a stream other than `holder` got the record, if any."""
+    changed_at = None
+    try:
+        for index, each in holders:
+            if each not in (None, holder):
+                changed_at, holder = index, each
+    except BadBackup:
+        if holder is None:  # else the damage follows the record, and the restore can do without
+            raise
+    return changed_at
 
 
 def _has_gap_after(archive: Archive, base: BackupFile) -> bool:
