@@ -373,6 +373,7 @@ async def test_harmed_piece_is_reported_and_earlier_moments_are_restored(site: S
     async with site.following():
         await site.produce("a")
         lost = await site.produce("b")
+        after = await moment()
         await site.produce("c")
     (file,) = (each for each in site.archive().pieces if each.first <= lost.index <= each.last)
     if harm == "flip":
@@ -383,12 +384,14 @@ async def test_harmed_piece_is_reported_and_earlier_moments_are_restored(site: S
         site.location.remove(file.name)
         missing = f"entries {file.first} to {file.last} are missing"
         assert missing in await site.restore()
+        assert missing in await site.restore(f"--until={after}", code=1)
         assert missing in await site.cute("verify", code=1)
         assert missing in await site.cute("ls", code=1)
         async with site.following():  # fetches them again
             await site.produce("d")
         assert await site.count() == 4
     assert await site.count(f"--until-index={file.first - 1}") == 1
+    assert await site.count("--until=orders:0") == 0
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,10 @@ def _to_time(archive: Archive, until_ms: int, bar: ByteBar) -> Replay | None:
         if not (is_connected and _is_later(archive, base.raft_index, until_ms)):
             break
         base = previous
-    return Replay(archive, base, bar, until_ms=until_ms)
+    replay = Replay(archive, base, bar, until_ms=until_ms)
+    if replay.is_at_end and replay.holes:
+        raise BadBackup(f"{replay.holes[0]}. The last restorable moment is {replay.range.end}")
+    return replay
 
 
 def _is_later(archive: Archive, index: int, until_ms: int) -> bool:
