@@ -327,6 +327,45 @@ async def test_gap_is_reported_bridged_by_a_backup_and_refused(open_site: Callab
     assert not (await site.cute("verify", "--json"))["damages"]
 
 
+@pytest.mark.parametrize("has_gap", [False, True], ids=["at the start", "after a gap"])
+async def test_archiver_takes_a_backup_instead_of_a_damaged_one(
+    open_site: Callable, has_gap: bool
+) -> None:
+    site = await open_site(**SHORT_LOG)
+    if has_gap:
+        async with site.following():
+            await site.produce("a")
+        await site.drop_log()
+    else:
+        await site.client.produce("orders", "a", create=True)
+    await site.cute("create")
+    flip(site.path / catalog.names_in(site.location)[-1], 40)
+    async with asyncio.timeout(20), site.following():
+        await site.produce("b")
+    assert await site.count() == 2
+
+
+async def test_gap_is_reported_once_while_its_backup_fails(
+    open_site: Callable, monkeypatch: pytest.MonkeyPatch, capsys
+) -> None:
+    site = await open_site(**SHORT_LOG)
+    async with site.following():
+        await site.produce("a")
+    await site.drop_log()
+    take, failures = following.take, [OSError("the disk is full") for _ in range(5)]
+
+    async def take_at_last(*arguments: Any) -> Any:
+        if failures:
+            raise failures.pop()
+        return await take(*arguments)
+
+    monkeypatch.setattr(following, "take", take_at_last)
+    async with site.following():
+        pass
+    assert capsys.readouterr().err.count("gap in the archive") == 1
+    assert len([each async for each in site.client.read_iter("_backups.gaps")]) == 1
+
+
 async def test_restarted_archiver_continues_the_archive_not_the_newest_backup(site: Site) -> None:
     async with site.following():
         await site.produce("a")

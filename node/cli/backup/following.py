@@ -79,6 +79,8 @@ class Archiver:
         """Monotonic times as of which everything is read, and is in the archive."""
         self._gap: tuple[int, int] | None = None
         """First and last index of the newest gap, until it is reported."""
+        self._known_gap: tuple[str, int] | None = None
+        """Cluster id and first index of the newest gap, so that retries do not report it again."""
         self._report_at = self._backup_at = 0.0
         self._backup_lock = asyncio.Lock()
 
@@ -199,7 +201,7 @@ class Archiver:
         """Return an empty piece at the archive's end; a later backup would leave a silent gap."""
         piece = await asyncio.to_thread(_after_archive, self._location, cluster_id)
         if piece is None:
-            _say(f"{self._location.url} has no backup of cluster {cluster_id}: taking one")
+            _say(f"{self._location.url} has no usable backup of cluster {cluster_id}: taking one")
             piece = await asyncio.to_thread(_after_backup, self._location, await self._back_up())
         return piece
 
@@ -208,22 +210,25 @@ class Archiver:
         await self._write()
         missing = f"no node has entries {piece.last + 1} to {oldest - 1} any more"
         if piece.entries or piece.digest_before is not None:
-            self._gap = piece.last + 1, oldest - 1
-            missing = (
-                f"gap in the archive: {missing}, so the moments from"
-                f" {time_text(piece.complete_until)} to the next backup cannot be restored."
-                " Raise wal_retain_bytes if this recurs"
+            reason = (
+                f"{missing}, so the moments from {time_text(piece.complete_until)} to the next"
+                " backup cannot be restored. Raise wal_retain_bytes if this recurs"
             )
-        _say(missing)
-        archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
-        usable = [each for each in archive.backups if each.raft_index >= oldest - 1]
-        if usable:
-            backup = await asyncio.to_thread(load, self._location, usable[0].name)
+            self._note_gap(piece.cluster_id, piece.last + 1, oldest - 1, reason)
         else:
-            backup = await self._back_up()
-        self._piece = await asyncio.to_thread(_after_backup, self._location, backup)
-        self._target = None
-        _say(f"continuing from the backup at index {backup.index}")
+            _say(missing)
+        archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
+        usable = [each.name for each in archive.backups if each.raft_index >= oldest - 1]
+        after = await asyncio.to_thread(_after_first_readable, self._location, usable)
+        if after is None:
+            after = await asyncio.to_thread(_after_backup, self._location, await self._back_up())
+        self._piece, self._target = after, None
+        _say(f"continuing from the backup at index {after.last}")
+
+    def _note_gap(self, cluster_id: str, first: int, last: int, reason: str) -> None:
+        if self._known_gap != (cluster_id, first):
+            self._known_gap, self._gap = (cluster_id, first), (first, last)
+            _say(f"gap in the archive: {reason}")
 
     async def _back_up(self) -> Backup:
         async with self._backup_lock:
@@ -263,7 +268,7 @@ class Archiver:
 
 
 def _after_archive(location: BackupLocation, cluster_id: str) -> ArchivePiece | None:
-    """Return an empty piece that follows the last readable one; None if there is no backup."""
+    """Return an empty piece that follows the last readable one; None if a backup is needed."""
     archive = Archive(location, cluster_id)
     if not archive.backups:
         return None
@@ -273,7 +278,16 @@ def _after_archive(location: BackupLocation, cluster_id: str) -> ArchivePiece | 
         if archive.backups[0].raft_index <= file.last <= end:
             with suppress(BadBackup):
                 return archive.read(file).successor()
-    return _after_backup(location, load(location, newest.name))
+    return _after_first_readable(location, [newest.name])
+
+
+def _after_first_readable(location: BackupLocation, backups: list[str]) -> ArchivePiece | None:
+    for name in backups:
+        try:
+            return _after_backup(location, load(location, name))
+        except BadBackup as error:
+            _say(f"skipping a backup: {error}")
+    return None
 
 
 def _after_backup(location: BackupLocation, backup: Backup) -> ArchivePiece:
