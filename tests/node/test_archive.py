@@ -366,6 +366,24 @@ async def test_gap_is_reported_once_while_its_backup_fails(
     assert len([each async for each in site.client.read_iter("_backups.gaps")]) == 1
 
 
+async def test_running_archiver_reports_a_lost_piece_and_takes_a_backup(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(following, "EXPIRY_S", 0.02)
+    async with site.following():
+        lost = await site.produce("a")
+        await site.produce("b")
+        (file,) = (each for each in site.archive().pieces if each.first <= lost.index <= each.last)
+        site.location.remove(file.name)
+        async with asyncio.timeout(20):
+            while (await site.client.cluster()).archive_gap_at is None:
+                await asyncio.sleep(0.02)
+        await until(lambda: len(site.archive().backups) == 2)
+        await site.produce("c")
+    assert await site.count() == 3
+    assert len(site.archive().backups) == 2
+
+
 async def test_restarted_archiver_continues_the_archive_not_the_newest_backup(site: Site) -> None:
     async with site.following():
         await site.produce("a")

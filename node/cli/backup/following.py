@@ -255,14 +255,25 @@ class Archiver:
             await self._leave_leader()
 
     async def _expire(self) -> None:
-        """Remove old pieces. Only those before a backup can go, so take one if nobody else does."""
+        """Remove old pieces. Only those before a backup can go, so take one if nobody else does.
+
+        Also take one if a piece was lost, since no later piece can be restored without it.
+        """
         while (piece := self._piece) is None:
             await asyncio.sleep(POLL_S)
         archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
         before_ms = int((time.time() - self._keep_s) * 1000)
         if removed := await asyncio.to_thread(archive.expire, before_ms):
             _say(f"removed {removed} pieces from before {time_text(max(0, before_ms))}")
-        if all(each.timestamp <= before_ms for each in archive.backups):
+        # The listing may lack `piece` and its successors, which are being written.
+        lost = [
+            (first, last)
+            for first, last in archive.holes()
+            if archive.backups[-1].raft_index < last < piece.first
+        ]
+        if lost:
+            self._note_gap(piece.cluster_id, *lost[-1], archive.describe_hole(*lost[-1]))
+        if lost or all(each.timestamp <= before_ms for each in archive.backups):
             await self._back_up()
         await asyncio.sleep(min(EXPIRY_S, self._keep_s / 2))
 

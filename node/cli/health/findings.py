@@ -261,7 +261,7 @@ def _archive(info: ClusterInfo) -> Iterator[Finding]:
         reason = f"the archive was last up to date {about_duration(age_ms)} ago"
         yield Finding("archive_behind", reason, "archive")
     if info.archive_gap_at is not None and now_ms - info.archive_gap_at < ARCHIVE_GAP_MS:
-        reason = "the archive has a new gap: the nodes dropped entries before they were archived"
+        reason = "the archive has a new gap: some moments cannot be restored"
         yield Finding("archive_gap", reason, "archive")
 
 
