@@ -138,7 +138,7 @@ class Archiver:
                 raise Diverged(
                     f"entry {piece.last} of cluster {piece.cluster_id} differs from that at"
                     f" {self._location.url}: the nodes' data was copied or rolled back."
-                    " Archive this cluster to another location"
+                    " Move both the backups and the archive of this cluster to a new location"
                 )
             piece.entries += got.entries
             self._piece_bytes += sum(len(payload) + _ENTRY_OVERHEAD for _, payload in got.entries)
