@@ -255,3 +255,51 @@ async def test_interrupted_restore_resumes(
     assert (await backup("restore-stream", "orders"))["groups"][0]["offset"] == 4
     assert await client.committed_offset("billing", "orders") == 4
     assert (await client.stream("orders")).high_watermark == 5
+
+
+REFUSING = {
+    "size": ({"max.message.bytes": "6MiB"}, {"max.message.bytes": 100}, b"x" * (5 << 20)),
+    "no key": ({}, {"cleanup.policy": "compact", "retention.records": 0}, b"x"),
+}
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("case", REFUSING)
+async def test_records_that_the_later_settings_refuse_are_restored(
+    client: AsyncClient, backup, case: str, is_interrupted: bool
+) -> None:
+    first, later, value = REFUSING[case]
+    await client.create_stream("orders", first, partitions=2)
+    await client.produce("orders", "a", key="k")
+    await client.produce("orders@1", value)
+    config = (await client.alter_stream("orders", later)).config
+    await backup("create")
+    await client.delete_stream("orders")
+    if is_interrupted:  # after the last append
+        broken = mock.patch.object(stream_return, "Brought", side_effect=[None, OSError("broken")])
+        with broken, pytest.raises(AssertionError, match="broken"):
+            await backup("restore-stream", "orders")
+    assert (await backup("restore-stream", "orders"))["records"] == 2
+    assert [each.value for each in await client.read("orders@1")] == [value]
+    assert (await client.stream("orders")).config == config
+
+    altered = (await client.alter_stream("orders", {"cleanup.policy": "delete", **first})).config
+    await backup("restore-stream", "orders")
+    assert (await client.stream("orders")).config == altered
+
+
+async def test_groups_on_a_matching_pattern_are_named(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    receipt = await client.produce("orders-1", [*"abc"], create=True)
+    for group, position in (("billing", "@orders-*"), ("shipping", "@parcels-*")):
+        await client.commit_offset(group, position, receipt.index)
+    await backup("create")
+    await client.delete_stream("orders-1")
+    assert (await backup("restore-stream", "orders-1", "--as", "old"))["pattern_groups"] == []
+    words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders-1", "--json")
+    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    assert "warning: group billing reads orders-*" in done.stderr
+    assert "shipping" not in done.stderr
+    named = json.loads(done.stdout)["pattern_groups"]
+    assert named == [{"group": "billing", "stream": "@orders-*"}]

@@ -23,12 +23,16 @@ from cute_logger.client import (
 )
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.common.headers import from_stored
+from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.parts import size_of
-from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
+from cute_logger.storage.batches.record import StoredRecord, row_size
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.segments.store import parse_all
 
+from ...stream_settings import whole_stream_config
 from ..output import ByteBar
 from .catalog import Backup, State, digest, with_links_resolved
 from .location import BackupLocation
@@ -39,6 +43,13 @@ BATCH_BYTES = 1 << 20
 HOLDER = "cute backup restore-stream"
 """The leases' member name, constant so that a repeated command takes over the old leases."""
 LEASE_S = 300.0
+_UNCOMPACTED: dict[str, int | str] = {
+    policy.POLICY: "delete",
+    **dict.fromkeys(policy.RETENTION, 2**53 - 1),
+}
+"""Settings that accept records without a key, and remove nothing. Unlike -1, these limits show a
+repeated command that the settings are not an operator's."""
+_HEADER_FRAMING_BYTES = 10
 
 
 class NotBrought(StorageError):
@@ -119,6 +130,8 @@ class StreamReturn:
         self._below = below
         self._renewing = asyncio.Lock()
         """The lock for renewing or ending a lease: one that was ended must not come back."""
+        self._relaxed: dict[str, int | str] = {}
+        """The settings that the records seen so far need, where the backup's would refuse them."""
 
     async def bring(self, partitions: Mapping[str, str]) -> list[Brought]:
         """Fill streams that have passed `check_free`: empty ones, or those an earlier run began.
@@ -138,7 +151,7 @@ class StreamReturn:
                     if await self._client.committed_offset(each.group, target) is None
                 ]
         wanted = [(each.group, new) for old, new in partitions.items() for each in left[old]]
-        async with self._held(wanted) as leases:
+        async with self._held(wanted) as leases, self._resetting(*next(iter(partitions.items()))):
             found = []
             for name, target in partitions.items():
                 count, moved = counts[name], list[GroupProgress]()
@@ -164,8 +177,41 @@ class StreamReturn:
         if not (await self._client.stream(target)).high_watermark:
             end = min(stream.next_offset, self._below.get(name, stream.next_offset))
             return 0 if end <= stream.log_start_offset else None
-        sizes = await asyncio.to_thread(lambda: [*map(len, batches(self._records(stream)))])
+
+        def size_of_noted(batch: Sequence[StoredRecord]) -> int:
+            self._note_needs(stream, batch)  # an interrupted run may have left settings relaxed
+            return len(batch)
+
+        sizes = await asyncio.to_thread(list, map(size_of_noted, batches(self._records(stream))))
         return sum(sizes) if await self._has_batch(name, target, sum(sizes[:-1])) else None
+
+    def _note_needs(self, stream: Stream, batch: Sequence[StoredRecord]) -> bool:
+        """Note the settings that `batch` needs; return whether the backup's would refuse it.
+
+        The settings may have changed since it was appended, and a limit on the size of a compressed
+        Kafka batch says nothing about its records.
+        """
+        sizes = [row_size((each.key, each.value, each.headers, None)) for each in batch]
+        is_large = max(sizes) > stream.record_bytes_max
+        if is_large:
+            # The limit on a request's body follows this setting, and includes the framing.
+            framing = 1024 + _HEADER_FRAMING_BYTES * max(len(each.headers) for each in batch)
+            needed = max(max(sizes) + framing, int(self._relaxed.get("max.message.bytes", 0)))
+            self._relaxed["max.message.bytes"] = min(needed, BATCH_BYTES_MAX)
+        lacks_key = policy.compacts(stream.config) and any(each.key is None for each in batch)
+        if lacks_key:
+            self._relaxed |= _UNCOMPACTED
+        return is_large or lacks_key
+
+    @asynccontextmanager
+    async def _resetting(self, name: str, target: str) -> AsyncIterator[None]:
+        """Set the relaxed settings back to the backup's after the block, unless it fails."""
+        yield
+        if self._relaxed:
+            there = (await self._client.stream(target)).config
+            if all(there.get(key) == value for key, value in self._relaxed.items()):
+                config = whole_stream_config(self._state.machine.streams[name].config)
+                await self._client.alter_stream(target, {key: config[key] for key in self._relaxed})
 
     async def _has_batch(self, name: str, target: str, offset: int) -> bool:
         try:
@@ -215,10 +261,15 @@ class StreamReturn:
     ) -> tuple[int, list[GroupProgress]]:
         """Append the records; return how many, and where the groups are among them."""
         offsets = _NewOffsets(offset for each in groups for offset in (each.offset, *each.open))
-        at, left = 0, batches(self._records(self._state.machine.streams[name]))
+        stream = self._state.machine.streams[name]
+        at, left = 0, batches(self._records(stream))
+        applied: dict[str, int | str] = {}
         while batch := await asyncio.to_thread(next, left, None):
             for number, record in enumerate(batch, at):
                 offsets.passes(record.offset, number)
+            if self._note_needs(stream, batch) and applied != self._relaxed:
+                applied = dict(self._relaxed)
+                await self._client.alter_stream(whole_of(target), applied)
             try:
                 await self._client.produce(
                     target,

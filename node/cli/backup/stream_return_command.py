@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cute_logger.replication.model.partitions import partition_name, partitions_of
+from cute_logger.replication.model.patterns import is_order, patterns_of
 
 from ..connect import connected, json_option, on_loop, server_option
 from ..output import byte_progress, print_json, print_table
@@ -55,8 +56,10 @@ async def restore_stream(
     """Restore a deleted STREAM from the newest backup at URL that contains it.
 
     Restores all partitions, settings and indexes; every group resumes from its position in the
-    backup. If the stream exists but was trimmed too far, --as restores the missing records under
-    another name. To resume an interrupted restore, run the same command again.
+    backup, except that groups on a pattern get the records again: a warning names them.
+
+    If the stream exists but was trimmed too far, --as restores the missing records under another
+    name. To resume an interrupted restore, run the same command again.
 
     If the backups contain several streams of that name, because it was deleted and recreated, they
     are listed and you must choose one with --until.
@@ -87,6 +90,14 @@ async def restore_stream(
                     await _create(client, state, names, target)
                     await returned.check_free(partitions)  # first: another stream gets no index
                     await _create_indexes(client, state, partitions)
+                    repeating = await _pattern_groups(client, [*partitions.values()])
+                    for group, position in repeating:  # now: they may be running
+                        click.echo(
+                            f"warning: group {group} reads {position[1:]} in the global order, so"
+                            f" it gets all restored records of {target} as new ones, even those"
+                            " that it has processed (docs/runbooks/wrong-deletion.md)",
+                            err=True,
+                        )
                     found = await returned.bring(partitions)
                 except LeaseLost as error:
                     reason = f"{error}: stop the consumers of {target}, then rerun this command"
@@ -97,7 +108,7 @@ async def restore_stream(
                         f" save the new ones with `cute export`, delete {target}, and restore with"
                         f" --until {time_text(backup.timestamp)} (docs/runbooks/wrong-deletion.md)"
                     ) from error
-        await _tell(client, backup, target, found, as_json=as_json)
+        await _tell(client, backup, target, found, repeating, as_json=as_json)
 
 
 async def _owner(client: AsyncClient, location: BackupLocation, wanted: str | None) -> str:
@@ -209,8 +220,24 @@ async def _create_indexes(client: AsyncClient, state: State, partitions: Mapping
             await client.create_index(new, name, index.on, kind=index.kind)
 
 
+async def _pattern_groups(client: AsyncClient, streams: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the groups and their positions in the global order that match any of `streams`."""
+    return [
+        (group.name, each.stream)
+        for group in await client.groups()
+        for each in group.streams
+        if is_order(each.stream) and any(map(patterns_of(each.stream[1:]).match, streams))
+    ]
+
+
 async def _tell(
-    client: AsyncClient, backup: Backup, target: str, found: Sequence[Brought], *, as_json: bool
+    client: AsyncClient,
+    backup: Backup,
+    target: str,
+    found: Sequence[Brought],
+    repeating: Sequence[tuple[str, str]],
+    *,
+    as_json: bool,
 ) -> None:
     """Print what was restored, and where the backup's groups are in the cluster."""
     count, time = sum(each.records for each in found), time_text(backup.timestamp)
@@ -228,7 +255,9 @@ async def _tell(
             one = placed.get((group, each.stream))
             offset, opened = (one.offset, one.open) if one else (each.offset, ())
             groups.append({"group": group, "stream": each.stream, "offset": offset, "open": opened})
-        print_json({"stream": target, "records": count, "backup": time, "groups": groups})
+        again = [{"group": group, "stream": position} for group, position in repeating]
+        facts = {"stream": target, "records": count, "backup": time, "groups": groups}
+        print_json(facts | {"pattern_groups": again})
         return
     is_repeat = count and not placed and all(each.was_there for each in found)
     ending = "already: nothing was changed" if is_repeat else "again"
