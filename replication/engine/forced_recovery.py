@@ -35,6 +35,7 @@ from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
 from ..state.sections import Snapshot
 from ..streams.inspection.survey import StreamExtent, Survey, extents, replay, survey
+from .job_delays import correct_delays, wall_time_of
 from .recovery import Recovered, open_folder
 
 EVENTS = "_recoveries"
@@ -120,12 +121,13 @@ def rebootstrap(
     kept_in: str,
     *,
     fences: bool = False,
+    state_ms: int | None = None,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Bootstrap a new cluster from the folder's applied state. Blocks; raises OSError.
 
     `kept_in`: where the old cluster's data can still be found. `fences`: the new cluster stops the
-    old one, if that is at feature level 6 or above.
+    old one, if that is at feature level 6 or above. `state_ms`: the state's wall time, if known.
     """
     machine, folder = recovered.machine, recovered.folder
     done = Recovery(
@@ -139,6 +141,9 @@ def rebootstrap(
         kept_in,
         fences and machine.feature_level >= levels.FENCING,
     )
+    write_applied(recovered)
+    state_ms = wall_time_of(machine) if state_ms is None else state_ms
+    correct_delays(machine, recovered.stream_files, state_ms, done.timestamp)
     _bootstrap(recovered, cluster, done)
     snapshot = Snapshot(machine)
     write_applied(recovered)

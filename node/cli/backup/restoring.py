@@ -15,6 +15,7 @@ from functools import partial
 
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import Recovery, rebootstrap
+from cute_logger.replication.engine.job_delays import wall_time_of
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
@@ -67,9 +68,13 @@ def build(
             checkpoint.save(files, building, state.sections)
         config = ReplicaConfig(id=node, data=building, raft_address=cluster[node], peers={})
         with closing(open_folder(config, files)) as recovered:
+            state_ms = wall_time_of(recovered.machine, backup.timestamp)
             if roll_forward is not None:
                 roll_forward.append_to(recovered)
-            done = rebootstrap(recovered, cluster, f"{location.url}/{backup.label}", files=files)
+            if isinstance(roll_forward, Replay):  # otherwise the jobs are still the backup's
+                state_ms = wall_time_of(recovered.machine, roll_forward.timestamp)
+            kept_in = f"{location.url}/{backup.label}"
+            done = rebootstrap(recovered, cluster, kept_in, state_ms=state_ms, files=files)
         for name in _PARTS:
             files.rename(f"{building}/{name}", f"{path}/{name}")
             files.sync_folder(path)

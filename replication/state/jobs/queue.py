@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from heapq import heapify, heappop, heappush
 from itertools import islice, takewhile
 from typing import NamedTuple
@@ -232,6 +232,12 @@ class JobQueue:
                 self._leased_count -= 1
                 own.append(offset)
         self._defer(free_at, own)
+
+    def reschedule(self, times: Mapping[int, int]) -> None:
+        """Set `free_at` of open jobs, by offset; for a recovery, never in apply."""
+        for offset, free_at in times.items():
+            self.open[offset] = msgspec.structs.replace(self.open[offset], free_at=free_at)
+        self._resort()
 
     def _remove(self, offset: int) -> None:
         """Close a job that is first of its key, and unblock the next one."""

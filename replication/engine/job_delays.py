@@ -1,0 +1,68 @@
+"""Correction of the jobs' delays in a cluster that is made from an old copy.
+
+Delays count in log time, which stopped when the copy was made. Log time itself must not jump, or
+retention would empty an old copy, so each waiting job gets a new time. Leases keep the time that
+they had left, since their holders may have renewed them after the copy.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from ...common.moments import due_header, due_ms
+from ...storage.errors import StorageError
+from ..state.jobs.queue import later
+from ..state.machine import StateMachine
+from ..streams.disk.stream_files import StreamFiles
+
+_READ_BYTES = 1 << 16
+
+
+def wall_time_of(machine: StateMachine, at_least_ms: int = 0) -> int:
+    """Return the wall time at which the state had its log time, in ms since the epoch.
+
+    It is derived from the newest append, so it is too early by any outage since then.
+    """
+    appends = (
+        (row.last_at, stream.last_timestamp)
+        for stream in machine.streams.values()
+        if (row := stream.segments.newest()) is not None and stream.last_timestamp is not None
+    )
+    log_ms, wall_ms = max(appends, default=(0, 0))
+    return max(at_least_ms, wall_ms + machine.log_time - log_ms)
+
+
+def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now_ms: int) -> None:
+    """Reschedule the waiting jobs of a state from wall time `state_ms` for wall time `now_ms`.
+
+    A job that was never handed out gets the time in its record. A retry has none, so its wait is
+    shortened by the state's age. `files` must have all applied batches. Blocks.
+    """
+    clock, age_ms = machine.groups.now(machine.log_time), max(0, now_ms - state_ms)
+    for group, stream, _, jobs in machine.groups.jobs.dump():
+        waiting = {at: job for at, job in jobs.items() if not job.lease and job.free_at > clock}
+        times = {at: max(clock, job.free_at - age_ms) for at, job in waiting.items()}
+        untried = [at for at, job in waiting.items() if not (job.attempts or job.member)]
+        for at, due in _due_times(files, machine.streams[stream].id, untried):
+            times[at] = later(clock, max(0, due - now_ms))
+        queue = machine.groups.jobs.find(group, stream)
+        if times and queue is not None:
+            queue.reschedule(times)
+
+
+def _due_times(
+    files: StreamFiles, stream_id: int, offsets: Sequence[int]
+) -> Iterator[tuple[int, int]]:
+    """Yield the ascending `offsets` with their due times, except for unreadable records."""
+    done = 0
+    while done < len(offsets):
+        first = done
+        with suppress(StorageError, OSError, ValueError):  # this must not fail a recovery
+            for batch in files.read(stream_id, offsets[first], _READ_BYTES):
+                start, done = done, bisect_left(offsets, batch.next_offset)
+                for record in batch.records_at(offsets[start:done]) if start < done else ():
+                    if (name := due_header(record.headers)) is not None:
+                        yield record.offset, due_ms(record.headers[name])
+        done = max(done, first + 1)
