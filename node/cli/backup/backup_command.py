@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shlex
 import signal
 import sys
 import time
@@ -377,7 +378,7 @@ def restore(
 
     Without one, --until restores the newest backup before that point, plus the next backup's
     records up to that point. Group offsets and settings come from the earlier backup, and anything
-    deleted or trimmed since then reappears.
+    deleted or trimmed since then reappears. A warning names what may be inconsistent.
     """
     from .restoring import build
 
@@ -410,8 +411,26 @@ def restore(
             roll_forward = PointInTimeRestore(location, backup, later, until)
         done = build(location, backup, data.rstrip("/"), node, addresses, bar, roll_forward)
     lacking = sorted(roll_forward.lacking) if roll_forward is not None else []
+    facts = asdict(done) | {"backup": _facts(backup), "lacking": lacking}
+    warnings = []
+    if roll_forward is not None and (warnings := roll_forward.differences.warnings()):
+        words = ["cute", "backup", "restore", location.url, "--data", data, "--id", node]
+        words += ["--cluster", cluster, "--cluster-id", owner, "--no-archive"]
+        command = shlex.join([*words, "--until", time_text(backup.timestamp)])
+        warnings += [
+            f"to restore the earlier backup alone, which is consistent, empty {data} and run:"
+        ]
+        warnings += [
+            f"  {command}",
+            "with `cute backup follow`, any moment can be restored exactly",
+        ]
+        facts["differences"] = roll_forward.differences._asdict() | {
+            "may_be_torn": roll_forward.differences.may_be_torn,
+            "command": command,
+        }
     if as_json:
-        print_json(asdict(done) | {"backup": _facts(backup), "lacking": lacking})
+        print_json(facts)
+        _warn(warnings)
         return
     print(f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}")
     print(f"to {os.path.abspath(data)}")
@@ -422,6 +441,14 @@ def restore(
     for name in lacking:
         print(f"{name} may end earlier: deleted, trimmed or compacted before that backup")
     print_recovery(done, others)
+    _warn(warnings)
+
+
+def _warn(lines: list[str]) -> None:
+    """Write to stderr, after everything that was printed so far."""
+    sys.stdout.flush()
+    for line in lines:
+        click.echo(line, err=True)
 
 
 def _plan(

@@ -3,12 +3,12 @@
 The records of all Raft entries up to the restore point are appended to the earlier backup's state.
 Everything else stays as in that backup: group offsets, settings, and data deleted or trimmed since.
 If the next backup lacks a stream's records (trimmed, compacted, or the stream deleted), the stream
-ends there and is reported.
+ends there and is reported. So transactions may be torn: `Differences` says where.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from cute_logger.replication import levels
@@ -87,6 +87,56 @@ def around(
     raise BadBackup(f"{location.url} has no backup from before {point}")
 
 
+class Differences(NamedTuple):
+    """Sorted names of the things in which a roll-forward may differ from the cluster at its point.
+
+    Backups do not tell whether a change between them came before the point or after it.
+    """
+
+    extended_streams: list[str]
+    """Streams that got records from the later backup."""
+    incomplete_streams: list[str]
+    """Streams that may lack records."""
+    groups: list[str]
+    """Groups whose offsets or jobs changed between the backups."""
+    missing_streams: list[str]
+    """Streams that only the later backup has, without a record before the point."""
+    missing_indexes: list[str]
+    """Indexes that were created or redefined between the backups, as `STREAM/INDEX`."""
+    altered_streams: list[str]
+    """Streams whose settings changed between the backups."""
+
+    @property
+    def may_be_torn(self) -> bool:
+        return bool(self.extended_streams and (self.incomplete_streams or self.groups))
+
+    def warnings(self) -> list[str]:
+        """Return the lines that describe them; none if the result is known to be consistent."""
+
+        def listed(*rows: tuple[str, list[str]]) -> list[str]:
+            return [f"  {what}: {', '.join(names)}" for what, names in rows if names]
+
+        lines = []
+        if self.may_be_torn:
+            lines += [
+                "warning: transactions may be torn, since only some of their parts are restored"
+            ]
+            lines += listed(
+                ("streams with records from after the backup", self.extended_streams),
+                ("streams that may lack records", self.incomplete_streams),
+                ("groups that are back at the backup, and may repeat work", self.groups),
+            )
+        if changes := listed(
+            ("streams left out, which had no records yet", self.missing_streams),
+            ("indexes left out", self.missing_indexes),
+            ("streams whose settings may be those of another time", self.altered_streams),
+        ):
+            lines += [
+                "warning: these changed between the backups, perhaps before the restore point"
+            ]
+        return lines + changes
+
+
 class PointInTimeRestore:
     """Rolls a restored backup forward to a restore point, using the next backup's records.
 
@@ -100,6 +150,8 @@ class PointInTimeRestore:
     ) -> None:
         self.lacking: set[str] = set()
         """Names of the streams that may end too early."""
+        self.differences = Differences([], [], [], [], [], [])
+        """The comparison with the later backup, once `append_to` has returned."""
         self._location = location
         self._backup = backup
         self._later = later
@@ -139,6 +191,8 @@ class PointInTimeRestore:
 
     def _end(self) -> int | None:
         """Return the Raft index of the first excluded entry; None if all are included."""
+        if self._point == RestorePoint(self._backup.timestamp):
+            return self._backup.index + 1  # not even the appends that were in flight
         return min(
             (
                 batch.index
@@ -164,6 +218,7 @@ class PointInTimeRestore:
         """First unwanted offset by stream number."""
         last = (machine.applied_index, machine.applied_term)
         rechained: set[int] = set()
+        extended: set[str] = set()
         for number, batch, is_linked in self._batches():
             if end is not None and batch.index >= end:
                 unwanted.setdefault(number, batch.base_offset)
@@ -183,6 +238,7 @@ class PointInTimeRestore:
             command = _append(batch, stream.name, key)
             machine.batch_number = batch.number
             appended = machine.write(stream, command, batch.index, batch.term)
+            extended.add(stream.name)
             if key is not None:
                 stream.keys.remember(key, appended, machine.log_time)
             last = max(last, (batch.index, batch.term))
@@ -193,6 +249,39 @@ class PointInTimeRestore:
             reached = machine.streams[name].next_offset if number in ids else 0
             if reached < unwanted.get(number, self._then.streams[name].next_offset):
                 self.lacking.add(name)
+        self.differences = self._compare(machine, extended, end)
+
+    def _compare(self, machine: StateMachine, extended: set[str], end: int | None) -> Differences:
+        """Compare the rolled-forward state with the later backup's."""
+        if self._point == RestorePoint(self._backup.timestamp):
+            return self.differences  # the earlier backup alone
+        ours, theirs = machine.streams, self._then.streams
+        # Neither backup has a stream that was created and deleted between them.
+        deleted = self._then.removals.deletions_after(self._backup.index)
+        incomplete = self.lacking | {
+            each.name for each in deleted if end is None or each.since < end
+        }
+        before, after = _progress_in(machine), _progress_in(self._then)
+        both = [(ours[name], theirs[name]) for name in ours.keys() & theirs.keys()]
+        altered = {
+            new.name
+            for old, new in both
+            if old.config != new.config
+            or (new.name not in self._backup.streams and new.first_config not in (None, new.config))
+        }
+        return Differences(
+            _of_users(extended),
+            _of_users(incomplete),
+            sorted({key[0] for key in before | after if before.get(key) != after.get(key)}),
+            _of_users(theirs.keys() - ours.keys() - incomplete),
+            sorted(
+                f"{name}/{index}"
+                for name, stream in theirs.items()
+                for index, definition in stream.indexes.items()
+                if name not in ours or ours[name].indexes.get(index) != definition
+            ),
+            _of_users(map(whole_of, altered)),
+        )
 
     def _create(self, machine: StateMachine, name: str, batch: Batch) -> None:
         """Create a stream that is newer than the backup, with all partitions it has in the next.
@@ -215,6 +304,22 @@ class PointInTimeRestore:
         ):  # Kafka's consumers know the records by these epochs
             for each in new:
                 machine.streams[each].epochs = Epochs(then[each].epochs.forks)
+
+
+def _of_users(streams: Iterable[str]) -> list[str]:
+    """Return the sorted names, without system streams: they take part in no transaction."""
+    return sorted({name for name in streams if not name.startswith("_")})
+
+
+def _progress_in(machine: StateMachine) -> dict[tuple[str, str], object]:
+    """Return a value by group and stream that changes when records are committed or jobs done."""
+    groups = machine.groups
+    jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
+    return {
+        (group, stream): (position.offset, position.metadata, jobs.get((group, stream)))
+        for group, stream, position in groups.position_table.rows()
+        if position.offset is not None
+    }
 
 
 def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
