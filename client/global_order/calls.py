@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
@@ -14,7 +14,7 @@ from ..api.groups import GroupCalls
 from ..api.reads import PAGE_BYTES
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
 from ..consumer.consumer import Consumer, Start, starts_at_end
-from ..errors import CuteError, Refused, SessionLost
+from ..errors import CuteError, InvalidRequest, Refused, SessionLost
 from ..iterators import ResumablePages, each_record
 from ..models.groups import Lease
 from ..models.log import LogPage, log_page_from
@@ -114,8 +114,8 @@ class LogCalls(GroupCalls):
         from being used on a restored cluster.
 
         Raises Gap if records in the range were removed; with `on_gap` "skip", pages report them in
-        `gaps` instead. Raises SessionLost if the log never reached `after`, or the cluster is not
-        `cluster`.
+        `gaps` instead. Raises SessionLost if the log never reached `after`, if the cluster is not
+        `cluster`, or if a cursor lies beyond what a restored cluster has of the old one.
         """
         if limit is not None:
             page_records = min(page_records, checked_count("limit", limit, least=1))
@@ -246,12 +246,35 @@ class LogCalls(GroupCalls):
         )
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
+        try:
+            return await self._request_log_page(options, timeout)
+        except SessionLost as lost:
+            if options.cursor_term is None or options.cluster == self._caller.session.cluster:
+                raise
+            # This cluster may have been restored from the cursor's, with everything up to it.
+            origin = {"cluster": options.cluster, "term": options.cursor_term}
+            try:
+                return await self._request_log_page(replace(options, cluster=None), timeout, origin)
+            except InvalidRequest as refusal:
+                if refusal.facts.get("field") in origin:  # an older node, or a malformed cursor
+                    raise lost from None
+                raise
+
+    async def _request_log_page(
+        self,
+        options: LogOptions,
+        timeout: float | None,
+        origin: Mapping[str, int | str | None] | None = None,
+    ) -> LogPage:
         session, wait_s = self._caller.session, options.wait_ms / 1000
         attempts = self._attempts(timeout, wait_s)
         attempts.cluster = options.cluster
         decode = partial(log_page_from, is_down=options.order == "desc")
         seen = session.index if session.index > options.after else None
-        query, accept = options.query() | {"min_index": seen}, {"Accept": wire.LOG}
+        query, accept = (
+            {**options.query(), "min_index": seen, **(origin or {})},
+            {"Accept": wire.LOG},
+        )
         call = Call("GET", wire.path_of("v1", "log"), query, accept, wait_s=wait_s)
         try:
             page = await self._caller.call(call, attempts, decode)
@@ -259,14 +282,17 @@ class LogCalls(GroupCalls):
             if seen is None or "log_end" not in lost.facts:
                 raise
             session.reset(lost.detail)  # retry, checking only `after`
-            return await self._log_page(options, timeout)
+            return await self._request_log_page(options, timeout, origin)
         except Refused as refusal:
             if refusal.code == "not_found":
                 refusal.add_note("This node runs an older version that does not support /v1/log.")
             raise
         session.see(page.index)
-        began = page.index if options.is_first else options.began
-        gaps = [gap for gap in page.gaps if gap.at > options.began]
+        began = options.began
+        if page._shared_index is not None:  # later indexes stand for other removals here
+            began = min(began, page._shared_index)
+        gaps = [gap for gap in page.gaps if gap.at > began]
+        began = page.index if options.is_first else began
         return replace(page, gaps=gaps, cluster=session.cluster, began=began)
 
 

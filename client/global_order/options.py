@@ -16,7 +16,9 @@ from ..protocol.wire import quoted
 
 _LAST_MS = 253_402_300_799_999
 """The latest time that a datetime can represent."""
-_CURSOR = re.compile(r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9.]*)/(.*))?")
+_CURSOR = re.compile(
+    r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9]+(?:\.[0-9]+){3})?(?:\.([0-9]{1,19}))?/(.*))?"
+)
 """A `LogPage.cursor`, or a bare Raft index that was stored as text."""
 
 Streams: TypeAlias = str | Sequence[str]
@@ -45,6 +47,8 @@ class LogOptions:
     cluster: str | None = None
     began: int = 0
     """The index up to which removals are not gaps, as in `LogPage`."""
+    cursor_term: int | None = None
+    """The term in a stored cursor, 0 if it has none. None unless `cluster` comes from a cursor."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -78,13 +82,14 @@ class LogOptions:
             return replace(self, after=after)
         if not (found := _CURSOR.fullmatch(after)):
             raise ValueError(f"after: expected a Raft index or a page's cursor, got {after!r}")
-        index, began, within, cluster = found.groups()
+        index, began, within, term, cluster = found.groups()
         return replace(
             self,
             after=int(index),
             began=int(began or 0),
             within=self.within or within or None,
             cluster=self.cluster or cluster or None,
+            cursor_term=int(term or 0) if cluster and not self.cluster else None,
         )
 
     @property

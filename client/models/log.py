@@ -60,15 +60,22 @@ class LogPage:
     """
     _batches: list[tuple[int, str]] = field(default_factory=list, repr=False, compare=False)
     """For each record the number of its batch within its entry, and its stream's id."""
+    _term: int = field(default=0, repr=False, compare=False)
+    """Raft term of the last entry that the responding node had applied; 0 from an older node."""
+    _shared_index: int | None = field(default=None, repr=False, compare=False)
+    """The last Raft index shared with the cluster of the cursor, if that was another one."""
 
     @property
     def cursor(self) -> str:
         """The position after this page. Pass it as `after` to resume an ascending read.
 
         Store it together with the results of processing the page. It encodes `next`, `began`,
-        `within` and `cluster`.
+        `within` and `cluster`. A restored or recovered cluster accepts it if it has everything up
+        to this position.
         """
-        return f"{self.next}/{self.began}/{self.within or ''}/{self.cluster or ''}"
+        # The term goes where the client of 0.3.0 accepts it.
+        within = (self.within or "") + (f".{self._term}" if self._term else "")
+        return f"{self.next}/{self.began}/{within}/{self.cluster or ''}"
 
     @property
     def place(self) -> str:
@@ -106,6 +113,8 @@ class _Response(msgspec.Struct):
     index: int
     lag_ms: int
     within: str | None = None
+    applied_term: int = 0
+    shared_index: int | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(_Response)
@@ -148,4 +157,6 @@ def log_page_from(body: Any, *, is_down: bool) -> LogPage:
         answer.lag_ms,
         answer.within,
         _batches=batches,
+        _term=answer.applied_term,
+        _shared_index=answer.shared_index,
     )

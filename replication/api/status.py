@@ -91,6 +91,10 @@ class Status:
         return self._core.applied_index()
 
     @property
+    def applied_term(self) -> int:
+        return self._engine.machine.applied_term
+
+    @property
     def lag_ms(self) -> int:
         """Milliseconds since this node last heard from the leader; 0 on the leader."""
         return lag_ms(self._core)

@@ -77,6 +77,18 @@ class Recovery:
     """Folder inside the data folder with the old checkpoint and log, or the backup's address."""
     fences: bool = False
     """True if nodes of the old cluster stop when they meet the new one."""
+    shared_index: int = 0
+    """Raft index up to which no record of the copied log is missing."""
+    committed_index: int = 0
+    """Raft index up to which that log is known to be committed; 0 in records of 0.3.0 and older."""
+
+    def shared_until(self, term: int | None) -> int:
+        """Return the last Raft index shared with an old node that had applied up to `term`.
+
+        The leader of a later term may have replaced the entries that were not committed.
+        """
+        is_same_log = term is not None and term <= self.last_term
+        return self.shared_index if is_same_log else self.committed_index
 
 
 def force(
@@ -111,8 +123,11 @@ def force(
             raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
         kept_in = f"replaced-{old_id}"
         _keep_copy(files, recovered.folder.path, kept_in)
+        committed = recovered.machine.applied_index
         apply_all(recovered)
-        return rebootstrap(recovered, cluster, kept_in, fences=not is_rehearsal, files=files)
+        return rebootstrap(
+            recovered, cluster, kept_in, fences=not is_rehearsal, committed=committed, files=files
+        )
 
 
 def rebootstrap(
@@ -122,14 +137,18 @@ def rebootstrap(
     *,
     fences: bool = False,
     state_ms: int | None = None,
+    shared: int | None = None,
+    committed: int | None = None,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Bootstrap a new cluster from the folder's applied state. Blocks; raises OSError.
 
     `kept_in`: where the old cluster's data can still be found. `fences`: the new cluster stops the
     old one, if that is at feature level 6 or above. `state_ms`: the state's wall time, if known.
+    `shared` and `committed` are the Raft indexes in `Recovery`, if below the applied one.
     """
     machine, folder = recovered.machine, recovered.folder
+    shared = machine.applied_index if shared is None else shared
     done = Recovery(
         folder.node_id,
         machine.cluster_id,
@@ -140,6 +159,8 @@ def rebootstrap(
         time.time_ns() // 1_000_000,
         kept_in,
         fences and machine.feature_level >= levels.FENCING,
+        shared,
+        shared if committed is None else committed,
     )
     write_applied(recovered)
     state_ms = wall_time_of(machine) if state_ms is None else state_ms

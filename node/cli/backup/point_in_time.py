@@ -162,6 +162,11 @@ class PointInTimeRestore:
         parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
         self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
 
+    @property
+    def is_partial(self) -> bool:
+        """True if records from before the last appended one may be missing."""
+        return bool(self.lacking or self.differences.incomplete_streams)
+
     def _has_appends(self, piece: Piece) -> bool:
         """Return whether the piece is not staged and its segment lacks no record."""
         if piece.stream not in self._names:

@@ -73,8 +73,12 @@ def build(
                 roll_forward.append_to(recovered)
             if isinstance(roll_forward, Replay):  # otherwise the jobs are still the backup's
                 state_ms = wall_time_of(recovered.machine, roll_forward.timestamp)
+            is_partial = isinstance(roll_forward, PointInTimeRestore) and roll_forward.is_partial
+            shared = backup.index if is_partial else None
             kept_in = f"{location.url}/{backup.label}"
-            done = rebootstrap(recovered, cluster, kept_in, state_ms=state_ms, files=files)
+            done = rebootstrap(
+                recovered, cluster, kept_in, state_ms=state_ms, shared=shared, files=files
+            )
         for name in _PARTS:
             files.rename(f"{building}/{name}", f"{path}/{name}")
             files.sync_folder(path)

@@ -20,7 +20,8 @@ from ..names import checked_patterns
 from ..problems import invalid
 from ..queries import Count, LevelQuery
 
-_WITHIN: Final = re.compile(r"[0-9]{1,19}(?:\.[0-9]{1,19}){3}", re.ASCII)
+_WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
+"""The Python client of 0.3.0 passes on the term that follows `within` in a newer one's cursor."""
 _VALUE: Final = re.compile(r",((?:\\[\\,]|[^,])*)", re.DOTALL)
 _ESCAPED: Final = re.compile(r"\\([\\,])")
 
@@ -62,6 +63,13 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     allows a page to end there, which happens only in an entry of more than 32 MiB."""
     min_index: Count = 0
     """Wait until this node has applied this Raft index, as `after` does in other reads."""
+    cluster: Annotated[str, Meta(min_length=1, max_length=64)] | UnsetType = UNSET
+    """Id of the cluster that `after` and `within` come from. If this cluster was restored
+    or recovered from it, the read is served only if both share these entries. Otherwise it fails
+    with `session_lost`."""
+    term: Count = 0
+    """With `cluster`, the `applied_term` of the page that `after` comes from. Without it, entries
+    after a recovered node's last checkpoint do not count as shared."""
 
     def __post_init__(self) -> None:
         checked_patterns("streams", self.streams.replace(", ", ","))
@@ -88,7 +96,8 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
 
     @property
     def position_within(self) -> GlobalPosition | None:
-        return GlobalPosition(*map(int, self.within.split("."))) if self.within else None
+        found = _WITHIN.fullmatch(self.within) if self.within else None
+        return GlobalPosition(*map(int, found[1].split("."))) if found and found[1] else None
 
     def filter(self) -> Callable[[StoredRecord], bool] | None:
         """Return the test of key, headers and times; None if every record passes."""

@@ -8,17 +8,17 @@ import json
 import shutil
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, SessionLost
 from cute_logger.testing.cluster import ProcessCluster
 from support.archives import following, until_archived
 from support.command import cute
 
 from ..compare import compare, compare_all
-from ..model import Content, Model, Partition, require
+from ..model import Content, Model, Partition, expect, require
 from ..run import DEADLINE_S, SETTINGS, Run, observer, operation
 from .appends import fill_segments
 from .streams import delete, trim
@@ -44,6 +44,7 @@ async def restore(run: Run) -> None:
     """Replace the cluster by one that is restored from a new backup, and compare all its nodes."""
     location = _location(run)
     await run.end_observers()
+    cursor = await _cursor_at_end(run)
     await backup(run)
     await run.cute("backup", "verify", location)
     await run.leave()
@@ -52,6 +53,17 @@ async def restore(run: Run) -> None:
     await run.cute("backup", "restore", location, *data, *_as_member(cluster, node))
     await run.enter(cluster)
     await compare_all(run)
+    await _check_resumes(run, cursor)
+
+
+async def _cursor_at_end(run: Run) -> str:
+    index = await run.applied_index()
+    return (await run.log.read_log_page("*", index, until=index)).cursor
+
+
+async def _check_resumes(run: Run, cursor: str) -> None:
+    """Check that the previous cluster's cursor is accepted, and that nothing is read again."""
+    expect("records after a shared cursor", await run.log.read_log("*", cursor, on_gap="skip"), [])
 
 
 @observer
@@ -106,12 +118,16 @@ async def restore_to_moment(run: Run) -> None:
         run.counts["moments in a gap"] += 1
         return
     require(done.code == 0, f"cute backup restore exited with {done.code}: {done.stderr}")
+    later = await _cursor_at_end(run)
     require("archive" in json.loads(done.stdout), "the restore did not use the archive")
     past.cluster.start()
     try:
         await past.leader()
         async with AsyncClient(past.cluster.urls, timeout=DEADLINE_S / 2) as past.log:
             await compare(past, "n1")
+            with suppress(SessionLost):
+                await past.log.read_log_page("*", later)
+                require(False, f"the restored moment accepted the later cursor {later}")
     finally:
         past.cluster.kill()
     run.counts["moments restored"] += 1
@@ -123,6 +139,7 @@ async def force_recovery(run: Run) -> None:
     old, node = run.cluster, run.node()
     await run.end_observers()
     cluster_id = (await run.log.cluster()).cluster_id
+    cursor = await _cursor_at_end(run)
     caught_up = {"after": await run.applied_index()}
     async with run.http.get(f"{old.url(node)}/v1/streams", params=caught_up) as response:
         response.raise_for_status()
@@ -131,6 +148,7 @@ async def force_recovery(run: Run) -> None:
     data = shutil.move(old.data_of(node), cluster.data_of(node))
     await run.cute("recover", "force", data, "--confirm", cluster_id, *_as_member(cluster, node))
     await run.enter(cluster)
+    await _check_resumes(run, cursor)
 
 
 @operation(weight=0.3)

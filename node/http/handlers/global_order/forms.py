@@ -86,6 +86,10 @@ class LogPage(msgspec.Struct, Generic[R]):
     index: int
     term: int
     lag_ms: int
+    applied_term: int
+    """Raft term of the last entry that this node has applied; the `term` of a later read."""
+    shared_index: int | UnsetType = UNSET
+    """The last Raft index that this cluster shares with `cluster`, if that is another one."""
 
 
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:

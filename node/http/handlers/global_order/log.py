@@ -26,6 +26,7 @@ from cute_logger.node.requests.reads.log_pages import (
     streams_of,
 )
 from cute_logger.node.requests.reads.log_query import LogQuery
+from cute_logger.node.requests.reads.shared_log import check_shared
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
 
@@ -50,6 +51,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
         request.caller.check("read", stream=name)
     if media_type is not None:
         query = resumed(request, query)
+    shared = None if query.cluster is UNSET else await check_shared(context.live_replica(), query)
     await _catch_up(request, query)
     await context.time_slices.take(request.slot.share, PAGE_US)
     wanted = await range_of(context, request.caller, query)
@@ -59,6 +61,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     page = await _page_or_wait(request, query, wanted, as_bodies)
     try:
         described = _describe(request, page, wanted)
+        described.shared_index = UNSET if shared is None else shared
         check_lag(query, described.lag_ms)
         # Delivered here, so that its bytes count against the budget until they are sent.
         if as_bodies:
@@ -131,6 +134,7 @@ def _describe(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPa
         index=page.applied_index,
         term=status.term,
         lag_ms=status.lag_ms,
+        applied_term=status.applied_term,
     )
 
 
