@@ -147,6 +147,9 @@ def commands() -> str:
         "`cute COMMAND --help` prints the same text. Exit codes: 0 for success, 1 if refused or"
         " failed, 2 for invalid usage, 3 if the outcome is unknown, 4 if no node is reachable."
         " See also the formats of [times, durations and sizes](times.md).",
+        "## Common options",
+        "Each command below lists those that it takes.",
+        _table(("option", "meaning"), _common_options()),
         *_commands(cute, click.Context(cute, info_name="cute")),
     )
 
@@ -203,6 +206,17 @@ def declared_metrics() -> Iterator[tuple[str, str, tuple[str, ...], str]]:
             yield name + suffix, kind, labels, text
 
 
+def _common_options() -> list[tuple[str, str]]:
+    """Return the rows that most commands share, as `cute doctor` has them."""
+    command = cute.get_command(click.Context(cute), "doctor")
+    assert command is not None
+    return [
+        (_flags(each), each.help or "")
+        for each in command.params
+        if _is_shown(each) and each.opts[0] in ("--server", "--token-file", "--ca", "--json")
+    ]
+
+
 def _commands(command: click.Command, context: click.Context) -> Iterator[str]:
     """Describe a command, then its subcommands."""
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
@@ -214,8 +228,11 @@ def _commands(command: click.Command, context: click.Context) -> Iterator[str]:
     yield f"## {context.command_path}"
     yield f"    {usage}"
     yield from _paragraphs(command.help or "")
-    if options:
-        yield _table(("option", "meaning"), options)
+    common = _common_options()
+    if own := [row for row in options if row not in common]:
+        yield _table(("option", "meaning"), own)
+    if shared := [row[0].split()[0] for row in options if row in common]:
+        yield f"[Common options](#common-options): {', '.join(shared)}."
     if command.name == "node":
         yield "The other options are the [node settings](node-settings.md)."
     yield from _paragraphs(command.epilog or "")

@@ -71,6 +71,11 @@ INTERNAL: Final[Mapping[type, set[str]]] = {
     testing.CuteCluster: {"clear"},
 }
 """Methods without an underscore that are meant for the package's own use, and are left out."""
+BLOCKING: Final[Mapping[type, type]] = {
+    client.SyncConsumer: client.Consumer,
+    client.SyncWorker: client.Worker,
+}
+"""Blocking wrappers, with the class that documents the methods which they share."""
 _GLUE: Final = "\0"
 
 
@@ -100,7 +105,11 @@ def _describe(kind: type) -> Iterator[str]:
         yield f"#### {name}"
         if not isinstance(member, property):
             yield _signature(name, member)
-        yield from paragraphs(member)
+        twin = getattr(BLOCKING.get(kind), name, None)
+        if twin is not None and inspect.getdoc(twin) == inspect.getdoc(member):
+            yield f"See [`{BLOCKING[kind].__name__}`](#{BLOCKING[kind].__name__.lower()})."
+        else:
+            yield from paragraphs(member)
 
 
 def _notes(kind: type) -> Mapping[str, str]:
