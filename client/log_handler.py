@@ -39,8 +39,8 @@ class LogHandler(logging.Handler):
     """A `logging` handler that sends to a stream, without ever blocking the application.
 
     A record's value is the formatted text; its headers are `level` and `logger`. A record is lost
-    if it finds no room in `buffer_bytes`, waits for an hour, or is refused. The reason goes to
-    stderr, once a minute at most, and the count to the stream, as soon as it accepts records again.
+    if it finds no room in `buffer_bytes`, waits for an hour, or is refused. The reason is printed
+    on stderr, at most once a minute. The count is appended once the stream accepts records again.
     When the program ends, buffered records are sent for 10 s at most.
     """
 

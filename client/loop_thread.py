@@ -140,7 +140,7 @@ class _Call(concurrent.futures.Future[T]):
 
 
 class _Runner:
-    """The state of a `LoopThread` that its thread refers to.
+    """The part of a `LoopThread`'s state that the background thread references.
 
     The child of a fork has no such thread, but keeps what the thread refers to in memory: closing
     the loop there would remove its sockets from the parent's selector too.

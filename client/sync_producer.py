@@ -153,7 +153,7 @@ class SyncProducer:
         *,
         json: Iterable[object] | UnsetType = UNSET,
     ) -> SentFuture[list[int]]:
-        """Accept many records and return one future of all their offsets; wait for room as `send`.
+        """Accept many records and return one future of their offsets; wait if the buffer is full.
 
         `json` takes the place of `values`: each of its items is encoded as one record.
 

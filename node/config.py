@@ -288,7 +288,7 @@ class NodeConfig:
         10_000,
         duration(100, 3_600_000),
         "A leader whose clock differs from the majority's by more than this uses the majority's"
-        " time for timestamps, and removes nothing by age.",
+        " time for timestamps, and pauses retention by age.",
         replica="clock_offset_max_s",
     )
     retention_period: int = _setting(

@@ -18,7 +18,7 @@ _WRAPPED: Final = re.compile(rb"""(["']).*\1|\w*token=[^=].*""", re.IGNORECASE)
 
 
 def read_secret(path: str) -> str:
-    """Return the secret, the first one of two. Raises ValueError as `read_secrets` does."""
+    """Return the file's first secret. Raises ValueError as `read_secrets` does."""
     return read_secrets(path)[0]
 
 

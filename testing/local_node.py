@@ -92,7 +92,7 @@ class LocalNode:
         self._change()
 
     def shift_clock(self, seconds: float) -> None:
-        """Set the node's wall clock so many seconds ahead of the true time."""
+        """Set the node's wall clock `seconds` ahead of the true time."""
         self._clock_shift_ns = int(seconds * 1e9)
         self._change()
 

@@ -98,7 +98,7 @@ class Calls:
     def _freshness(
         self, consistency: str = "local", max_lag_ms: int | None = None, after: int | None = None
     ) -> dict[str, int | str | bytes | None]:
-        """Return the query parameters that say how up to date a node must be to answer a read.
+        """Return the query parameters that say how up to date a node must be to serve a read.
 
         `after` is a session token, by default this client's own.
         """

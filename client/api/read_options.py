@@ -118,7 +118,10 @@ class ReadOptions:
 
 
 def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
-    """Return a time in ms, so that "-10m" is the same for all pages. TypeError, ValueError."""
+    """Return a time in ms, so that "-10m" is the same for all pages.
+
+    Raises TypeError, ValueError.
+    """
     if moment is None:
         return None
     ms = moment_ms(name, moment, parse_position)

@@ -178,7 +178,7 @@ class BatchingProducer:
         *,
         json: Iterable[object] | UnsetType = UNSET,
     ) -> asyncio.Future[list[int]]:
-        """Accept many records and return one future of all their offsets; wait for room as `send`.
+        """Accept many records and return one future of their offsets; wait if the buffer is full.
 
         `json` takes the place of `values`: each of its items is encoded as one record.
 

@@ -150,7 +150,7 @@ def record_from(shape: Mapping[str, Any]) -> Record:
 
 
 def bytes_from(shape: Mapping[str, Any], name: str) -> bytes | None:
-    """Return the key or value `name` of a record's JSON or msgpack shape."""
+    """Return the field `name` (key or value) of a decoded JSON or msgpack record, as bytes."""
     value = shape.get(name)
     if type(value) is bytes:
         return value

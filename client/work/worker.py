@@ -78,7 +78,7 @@ class Worker:
         self._first_failed: int | None = None
         """Lowest offset of a job that has failed in this worker."""
         self._cancelled: deque[tuple[Job, BaseException, float]] = deque()
-        """Cancelled jobs, each with its error and time. They have failed if the worker goes on."""
+        """Cancelled jobs, each with its error and time. They fail if the worker continues."""
         self._last: Job | None = None
         """The job that a loop took last."""
         self._passed: tuple[Job, float] | None = None

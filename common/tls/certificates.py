@@ -69,7 +69,7 @@ class Contexts:
 
 
 class Certificates:
-    """A node's TLS files and their contexts. Read `current` anew for each connection.
+    """A node's TLS files and their contexts. Read `current` again for each connection.
 
     `current` is replaced only by files that pass a test handshake and name this node. A valid
     certificate is never replaced by one that is expired or not yet valid.

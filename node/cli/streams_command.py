@@ -217,7 +217,7 @@ def _with_unit(name: str, value: object) -> object:
 
 
 def _setting(text: str) -> tuple[str, int | str | bool]:
-    """Return name and value of `k=v`; whole numbers, true and false are sent as such."""
+    """Parse `k=v` into a name and a value; integers, true and false are converted."""
     name, equals, value = text.partition("=")
     if not equals or not name:
         raise click.UsageError(f"--config: expected K=V, got {text!r}")

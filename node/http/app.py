@@ -32,7 +32,7 @@ from .routes import PAGES, ROUTES, Route
 logger = logging.getLogger(__name__)
 
 _PROBES: Final = ("/livez", "/readyz", "/metrics")
-"""Paths that are answered even while the node stops."""
+"""Paths that are served even while the node stops."""
 _CLOSE_S: Final = 1.0
 """Grace period for in-flight requests when the server closes."""
 

@@ -79,7 +79,7 @@ async def read_body(request: Request) -> bytes:
 
 
 def forget_body(request: Request) -> None:
-    """Free an answered request's body; aiohttp keeps the request until the next one comes."""
+    """Free a completed request's body; aiohttp keeps the request until the next one comes."""
     request.body = None
     request.context.bodies.give_back(request.body_bytes_taken)
 

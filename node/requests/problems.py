@@ -294,7 +294,7 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     reason: str | None = None
     """One word that says why the node cannot serve the request."""
     setting: str | None = None
-    """The setting of the node that would allow it."""
+    """The node setting to change so that the request is allowed."""
     stream: str | None = None
     """The requested stream."""
     stream_id: str | None = None

@@ -112,7 +112,10 @@ class Groups:
         return with_lag(found, self._reads.order.last_index) if is_order(stream.name) else found
 
     def position(self, group: str, stream: str) -> GroupPosition:
-        """Return a position, with `offset` None before a commit. UnknownStream, UnknownGroup."""
+        """Return a position, with `offset` None before a commit.
+
+        Raises UnknownStream, UnknownGroup.
+        """
         self._reads.check_synced()
         found = self._machine.positioned(stream) or self._reads.find(stream)
         table = self._machine.groups
@@ -146,7 +149,7 @@ class Groups:
     async def acquire_lease(
         self, group: str, stream: str, member: str, ttl_ms: int, *, timeout_s: float
     ) -> LeaseGrant:
-        """Take or renew the lease on a group's position. UnknownStream, LeaseLost."""
+        """Take or renew the lease on a group's position. Raises UnknownStream, LeaseLost."""
         if is_order(stream):
             check_order_level(self._machine)
         command = AcquireLease(group, stream, member, ttl_ms, self._writes.wall_ms())
@@ -155,7 +158,7 @@ class Groups:
     async def release_lease(
         self, group: str, stream: str, *, lease: int | None, member: str | None, timeout_s: float
     ) -> None:
-        """End the lease that has this number, or this member. UnknownStream, LeaseLost."""
+        """End the lease that has this number, or this member. Raises UnknownStream, LeaseLost."""
         command = ReleaseLease(group, stream, lease, member, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)
 

@@ -249,7 +249,7 @@ class Indexes:
         return KeyRead(result, page.records, page.size, next_offset)
 
     async def skip_absent(self, stream: str, key: bytes, offset: int) -> int:
-        """Return the first offset from `offset` on that may have the key. UnknownStream."""
+        """Return the first offset from `offset` on that may have the key. Raises UnknownStream."""
         return await self._reads.searches.skip_absent(self._reads.find(stream), key, offset)
 
     async def skip_absent_down(

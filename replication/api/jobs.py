@@ -86,7 +86,10 @@ class Jobs:
     # ---- on any node
 
     def open(self, group: str, stream: str, first: int, count: int) -> list[JobInfo]:
-        """Return up to `count` open jobs from offset `first` on. UnknownStream, UnknownGroup."""
+        """Return up to `count` open jobs from offset `first` on.
+
+        Raises UnknownStream, UnknownGroup.
+        """
         self._reads.find(stream)
         groups = self._machine.groups
         if group not in groups:

@@ -48,7 +48,7 @@ class OpenTransactions:
 
     @property
     def are_kept(self) -> bool:
-        """True once all members of the cluster support these commands."""
+        """True once the feature level allows replicating open Kafka transactions."""
         return self._machine.feature_level >= levels.KAFKA_TRANSACTIONS
 
     def is_lost(self, producer: tuple[int, int]) -> bool:

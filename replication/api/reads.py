@@ -86,7 +86,7 @@ class Reads(BatchReads):
         return describe(self.find(name, stream_id))
 
     def stream_config(self, name: str) -> StreamConfig:
-        """Return a stream's settings without a copy, for frequent callers. UnknownStream."""
+        """Return a stream's settings without a copy, for frequent callers. Raises UnknownStream."""
         return self.find(name).config
 
     def name_of(self, stream_id: int) -> str | None:
@@ -311,7 +311,10 @@ class Reads(BatchReads):
         return offset, found
 
     async def barrier(self, *, timeout_s: float) -> int:
-        """Wait until reads here show every write acknowledged so far. NoLeader, NotCaughtUp."""
+        """Wait until reads here show every write acknowledged so far.
+
+        Raises NoLeader, NotCaughtUp.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         try:

@@ -179,13 +179,14 @@ class Writes:
     async def alter_stream(
         self, name: str, changes: StreamConfig, *, timeout_s: float
     ) -> StreamInfo:
-        """Change some of a stream's settings, from the next append on. UnknownStream."""
+        """Change some of a stream's settings, from the next append on. Raises UnknownStream."""
         command = AlterStream(name, dict(changes), self.wall_ms())
         return cast("StreamInfo", await self.call(command, timeout_s))
 
     async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
-        """Remove the records below `before`, permanently; return the log start offset, which may
-        have been above it already. UnknownStream, BeyondHighWatermark.
+        """Permanently remove the records below `before`; return the new log start offset.
+
+        That offset may exceed `before`. Raises UnknownStream, BeyondHighWatermark.
         """
         return cast("int", await self.call(TrimStream(name, before, self.wall_ms()), timeout_s))
 

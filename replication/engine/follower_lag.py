@@ -100,7 +100,7 @@ class FollowerLag:
         return bisect_right(self._marks, index, key=attrgetter("first_index"))
 
     def _backdate(self, reported: Mark) -> None:
-        """Adopt a leader's mark, if this node has none for that entry or saw the entry late."""
+        """Adopt the leader's commit time for an entry, if this node has none or a later one."""
         count = self._marks_until(reported.first_index)
         if not count or self._marks[count - 1].at > reported.at + LATE_S:
             earlier = (mark._replace(at=min(mark.at, reported.at)) for mark in self._marks[:count])

@@ -130,7 +130,7 @@ class LogWriter:
         self._marked_lsn = self._wal.lsn
 
     def load(self) -> None:
-        """Load entries that left memory, for a lagging follower or for apply after a start."""
+        """Reload evicted entries from the WAL, for a lagging follower or to apply at startup."""
         wanted, self._journal.wanted = self._journal.wanted, set()
         for start in wanted - self._loading:
             if start <= self._journal.base_index:

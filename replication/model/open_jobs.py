@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class JobCounts:
-    """Counts of a group's open jobs: records that workers have reached and not done."""
+    """Counts of a group's open jobs: records that workers have reached but not finished."""
 
     free: int
     """Jobs that are due and that no worker holds."""
@@ -21,7 +21,7 @@ class JobCounts:
 
 @dataclass(frozen=True, slots=True)
 class JobInfo:
-    """An open job: a record that workers have reached and not done."""
+    """An open job: a record that workers have reached but not finished."""
 
     offset: int
     state: str

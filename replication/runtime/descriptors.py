@@ -55,7 +55,7 @@ def descriptor_shares(limit: int | None = None) -> DescriptorShares:
 
 
 def limit_for(connections: int) -> int:
-    """Return a limit of open files, a multiple of 1,024, that allows so many connections."""
+    """Return a limit of open files, a multiple of 1,024, that allows this many connections."""
     limit = 1024
     while descriptor_shares(limit).connections < connections:
         limit += 1024

@@ -60,7 +60,7 @@ class Merge:
         self.made: Made | None = None
         """The result, once everything is written and durable."""
         self.records_before = 0
-        """The number of the run's records read so far."""
+        """Number of input records read so far."""
         self._log = log
         self._keeps_positions = keeps_positions
         self._cursor = VerifyCursor(run.base_offset, swaps=log.swaps)

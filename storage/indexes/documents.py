@@ -58,7 +58,10 @@ def scan(data: bytes, parts: Sequence[str]) -> Any:
 
 
 def spelled_elements(data: bytes) -> list[bytes]:
-    """Return a JSON array's strings, and its other scalars as they are spelled. ValueError."""
+    """Return a JSON array's strings, and its other scalars as they are spelled.
+
+    Raises ValueError.
+    """
     found = _Spelled(data, ["*"]).document()
     if not isinstance(found, list):
         raise ValueError("expected a JSON array")

@@ -22,7 +22,7 @@ class ReadOnlyFile(OsFile):
     """A file of which the disk may have lost blocks."""
 
     def read_at(self, position: int, length: int) -> bytes:
-        """Read with zeros for the blocks that the disk cannot read, so that a scan can go on."""
+        """Read with zeros for the blocks that the disk cannot read, so that a scan can continue."""
         length = max(0, min(length, self.size() - position))
         return read_around_bad_blocks(super().read_at, position, length)
 

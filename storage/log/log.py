@@ -295,7 +295,7 @@ class Log:
             segment.check(position, length)
 
     def distrust(self, offset: int, reason: str) -> DamagedBatch:
-        """Return the DamagedBatch for a readable batch at `offset` that is not the right one.
+        """Return a DamagedBatch error for the batch at `offset`: it is readable, but incorrect.
 
         Raises DamagedBatch if there is damage before it, OffsetOutOfRange.
         """

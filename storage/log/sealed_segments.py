@@ -25,7 +25,7 @@ class SealedSegment(NamedTuple):
     """The size of its store, in bytes."""
     generation: int = 0
     seam: Compacted | None = None
-    """The digests of a compacted segment; None for another, or if no checkpoint kept them."""
+    """Hash chain digests; None if the segment is not compacted, or no checkpoint stored them."""
 
     @property
     def name(self) -> SegmentName:

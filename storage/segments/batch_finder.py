@@ -93,7 +93,10 @@ class BatchFinder:
         return following.position - hint.position
 
     def walk(self, start: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
-        """Walk from `start` until `is_reached`, or to the end. Raises DamagedBatch."""
+        """Scan batches from `start` until `is_reached` is true, or to the end.
+
+        Raises DamagedBatch.
+        """
         walk = Walk(self._base_offset, start, self._interval_bytes)
         try:
             walk.run_until(self._store, is_reached, self.stride(start))

@@ -77,7 +77,7 @@ class TimeIndex:
         return len(self._before)
 
     def add(self, relative_offset: int, position: int, max_timestamp: int) -> None:
-        """Record a batch; in the order of their positions."""
+        """Add a batch to the index. Batches must be added in file order."""
         last = unpack_entry(self._entries[-1]).position if self._entries else 0
         if position - last >= self._interval_bytes:
             self._before.append(self.max_timestamp)

@@ -39,7 +39,7 @@ COPIERS = 6
 BYTES_PER_S = 112 << 20
 """Rate limit of the copy, since the cluster has other work."""
 PACE_SLACK_S = 0.05
-"""Lateness that pacing makes up for, since timers fire late."""
+"""Longest delay that the rate limiter compensates for, since timers fire late."""
 SMALL_BYTES = 1 << 20
 """Size below which a piece is sent again together with what follows, once that is as large. A
 segment that grows slowly would otherwise become thousands of files."""
@@ -220,10 +220,10 @@ Usable = Mapping[tuple[int, SegmentName, int], tuple[Piece, str]]
 
 
 def _usable(location: BackupLocation, cluster_id: str) -> Usable:
-    """Return the longest reusable piece at each position, with its file's name.
+    """Return the longest stored piece that can be reused at each position, with its file name.
 
-    Reusable are those of the newest backup and of a recently interrupted one; others may be removed
-    at any time.
+    Only pieces of the newest backup or a recently interrupted one qualify; others may be removed at
+    any time.
     """
     newest = set[str]()
     for name in reversed(names_in(location, cluster_id)):

@@ -126,7 +126,7 @@ class _Load:
         self._count(1, since, time.monotonic() - since)
 
     def _count(self, records: int, at: float, latency_s: float) -> None:
-        """Count records; they are measured if the time `at` lies in the window."""
+        """Add records to the total, and to the results if `at` is in the measurement window."""
         self._share.total += records
         if self._window.has(at):
             self._share.records += records

@@ -66,7 +66,7 @@ _HANDLERS: Final[Mapping[str, Callable[[Call], Awaitable[Outcome]]]] = {
     "ConsumerGroupHeartbeat": consumer_group_heartbeat,
 }
 _FOR_STRANGERS: Final = ("SaslHandshake", "ApiVersions", "SaslAuthenticate")
-"""Requests that are answered before the client has authenticated."""
+"""Requests that are served before the client has authenticated."""
 _ON_LEADER: Final = (
     "CreateTopics",
     "DeleteTopics",

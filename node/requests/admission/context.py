@@ -105,7 +105,7 @@ class Context:
         self.retrying = asyncio.Lock()
         """The lock that lets open reads retry one at a time while the response budget is full."""
         self.in_flight = 0
-        """Count of requests being answered, waiting reads included."""
+        """Number of requests in flight, including waiting reads."""
         self._idle: asyncio.Future[None] | None = None
         """The future that `wait_idle` awaits."""
         self.unpacking = asyncio.Semaphore(1)

@@ -69,7 +69,7 @@ class Piece(NamedTuple):
     records: list[StoredRecord]
     """In the order of their offsets; empty if `body` has them."""
     body: Buffer | None = None
-    """The unpacked body of a batch that is wanted whole, for a reader that decodes it."""
+    """The unpacked body of a batch that is read in full, for a reader that decodes it."""
 
 
 @dataclass(slots=True)
@@ -90,7 +90,7 @@ class LogPage:
     """True if the page ends before its range does, as far as that is applied."""
     gaps: list[LogGap] = field(default_factory=list)
     held_bytes: int = 0
-    """Bytes of the node's answer budget that the page holds."""
+    """Bytes of the node's response budget that the page holds."""
     scanned_bytes: int = 0
     """Unpacked bytes of the batches that were scanned."""
 

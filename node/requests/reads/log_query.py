@@ -100,7 +100,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         return GlobalPosition(*map(int, found[1].split("."))) if found and found[1] else None
 
     def filter(self) -> Callable[[StoredRecord], bool] | None:
-        """Return the test of key, headers and times; None if every record passes."""
+        """Return a predicate for the key, header and time filters; None if there are none."""
         if self.key is self.from_time is self.to_time is UNSET and not self.headers:
             return None
         since = self.from_time if isinstance(self.from_time, int) else -inf

@@ -63,7 +63,7 @@ class Page:
     next_offset: int
     """The offset of the next read: the end of what was scanned."""
     held_bytes: int
-    """Bytes of the node's answer budget held for the batches and their records."""
+    """Bytes of the node's response budget held for the batches and their records."""
     scanned_bytes: int = 0
     """Unpacked bytes of the batches that were scanned."""
     batches: list[Batch] = field(default_factory=list)
@@ -362,7 +362,7 @@ def take_records(
 
 
 def _is_few(query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Return whether so little of the batch is wanted that decoding only that is cheaper."""
+    """Return whether so little of the batch is needed that decoding only that is cheaper."""
     if not query.key is query.from_time is query.to_time is UNSET:
         return False
     return _FEW * query.limit <= batch.count or _FEW * query.max_bytes <= len(body)

@@ -84,7 +84,7 @@ def _check_count(batch: Batch, body: Buffer) -> None:
 
 
 def _of_bare_records(body: Buffer, count: int) -> _Found | None:
-    """Check, the fast way, records that have only a value, or only a key and a value.
+    """Validate records that have only a value, or only a key and a value (fast path).
 
     Returns None if there are other records, or if the body is longer than it has to be.
     """

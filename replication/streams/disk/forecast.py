@@ -35,7 +35,7 @@ class Forecast:
         self._ends: list[tuple[float, float]] = []
 
     def see(self, free_bytes: int) -> None:
-        """Note the free bytes, once an hour."""
+        """Sample the free disk space and update the forecast, at most once an hour."""
         if clock.now() < self._check_at:
             return
         self._check_at = clock.now() + HOUR_S

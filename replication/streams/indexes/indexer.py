@@ -56,7 +56,7 @@ REST_LIVE: Final = 1.0
 PENDING_BYTES_MAX: Final = 64 << 20
 """Memory of all trees' uncommitted entries, beyond which the largest share is committed."""
 RETRY_S: Final = 1.0
-"""Pause of a secondary index after its first error."""
+"""Delay before the first retry after building a secondary index fails."""
 RETRY_S_MAX: Final = 600.0
 REBUILD_CHECK_S: Final = 1.0
 """Time between two checks of whether a tree is due for a rebuild."""

@@ -60,7 +60,7 @@ class _InRange:
 
     def __init__(self, terms: Terms) -> None:
         self.firsts: dict[int, bytes] = {}
-        """The encoded value at which the search first finds each accepted record, by offset."""
+        """Each matching record's first match in search order, as an encoded value, by offset."""
         self.sources = (terms.source,)
         self.values_seen = 0
         self._terms = terms

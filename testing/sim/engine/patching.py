@@ -42,7 +42,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
     (machine_module, "SEGMENT_BYTES_MAX", 600),
 ]
-"""Constants of the product, made so small that a few records reach them."""
+"""Production limits, lowered so that a few records reach them."""
 PAGE_FAULT_SHARE = 0.01
 """The chance that the page fault count changes, which moves look-ups to a worker thread."""
 

@@ -130,7 +130,7 @@ class WeakSet(weakref.WeakSet[Any]):
 
 
 def _build_numbered(body: Any, name: str, /, *bases: Any, **options: Any) -> Any:
-    """Carry out a `class` statement; a class that begins a hierarchy derives from `Numbered`.
+    """Replace `__build_class__`: add `Numbered` as a base of classes that have no other base.
 
     A `__hash__` in the class itself would keep `dataclass` from adding its own.
     """

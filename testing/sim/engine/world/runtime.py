@@ -98,7 +98,7 @@ class SimRuntime:
     def run_quickly(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
-        """Run the job now, or later as `run` does; always later if a stop in mid-write is due."""
+        """Run the job now, or later as `run` does; always later if a process crash is scheduled."""
         is_quick = not self.disk_slow_s and self._disk.stop_after is None
         if self._threads[thread] or not is_quick or self._rng.random() >= QUICK_SHARE:
             self.run(thread, job, done)
