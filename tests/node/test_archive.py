@@ -240,6 +240,23 @@ async def test_retention_after_the_last_change_is_not_replayed_up_to_a_time(site
     assert await site.count() == 0
 
 
+async def test_restore_that_ends_at_an_entry_of_a_wrong_clock_warns(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clocks = site.node.replica.backups._engine.clocks
+    async with site.following():
+        await site.produce("a")
+        before, own_ms = await moment(), clocks._own_ms
+        with monkeypatch.context() as wrong:
+            wrong.setattr(clocks, "_own_ms", lambda: own_ms() + 86_400_000)
+            await site.produce("b")
+        corrected = await site.produce("c")
+        after = await moment()
+        await site.produce("d")
+    assert "clock" not in await site.restore(f"--until={before}")
+    assert f"--until-index {corrected.index} " in await site.restore(f"--until={after}")
+
+
 async def test_entry_of_a_newer_feature_level_is_reported(site: Site) -> None:
     async with site.following():
         await site.produce("a")

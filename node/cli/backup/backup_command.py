@@ -467,6 +467,8 @@ def _print_replay(
     backup, is_at_end = replay.backup, replay.is_at_end
     for hole in replay.holes if is_at_end else ():
         click.echo(f"cute: {hole}", err=True)
+    if replay.clock_warning is not None:
+        click.echo(f"cute: {replay.clock_warning}", err=True)
     if as_json:
         archive = {"timestamp": replay.timestamp, "is_at_end": is_at_end}
         archive["complete_until"] = replay.range.last_timestamp

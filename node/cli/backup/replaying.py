@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from itertools import zip_longest
 
 from msgspec.structs import replace
@@ -33,7 +34,10 @@ from cute_logger.storage.wal.wal import Entry
 
 from ..output import ByteBar
 from .archive import Archive, BackupFile
-from .catalog import BadBackup, State, load, state_of
+from .catalog import BadBackup, State, load, state_of, time_text
+
+_STEP_BACK_MS = 60_000
+"""Decrease of the entries' wall times beyond which the cause is a clock, not a slow request."""
 
 
 class Replay:
@@ -65,6 +69,8 @@ class Replay:
             if first > self.range.last_index
         ]
         """Descriptions of missing pieces that hide later ones."""
+        self.clock_warning: str | None = None
+        """Set by `append_to` if entries after the last applied one claim to precede `until_ms`."""
 
     def append_to(self, recovered: Recovered) -> None:
         """Apply the entries. Blocks; raises BadBackup, StorageError, OSError."""
@@ -97,6 +103,7 @@ class Replay:
         for entry in self._archive.entries(self.backup.index, term, self._bar):
             timestamp = wall_time(entry)
             if timestamp is not None and self._until_ms is not None and timestamp > self._until_ms:
+                self._check_clock(entry.index, timestamp, self._until_ms)
                 return
             held.append(entry)
             if timestamp is not None or self._until_ms is None:
@@ -105,6 +112,21 @@ class Replay:
                 held.clear()
             if entry.index == self._last_index:
                 return
+
+    def _check_clock(self, index: int, timestamp: int, until_ms: int) -> None:
+        """Warn if the clock was set back after entry `index`, so that `until_ms` occurs again."""
+        chain = self._archive.chain(index)
+        at = max((n for n, each in enumerate(chain) if each.complete_until <= until_ms), default=0)
+        limit_ms = min(until_ms, timestamp - _STEP_BACK_MS)
+        for file in chain[max(0, at - 1) : at + 2]:
+            with suppress(BadBackup):  # the restore does not need this piece
+                for entry in self._archive.read(file).numbered():
+                    if entry.index > index and (wall_time(entry) or timestamp) <= limit_ms:
+                        self.clock_warning = (
+                            f"the cluster's clock was set back: the restore ends before index"
+                            f" {index}, of {time_text(timestamp)}, but later entries have earlier"
+                            f" times. --until-index {entry.index} includes them"
+                        )
 
 
 def wall_time(entry: Entry) -> int | None:
