@@ -180,6 +180,24 @@ async def test_log_tail_that_skips_nothing_yields_no_empty_page(
         assert values_of([await waiting]) == [b"later"]
 
 
+async def test_quiet_log_tail_advances_past_forgotten_deletions(
+    log: AsyncClient, monkeypatch
+) -> None:
+    monkeypatch.setattr(calls, "PROGRESS_S", 0)
+    monkeypatch.setattr(calls, "POLL_MS", 1)
+    monkeypatch.setattr("cute_logger.replication.state.global_order.removals.DELETIONS_MAX", 1)
+    async with aclosing(log.tail_log_pages("s")) as pages:
+        await anext(pages)
+        waiting = asyncio.ensure_future(anext(pages))
+        for name in "ab":
+            await log.produce(name, "x", create=True)
+            await log.delete_stream(name)
+            await asyncio.wait([waiting], timeout=0.1)
+        cursor = (await waiting).cursor
+    await log.produce("s", "later")
+    assert values_of(await log.read_log("s", after=cursor)) == [b"later"]
+
+
 async def test_searches_raise_for_bad_arguments_when_iterated(log: AsyncClient) -> None:
     for pages in (
         log.search_pages("s", "keys", eq="k", order="up"),
