@@ -24,7 +24,7 @@ def to_json(value: object) -> bytes:
     try:
         data = _encoder.encode(value)
         if b"null" in data:  # msgspec also writes null for NaN and the infinities
-            _check_finite(msgspec.to_builtins(value, str_keys=True, enc_hook=_simplified))
+            _check_finite(msgspec.to_builtins(value, enc_hook=_simplified))
     except TypeError as error:
         raise TypeError(f"json: {error}") from error
     except RecursionError:
@@ -36,6 +36,11 @@ def to_json(value: object) -> bytes:
 
 def _simplified(value: Any) -> object:
     """Return a value that msgspec cannot encode as one that it can."""
+    # msgspec encodes these itself, except as the keys of a dict.
+    if value is None or isinstance(value, bool):
+        return json.dumps(value)
+    if isinstance(value, tuple):
+        raise TypeError(f"cannot encode a dict key of type {type(value).__name__}")
     if is_pydantic(type(value)):
         from pydantic_core import to_jsonable_python
 

@@ -202,3 +202,10 @@ Order = dataclasses.make_dataclass("Order", [("count", int)])
 assert Record.with_json([Order(2)]).json(list[Order]) == [Order(2)]
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_dict_keys_are_written_as_the_standard_library_writes_them() -> None:
+    record = Record.with_json({True: 1, False: None, None: 2, 3: 4})
+    assert record.value == b'{"true":1,"false":null,"null":2,"3":4}'
+    with pytest.raises(TypeError, match="cannot encode a dict key"):
+        Record.with_json({(1, 2): 3})
