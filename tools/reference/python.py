@@ -99,17 +99,22 @@ def _describe(kind: type) -> Iterator[str]:
         types = {name: note for base in kind.__mro__[::-1] for name, note in _notes(base).items()}
         rows = (f"| `{name}` | {_cell(types[name])} | {texts.get(name, '')} |" for name in fields)
         yield "\n".join(("| field | type | |", "| --- | --- | --- |", *rows))
+    twin = BLOCKING.get(kind)
+    shared = [
+        name
+        for name, member in _public(kind)
+        if twin and inspect.getdoc(getattr(twin, name, None)) == inspect.getdoc(member)
+    ]
+    if twin and shared:
+        names = ", ".join(f"`{name}`" for name in shared)
+        yield f"Methods as in [`{twin.__name__}`](#{twin.__name__.lower()}), but blocking: {names}."
     for name, member in _public(kind):
-        if name in fields or name in INTERNAL.get(kind, ()):
+        if name in fields or name in INTERNAL.get(kind, ()) or name in shared:
             continue
         yield f"#### {name}"
         if not isinstance(member, property):
             yield _signature(name, member)
-        twin = getattr(BLOCKING.get(kind), name, None)
-        if twin is not None and inspect.getdoc(twin) == inspect.getdoc(member):
-            yield f"See [`{BLOCKING[kind].__name__}`](#{BLOCKING[kind].__name__.lower()})."
-        else:
-            yield from paragraphs(member)
+        yield from paragraphs(member)
 
 
 def _notes(kind: type) -> Mapping[str, str]:
