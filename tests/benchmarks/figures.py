@@ -137,7 +137,7 @@ def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]
     """Return the compared loads, each with its rows and how to get their figures."""
 
     def case(kind: Kind, value_bytes: int, **settings: Any) -> Case:
-        return Case(kind, value_bytes, seconds=seconds, warm_up_s=seconds / 4, **settings)
+        return Case(kind, value_bytes, **{"seconds": seconds, "warm_up_s": seconds / 4} | settings)
 
     def rate(measured: Measured) -> float:
         return measured.outcome.records_per_s
@@ -149,7 +149,7 @@ def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]
     for name, size in SIZES.items():
         stored = case(Kind.CATCH_UP, size, records=min(READ_RECORDS_MAX, READ_BYTES // size))
         cases[stored] = {f"read stored {name} records, records/s": rate}
-    cases[case(Kind.ONE_IN_FLIGHT, 1000, producers=64)] = {
+    cases[case(Kind.ONE_IN_FLIGHT, 1000, producers=64, warm_up_s=seconds)] = {
         "64 writers, each with one 1 KB append in flight, appends/s": rate
     }
     cases[case(Kind.ONE_IN_FLIGHT, 1000)] = {

@@ -1,0 +1,29 @@
+"""The page of figures, and the command that writes it."""
+
+from __future__ import annotations
+
+import re
+
+from benchmarks.figures import HEADLINE_GAP, HEADLINE_RATE, ROOT, shown, with_blocks, with_headline
+
+
+def test_figure_is_a_rounded_median_and_left_out_when_noisy() -> None:
+    assert shown([471_234, 9_000, 480_000, 466_000, 475_000]) == "470,000"
+    assert shown([0.0853]) == "0.085"
+    assert shown([1, 1, 2, 5, 9]) == "–"
+
+
+def test_run_replaces_only_the_marked_blocks() -> None:
+    page = "a\n<!-- one -->\nold\n<!-- end -->\nb\n<!-- two -->\n<!-- end -->\n"
+    assert with_blocks(page, {"one": "1\n", "two": "2\n"}) == (
+        "a\n<!-- one -->\n\n1\n\n<!-- end -->\nb\n<!-- two -->\n\n2\n\n<!-- end -->\n"
+    )
+
+
+def test_readme_repeats_the_headline_figures_of_the_page() -> None:
+    page, readme = (ROOT / "docs/figures.md").read_text(), (ROOT / "README.md").read_text()
+    rate, gap = (
+        re.findall(rf"\| {re.escape(row)} \| (\S+) ", page)[0]
+        for row in (HEADLINE_RATE, HEADLINE_GAP)
+    )
+    assert with_headline(readme, rate, gap) == readme
