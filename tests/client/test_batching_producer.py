@@ -175,7 +175,7 @@ async def test_an_expired_producer_is_replaced_and_nothing_is_lost(node: Scripte
 async def test_closing_the_client_leaves_the_outcome_of_the_rest_unknown(
     node: ScriptedNode,
 ) -> None:
-    node.plays = [Plays.after(asyncio.Event())]
+    node.plays = 10 * [Plays.after(asyncio.Event())]  # a busy machine makes the client retry
     async with AsyncClient([node.url]) as log:
         producer = log.producer("s", linger_ms=0)
         future = await producer.send(b"a")

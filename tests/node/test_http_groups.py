@@ -105,14 +105,15 @@ async def test_offset_is_deleted_with_its_stream(orders) -> None:
 
 async def test_a_lease_fences_older_holders(orders) -> None:
     await commit(orders, 1)
-    first = await orders.call("POST", LEASE, status=200, json={"member": "m1", "ttl_ms": 150})
-    assert (first["expires_in_ms"], first["offset"]) == (150, 1)
+    first = await orders.call("POST", LEASE, status=200, json={"member": "m1", "ttl_ms": 60_000})
+    assert (first["expires_in_ms"], first["offset"]) == (60_000, 1)
     problem = await orders.refused("POST", LEASE, "lease_lost", json={"member": "m2"})
     assert problem["member"] == "m1"
-    assert 0 < problem["expires_in_ms"] <= 150
+    assert 0 < problem["expires_in_ms"] <= 60_000
     await orders.refused("PUT", OFFSET, "lease_lost", json={"offset": 2})
     await commit(orders, 2, first["lease"])
 
+    await orders.call("POST", LEASE, status=200, json={"member": "m1", "ttl_ms": 150})
     second = await take_over(orders, "m2")
     assert second["lease"] > first["lease"]
     assert (second["offset"], second["expires_in_ms"]) == (2, 30_000)

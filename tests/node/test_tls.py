@@ -64,7 +64,7 @@ async def why_unreachable(log: AsyncClient) -> str:
     for timeout in (1, 4, 16):
         with pytest.raises(ClusterUnreachable) as refused:
             await log.produce("orders", b"x", timeout=timeout)
-        if "tried" in refused.value.facts:
+        if "tried" in refused.value.facts and "timed out" not in str(refused.value):
             break
     return str(refused.value)
 

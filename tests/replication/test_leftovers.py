@@ -129,10 +129,13 @@ async def test_stray_file_among_the_streams_does_not_stop_the_node(
     cluster, copy = await recovered(make_cluster)
     await cluster.start()
     node = await cluster.leader()
-    stray = cluster.folder_of("n1") / "streams" / ".DS_Store"
+    streams = cluster.folder_of("n1") / "streams"
+    ignored, stray = streams / ".DS_Store", streams / "0000000999"  # named like a stream's folder
+    ignored.touch()
     stray.touch()
     node._engine.background.leftovers.poll(leftovers.clock.now() + 86_400, is_fetching=False)
     await until(lambda: node.failed.done() or findings_of(node), "the attempt")
     assert not node.failed.done()
     assert str(stray) in findings_of(node)[0]
+    assert ignored.exists()
     assert not copy.exists()

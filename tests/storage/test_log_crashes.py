@@ -235,6 +235,7 @@ class LogThatDies(RuleBasedStateMachine):
             with pytest.raises(Poisoned):
                 self.log.read(end, 1)
         self.model += new
+        self.disk.bytes_left = FAR
         self.log.close()
         self.recover(at_least=end)
 
