@@ -215,20 +215,23 @@ async def _failover(trial: Trial, times: int) -> Rounds:
         ):
             found = await fail_over(system, fault, times)
             trial.expect(not found.lost + found.doubled + found.failed, f"{row}: {found}")
-            table[row] = {OURS: found.gaps_s}
+            table[row] = _pauses(found.gaps_s)
     return table
+
+
+def _pauses(gaps_s: Sequence[float]) -> dict[str, list[float]]:
+    """Return the columns for failovers, whose pauses differ by design: timeouts are random."""
+    return {"median": [statistics.median(gaps_s)], "longest": [max(gaps_s)]}
 
 
 async def _features(trial: Trial, seconds: float, rounds: int) -> Rounds:
     table: Rounds = {}
     system = CuteSystem()
     async with started(system, trial.folder / "tail") as (admin, _):
-        for readers in (1, 100):
-            case = Case(Kind.TAIL, 100, rate=1000, readers=readers, seconds=seconds)
-            measured = [await run_case(system, admin, case) for _ in range(min(3, rounds))]
-            whom = "one subscriber" if readers == 1 else f"{readers} subscribers"
-            row = f"append to delivery at 1,000 records/s, {whom}, p50 ms"
-            table[row] = {OURS: [one.outcome.latency_ms["p50"] for one in measured]}
+        case = Case(Kind.TAIL, 100, rate=1000, seconds=seconds)
+        measured = [await run_case(system, admin, case) for _ in range(min(3, rounds))]
+        row = "append to delivery at 1,000 records/s, one subscriber, p50 ms"
+        table[row] = {OURS: [one.outcome.latency_ms["p50"] for one in measured]}
     for feature in FEATURES:
         (folder := trial.folder / feature.load.__name__).mkdir()
         await feature.load(own := Trial(folder), **feature.options)
@@ -272,5 +275,5 @@ def with_headline(readme: str, rate: str, gap: str) -> str:
 def _publish(blocks: Mapping[str, str], rounds: Rounds) -> None:
     page, readme = ROOT / "docs/figures.md", ROOT / "README.md"
     page.write_text(with_blocks(page.read_text(), blocks))
-    rate, gap = (shown(rounds[row][OURS]) for row in (HEADLINE_RATE, HEADLINE_GAP))
+    rate, gap = shown(rounds[HEADLINE_RATE][OURS]), shown(rounds[HEADLINE_GAP]["median"])
     readme.write_text(with_headline(readme.read_text(), rate, gap))
