@@ -89,7 +89,7 @@ def sample(answer: Answer, *, nulls: bool = False, **unknown: object) -> dict[st
                 return value_of(kind.type)
         return SAMPLES[type(kind)]
 
-    (kind,) = (each.response for each in ROUTES if f"{each.method} {each.path}" == answer.route)
+    (kind,) = (each.returns for each in ROUTES if f"{each.method} {each.path}" == answer.route)
     body: dict[str, Any] = value_of(
         inspect.type_info(kind.msgpack if isinstance(kind, Form) else kind)
     )

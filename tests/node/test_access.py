@@ -89,6 +89,9 @@ WAYS = {
     "POST /v1/backup": Way(
         "admin", "/v1/backup", {"name": "b", "url": "file:///b", "index": 1, "bytes": 1}
     ),
+    "GET /v1/backup/log": Way("admin", "/v1/backup/log?first=1"),
+    "POST /v1/backup/archive": Way("admin", "/v1/backup/archive", {"url": "/b", "index": 1}),
+    "DELETE /v1/backup/archive": Way("admin", "/v1/backup/archive"),
     "GET /": Way(None, "/"),
     "GET /docs/runbooks.md": Way(None, "/docs/runbooks.md"),
     "HEAD /docs/runbooks.md": Way(None, "/docs/runbooks.md"),

@@ -317,6 +317,8 @@ async def test_the_reference_has_every_metric(start_node) -> None:
     await node.call("PUT", "/v1/streams/orders/indexes/k", status=201, json=body)
     made = {"name": "first", "url": "/mnt", "index": 1, "bytes": 2}
     await node.call("POST", "/v1/backup", status=200, json=made)
+    for report in ({"index": 2}, {"index": 2, "gap_from": 1}):
+        await node.call("POST", "/v1/backup/archive", status=200, json={"url": "/mnt"} | report)
     await node.until(lambda: node.replica.status.vitals().measures.checkpoints > 0)
     found = {re.sub(r"_(bucket|sum|count)$", "", name) for name in (await scrape(node)).names}
     documented = {name for name, *_ in declared_metrics()}

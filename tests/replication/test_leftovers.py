@@ -116,7 +116,7 @@ async def test_abandoned_snapshot_is_removed_a_day_after_the_last_fetch(
     await cluster.append(b"later")
     await asyncio.sleep(0.05)
     assert all(path.exists() for path in left)
-    sweeper.poll(now + 2 * 86_400, is_fetching=False)
+    sweeper.poll(now + 2 * 86_401, is_fetching=False)
     await until(lambda: not any(path.exists() for path in left), "the removal")
     await cluster.stop()
     await cluster.start()
