@@ -168,10 +168,14 @@ async def restore_deleted_stream(run: Run) -> None:
 
     topic, location = (await run.partition(fits)).topic, run.folder / f"step-{len(run.steps)}"
     old = run.model.topic(topic)
+    limit = (await run.log.stream(topic)).config["max.message.bytes"]
+    await run.log.alter_stream(topic, {"max.message.bytes": 1})  # refuses the older records
     await run.cute("backup", "create", location)
     await delete(run, topic)
     after = await run.applied_index()
     await run.cute("backup", "restore-stream", location, topic)
+    expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
+    await run.log.alter_stream(topic, {"max.message.bytes": limit})
     run.model.add_partitions(topic, len(old), dict(old[0].config), after)
     parts = []
     for was, new in zip(old, run.model.topic(topic), strict=True):
