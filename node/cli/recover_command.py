@@ -8,6 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
+from pathlib import Path
 
 import click
 
@@ -142,6 +143,8 @@ def rejoin_(path: str, discard: bool, target: str | None, as_json: bool) -> None
     that the new cluster lacks, the command needs --save or --discard; otherwise it lists their
     streams and changes nothing.
     """
+    if target is not None and Path(target).resolve().is_relative_to(Path(path).resolve()):
+        raise click.UsageError(f"--save: {target} is inside the data folder, which is replaced")
     saved: dict[str, int] = {}
 
     def save(folder: StoppedFolder, counts: Mapping[str, int]) -> None:

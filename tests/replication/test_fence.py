@@ -323,3 +323,29 @@ async def test_rejoin_saves_unshared_records_and_replaces_no_other_file(
     }
     with pytest.raises(NotConfirmed, match="is already assigned to cluster"):
         fence_in(folder)
+
+
+async def test_rejoin_saves_records_of_trimmed_and_recreated_streams(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster, old = await with_copy(make_cluster, b"shared")
+    leader = await cluster.leader()
+    for value in (b"trimmed", b"kept"):
+        await cluster.append(value)
+    await leader.writes.trim("s", 2, timeout_s=60)
+    for value in (b"deleted", b"recreated"):
+        await leader.writes.create_stream("t", {}, timeout_s=60)
+        await leader.writes.append(append_of(value, stream="t"), timeout_s=60)
+        if value == b"deleted":
+            await leader.writes.delete_stream("t", timeout_s=60)
+    await take_over(cluster, old)
+    await cluster.stop()
+    folder = cluster.folder_of(leader.id)
+    for inside in ("streams/lost", "wal", "."):
+        refused = await cute_here("recover", "rejoin", str(folder), "--save", f"{folder}/{inside}")
+        assert (refused.code, "is inside the data folder" in refused.stderr) == (2, True)
+    target = folder.with_name("lost")
+    done = await cute_here("recover", "rejoin", str(folder), "--save", str(target))
+    assert done.code == 0, done.stderr
+    saved = {file.name: json.loads(file.read_text())["value"] for file in target.iterdir()}
+    assert saved == {"s.jsonl": "kept", "t.jsonl": "recreated"}
