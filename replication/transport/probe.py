@@ -7,7 +7,8 @@ refusal has the response.
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+import ssl
+from contextlib import closing, suppress
 from enum import Enum
 from typing import Final
 
@@ -45,17 +46,40 @@ async def probe(node: str, address: Address, cluster_id: str) -> Probed:
             reader, writer = await asyncio.open_connection(*address)
             with closing(writer):
                 writer.writelines(encode_frame(hello))
-                return await _response(reader)
+                state = await _response(reader)
     except (OSError, ValueError, BadFrame):  # ValueError: a host name that cannot be encoded
         return Probed.ABSENT
+    if state is None:
+        return Probed.UNKNOWN if await _may_speak_tls(address) else Probed.ABSENT
+    return state
 
 
-async def _response(reader: asyncio.StreamReader) -> Probed:
+async def _may_speak_tls(address: Address) -> bool:
+    """Return False if the port also closes a TLS connection without a response.
+
+    A port forwarder does that when the node behind it is gone.
+    """
+    hello = ssl.MemoryBIO()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="probe").do_handshake()
+    try:
+        async with asyncio.timeout(RESPONSE_S):
+            reader, writer = await asyncio.open_connection(*address)
+            with closing(writer):
+                writer.write(hello.read())
+                return bool(await reader.read(1))
+    except OSError as error:
+        return isinstance(error, TimeoutError)
+
+
+async def _response(reader: asyncio.StreamReader) -> Probed | None:
+    """Return None if the connection closes without a response."""
     try:
         size, digest = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
         body = await reader.readexactly(min(size, REFUSAL_BYTES_MAX))
     except (ConnectionError, asyncio.IncompleteReadError):
-        return Probed.UNKNOWN
+        return None
     refusal = decode_message(memoryview(body), digest)
     if not isinstance(refusal, Refusal) or not refusal.is_stranger:
         return Probed.ABSENT

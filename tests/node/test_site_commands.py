@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator, Callable
@@ -110,4 +111,15 @@ async def test_force_asks_tls_voters_over_http(tmp_path: Path) -> None:
         assert "is running: its voters n1 have a leader" in (await forced(*trusting)).stderr
     async with leading(replace(config, data=str(tmp_path / "reinstalled"))):
         done = await forced(*trusting)
+    assert done.code == 0, done.stderr
+
+
+async def test_force_does_not_take_a_port_forwarder_for_a_voter(tmp_path: Path) -> None:
+    """A forwarder accepts connections and closes them if the node behind it is gone."""
+    config = node_config(tmp_path)
+    async with leading(config) as node:
+        old, members = str(node.replica.status.cluster_id), f"n1={raft_of(node)}"
+    async with await asyncio.start_server(lambda _, writer: writer.close(), *config.raft):
+        words = ("force", config.data, "--id", "n1", "--cluster", members, "--confirm", old)
+        done = await cute_here("recover", *words, "--server", config.http_url)
     assert done.code == 0, done.stderr
