@@ -14,7 +14,7 @@ import pytest
 from cute_logger.client import AsyncClient, Client, InvalidRequest, OffsetTrimmed, Record
 from cute_logger.client.api import reads
 from cute_logger.node.cli import read_command
-from support.command import cute_here
+from support.command import cute_here, start_cute
 
 BASE = 1_769_000_000_000
 RECORDS = "/v1/streams/rides/records"
@@ -167,3 +167,16 @@ async def test_cute_read_searches_to_the_end_and_explains_a_long_search(node, lo
 async def test_cute_read_counts_only_the_keys_records_from_the_end(node, log, words, expected):
     read = await cute_here("read", "rides", *words.split(), "--server", node.config.http_url)
     assert (read.code, read.stdout.split()) == (0, expected.encode().split())
+
+
+async def test_cute_tail_counts_only_the_keys_records_and_then_follows(node, log):
+    words = ("rides", "--key", "k0", "--from", "-3", "--server", node.config.http_url)
+    tail = await start_cute("tail", *words)
+    try:
+        async with asyncio.timeout(60):
+            assert await tail.stdout.readuntil(b"14\n") == b"10\n12\n14\n"
+            await log.produce("rides", [Record(b"other", b"k1"), Record(b"new", b"k0")])
+            assert await tail.stdout.readline() == b"new\n"
+    finally:
+        tail.kill()
+        await tail.communicate()
