@@ -228,7 +228,7 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
             tells_timeout=True,
             framed=FramedAppend(stream, conditions.if_offset, conditions.packed, key),
         )
-        if len(conditions.packed or "") > wire.ADDRESS_BYTES_MAX // 2:
+        if conditions.packed is not None and not conditions.fits_address:
             # Conditions too long for a URL go in the body, which then cannot be a packed batch.
             packed = append_of(body, conditions.shape)
             call = replace(call, query={}, body=packed, content_type=wire.MSGPACK, framed=None)

@@ -10,9 +10,13 @@ from typing import Any, NamedTuple
 from ..arguments import checked_count, checked_index, checked_key
 from ..errors import ConditionFailed
 from ..models.conditions import NoMatch, NoMatchAny, Unchanged
+from ..protocol import wire
 from ..record import utf8
 from .query_items import packed_items
 from .terms import is_mistakable, text_of
+
+_REST_OF_ADDRESS = 500
+"""Bytes of an append's URL that are reserved for its path and other parameters."""
 
 
 class Conditions(NamedTuple):
@@ -29,6 +33,14 @@ class Conditions(NamedTuple):
             return self
         shape = json.loads(self.packed or "{}", object_hook=_without_id)
         return Conditions(self.if_offset, json.dumps(shape) if shape else None)
+
+    @property
+    def fits_address(self) -> bool:
+        """True if a URL has room for `packed`, which percent-encoding can triple."""
+        packed, room = self.packed or "", wire.ADDRESS_BYTES_MAX - _REST_OF_ADDRESS
+        if len(packed) > wire.ADDRESS_BYTES_MAX // 2:
+            return False
+        return 3 * len(packed) <= room or len(wire.quoted(packed)) <= room
 
     @property
     def settled_by(self) -> int | None:

@@ -296,9 +296,14 @@ class ReadCalls(Calls):
             detail = "the key was deleted" if newest else "no record has this key"
             call = Call("GET", wire.path_of("v1", "streams", stream), query=self._freshness())
             info = await self._caller.call(call, self._attempts(timeout), stream_info_from)
+            if newest is None and as_of is not None and as_of < info.log_start_offset:
+                start, end = info.log_start_offset, info.high_watermark
+                bounds = {"log_start_offset": start, "high_watermark": end}
+                raise OffsetTrimmed(f"offset {as_of} was trimmed", facts=bounds)
+            facts: dict[str, object] = {"deleted_at": newest.offset} if newest else {}
             if names := list(info.partitions):
-                raise UnknownKey(f"{detail} {only_in_first(names)}", facts={"partitions": names})
-            raise UnknownKey(detail)
+                detail, facts["partitions"] = f"{detail} {only_in_first(names)}", names
+            raise UnknownKey(detail, facts=facts)
         return newest
 
     async def offset_at(

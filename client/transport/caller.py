@@ -132,7 +132,7 @@ class ClusterCaller:
                 self.session.reset(failure.detail)
                 self._endpoints.forget_cluster()
                 continue
-            if is_from_proxy(failure):
+            if is_from_proxy(failure) and not failure.retryable:
                 proxies[node] = failure
             elif _ends(call, failure):
                 return failure

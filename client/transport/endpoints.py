@@ -317,6 +317,12 @@ def without_password(url: str) -> str:
     return re.sub(r"^(\w+://)?[^/]*@", r"\1", url)
 
 
+def masked(urls: str) -> str:
+    """Return a comma-separated list of URLs with the word PASSWORD in place of each password."""
+    password = re.compile(r"^((?:\w+://)?[^/:]*:)[^/]*@")
+    return ",".join(password.sub(r"\1PASSWORD@", url) for url in split_urls(urls))
+
+
 def base_url(url: str, scheme: str = "http") -> str:
     """Return `url` without a trailing slash; a bare HOST:PORT gets `scheme`.
 

@@ -10,7 +10,7 @@ class NotSent(Exception):
 
 
 class RefusedByProxy(NotSent):
-    """A proxy refused the request, and would refuse it again."""
+    """A proxy refused the request."""
 
     def __init__(self, refusal: Refused) -> None:
         super().__init__(refusal.detail)

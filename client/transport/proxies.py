@@ -5,21 +5,23 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from ..errors import BatchTooLarge, CuteError, Forbidden, Refused, Unauthenticated
+from ..errors import BatchTooLarge, CuteError, Forbidden, Refused, Throttled, Unauthenticated
 
 _STATUS: Final = "proxy_status"
 """The fact that marks a refusal as a proxy's."""
 _REDIRECT: Final = Refused, "redirects are not followed, so use the final URL"
 _REFUSALS: Final[dict[int, tuple[type[Refused], str]]] = {
     **dict.fromkeys((301, 302, 303, 307, 308), _REDIRECT),
+    400: (Refused, "it cannot parse the request; check whether the URL needs https"),
     401: (Unauthenticated, "it requires valid credentials"),
     403: (Forbidden, "access is denied"),
     407: (Unauthenticated, "it requires valid credentials"),
     413: (BatchTooLarge, "the body exceeds its limit (client_max_body_size in nginx)"),
     414: (Refused, "the URL exceeds its limit"),
+    429: (Throttled, "its rate limit is exceeded"),
     431: (Refused, "the headers exceed its limit"),
 }
-"""Statuses that a retry would get again. A 404 is not one: gateways send it while they start."""
+"""Only a 429 is retried. 404 and 405 are no refusals: gateways send them while they start."""
 _KEPT: Final = re.compile(r"(?!\.+\Z)[\w.~:@=-]{1,1000}", re.ASCII)
 
 
@@ -32,7 +34,7 @@ def survives_in_path(key: bytes) -> bool:
 
 
 def proxy_refusal(node: str, status: int, location: str | None) -> Refused | None:
-    """Return the error for a response that is not a node's; None if a retry may succeed."""
+    """Return the error for a response that is not a node's; None if it is no refusal."""
     if status not in _REFUSALS:
         return None
     kind, reason = _REFUSALS[status]

@@ -75,7 +75,7 @@ def pause_s(failure: CuteError, rounds: int, backoff: Backoff, *, all_tried: boo
     503 comes from one node, so the others are asked first; its Retry-After is not waited for,
     because it counts whole seconds and an election takes less than one.
     """
-    if isinstance(failure, Throttled):
+    if isinstance(failure, Throttled) and not is_from_proxy(failure):
         return max(failure.retry_after_s or 0.0, backoff.pause_s(rounds))
     return backoff.pause_s(rounds) if all_tried else 0.0
 

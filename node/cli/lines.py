@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 
 import click
 
+from ...client.transport.endpoints import masked
 from ...common.plain_text import NoPlainText, plain
 
 CHUNK_BYTES = 256 * 1024
@@ -120,9 +121,14 @@ async def _chunks_of(
 def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", "")) -> str:
     """Return the typed command line, changed to read `file` through the filters `programs`.
 
-    The first word of `command` is replaced by its second.
+    The first word of `command` is replaced by its second, and passwords are masked.
     """
     words = sys.argv[1:]
+    for at, word in enumerate(words):
+        if at and words[at - 1] == "--server":
+            words[at] = masked(word)
+        elif word.startswith("--server="):
+            words[at] = f"--server={masked(word.partition('=')[2])}"
     if programs and file in words:
         del words[len(words) - 1 - words[::-1].index(file)]
     if command[0] in words:

@@ -247,6 +247,8 @@ def _next_step(error: Exception) -> str | None:
     reason = str(error)
     if "certificate verification failed" in reason:
         return "pass the nodes' CA with --ca FILE or CUTE_CA: ca.pem from `cute certs init`"
+    if "is not from a node" in reason:
+        return "another server responds there: check the port, and a proxy's path prefix"
     if "does not use TLS" in reason:
         return "use --server http://HOST:PORT to connect without TLS"
     return "`cute up` starts a local cluster; for another, use --server HOST:PORT or CUTE_SERVER"

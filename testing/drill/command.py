@@ -14,6 +14,7 @@ from typing import Final, TextIO
 
 import click
 
+from ...client.transport.endpoints import masked
 from ...common.units import duration_text, parse_period_ms
 from ...node.cli.connect import ca_option, connected, json_option, token_option
 from ...node.cli.output import print_json
@@ -114,7 +115,7 @@ def drill(
     if html is not None:
         again = {"--faults": faults, "--for": period, "--seed": str(seed)}
         again |= {"--workload": workload} if workload else {}
-        again |= {"--server": server} if server else {}
+        again |= {"--server": masked(server)} if server else {}
         html.write(page_of(report, shlex.join(["cute", "drill", *chain(*again.items())])))
     if as_json:
         print_json({"seed": seed, **report.to_dict()})

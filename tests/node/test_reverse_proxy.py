@@ -18,8 +18,11 @@ from cute_logger.client import (
     ClusterUnreachable,
     Forbidden,
     InvalidRequest,
+    NoMatch,
+    OffsetTrimmed,
     OutcomeUnknown,
     Refused,
+    Throttled,
     Unauthenticated,
     UnknownIdempotencyKey,
     UnknownKey,
@@ -74,8 +77,30 @@ async def check_keys(log: AsyncClient) -> None:
             await log.get("s", missing)
 
 
+async def check_errors_of_get(log: AsyncClient) -> None:
+    """A key that is sent as a parameter gets the same errors as one in the path."""
+    for key in ("plain", "a b"):
+        offset = (await log.produce("s", None, key=key)).first_offset
+        with pytest.raises(UnknownKey) as deleted:
+            await log.get("s", key)
+        assert deleted.value.facts["deleted_at"] == offset
+        await log.trim("s", offset)
+        for as_of in (0, offset - 1):
+            with pytest.raises(OffsetTrimmed):
+                await log.get("s", key, as_of=as_of)
+
+
 async def test_get_returns_the_record_of_exactly_its_key(log: AsyncClient) -> None:
     await check_keys(log)
+    await check_errors_of_get(log)
+
+
+async def test_conditions_of_any_length_reach_the_node(log: AsyncClient) -> None:
+    await log.create_index("s", "id", "value:/id")
+    for count in range(25, 40):
+        await log.produce("s", "{}", only_if=[NoMatch("id", str(n), -1) for n in range(count)])
+    for length in (2500, 3000, 3900):
+        await log.produce("s", "{}", only_if=NoMatch("id", "/" * length, -1))
 
 
 async def test_get_checks_the_key_of_the_response(node: Node, tmp_path: Path) -> None:
@@ -116,6 +141,8 @@ async def test_keys_reach_an_older_node_or_are_refused(build: Path, tmp_path: Pa
                 assert receipt.first_offset == sent["/home"]
                 with pytest.raises(InvalidRequest, match="a proxy would rewrite the key '/home'"):
                     await log.idempotency_receipt("s", "/home")
+                if build == LEVEL_6:
+                    await check_errors_of_get(log)
     finally:
         old.stop()
 
@@ -152,6 +179,7 @@ def test_proxys_limit_does_not_resolve_an_unanswered_attempt() -> None:
     [
         ("return 401;", Unauthenticated, "HTTP status 401"),
         ("deny all;", Forbidden, "HTTP status 403"),
+        ("return 400;", Refused, "HTTP status 400"),
         ("return 301 https://localhost/login;", Refused, "301 to 'https://localhost/login'"),
     ],
 )
@@ -167,6 +195,32 @@ async def test_proxys_refusal_ends_a_call_unless_another_url_works(
         assert (tmp_path / "requests").read_text().count("/v1/streams") <= 1
         async with AsyncClient([url, node.config.http_url]) as log:
             assert await log.streams() == []
+
+
+async def test_proxys_rate_limit_is_retried_and_reported(node: Node, tmp_path: Path) -> None:
+    settings = with_directives("access_log requests; return 429;")
+    with nginx(tmp_path, settings, [node.config.http_url]) as url:
+        async with AsyncClient(url) as log:
+            with pytest.raises(Throttled, match="HTTP status 429"):
+                await log.streams(timeout=2)
+        assert (tmp_path / "requests").read_text().count("/v1/streams") > 1
+        async with AsyncClient([url, node.config.http_url]) as log:
+            assert await log.streams() == []
+
+
+async def test_wrong_path_prefix_gets_a_hint(proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cute_logger.node.cli.connect.FIRST_CONTACT_S", 2)
+    assert "path prefix" in (await cute_here("stream", "ls", "--server", f"{proxy}x")).stderr
+
+
+async def test_password_stays_out_of_suggested_commands(node: Node) -> None:
+    await node.create("s")
+    url = node.config.http_url.replace("//", "//ann:s3cret,2@")
+    bare = node.config.http_url.replace("http://", "bob:a@s3cret@")
+    for flags in (["--server", f"{url},{url}/"], [f"--server={bare},{url}"]):
+        done = await cute_here("import", "s", *flags, stdin=b"id,name\n7,Ann\n")
+        assert node.config.http_url.replace("//", "//ann:PASSWORD@") in done.stderr
+        assert "s3cret" not in done.stderr
 
 
 async def test_password_reaches_the_proxy_and_no_output(node: Node, tmp_path: Path) -> None:

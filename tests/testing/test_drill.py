@@ -141,11 +141,13 @@ async def test_drill_on_a_shared_cluster_is_non_destructive(
     async with AsyncClient(cluster.urls) as log:
         before = await log.streams()
         page = tmp_path / "drill.html"
+        server = (*server[:-1], server[-1].replace("//", "//ann:s3cret@"))
         done = await cute(*server, "--for", "3s", "--html", str(page), "--json")
         report = json.loads(done.stdout)
         assert (done.code, report["verdict"], report["violations"]) == (0, "PASS", [])
         assert report["acknowledged"] > 100
         assert "PASS: nothing lost" in page.read_text()
+        assert ("ann:PASSWORD@" in page.read_text(), "s3cret" in page.read_text()) == (True, False)
         assert not re.findall(r"(?:src|href)=|url\((?!data:)", page.read_text())
         assert [stream.name for stream in await log.streams()] == [each.name for each in before]
         assert not any(node.drained for node in (await log.cluster()).nodes)
