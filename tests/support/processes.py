@@ -6,8 +6,6 @@ from typing import Any
 
 import aiohttp
 
-from cute_logger.testing.cluster import CUTE, ProcessCluster, Site  # noqa: F401
-
 
 async def http(method: str, url: str, **arguments: Any) -> tuple[int, Any, Any]:
     """Status, body (decoded JSON where it is some) and headers of one request."""

@@ -68,7 +68,7 @@ def test_every_mutation_can_be_injected(name: str, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(
-    ("owner", "name"), [(Wal, "open"), (Engine, "_turn"), (WalWriter, "write")]
+    ("owner", "name"), [(Wal, "open"), (Engine, "_iterate"), (WalWriter, "write")]
 )
 def test_interruption_is_not_a_violation(
     owner: type, name: str, monkeypatch: pytest.MonkeyPatch
