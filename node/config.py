@@ -35,11 +35,11 @@ class ConfigError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Metadata of a `NodeConfig` field, for flags, files, reloads and the reference."""
+    """Metadata of a `NodeConfig` field: its default, parser, help text and reload behaviour."""
 
     name: str
     default: Any
-    """`dataclasses.MISSING` for a setting that has none."""
+    """The default value; `dataclasses.MISSING` if the setting has no default."""
     parse: Callable[[Any], Any]
     """Parser of a TOML value or a string; its ValueError says what was expected."""
     help: str
@@ -74,7 +74,7 @@ def _setting(
     metavar: str = "",
     replica: str | None = None,
 ) -> Any:
-    """Declare a field of `NodeConfig`; `text` is its help, the rest is as in `Setting`."""
+    """Declare a `NodeConfig` field. `text` is its help; see `Setting` for the other arguments."""
     metavar = parse.metavar if isinstance(parse, Number) else metavar
     row = {"parse": parse, "help": text, "takes": takes, "metavar": metavar, "replica": replica}
     return field(default=default, metadata=row)
@@ -110,7 +110,7 @@ class NodeConfig:
         Takes.RESTART,
         metavar="n1=HOST:PORT,…",
     )
-    """The members at bootstrap; the Raft log may know later changes."""
+    """The members at bootstrap. Later membership changes are in the Raft log, not here."""
     join: bool = _setting(
         False,
         parse_flag,
@@ -374,7 +374,7 @@ class NodeConfig:
             )
 
     def _check_exposure(self) -> None:
-        """Refuse addresses beyond loopback, unless the node is guarded or `insecure` is set."""
+        """Refuse non-loopback addresses unless TLS and a root token, or `insecure`, are set."""
         if self.insecure or self.is_guarded:
             return
         used = {"http": self.http, "raft": self.raft}

@@ -56,7 +56,11 @@ def _parsed(given: Mapping[str, object], source: str) -> dict[str, Any]:
 
 
 def _value(name: str, value: object, source: str) -> object:
-    """Parse a setting's value. `M` counts as minutes, with a warning, as in released builds."""
+    """Parse a setting's value.
+
+    A duration such as `6M` is read as minutes, with a warning, for compatibility with earlier
+    releases.
+    """
     parse = SETTINGS[name].parse
     try:
         return parse(value)
@@ -123,7 +127,10 @@ def default_text(setting: Setting) -> str | None:
 
 
 def changed_texts(config: NodeConfig) -> list[str]:
-    """Return numbers that differ from their defaults, with their units: `drain_timeout=30ms`."""
+    """Return `name=value` for each numeric setting that is not at its default.
+
+    Values include their unit, as in `drain_timeout=30ms`.
+    """
     return [
         f"{row.name}={text}"
         for row in SETTINGS.values()

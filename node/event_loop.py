@@ -1,4 +1,4 @@
-"""The node's event loop: asyncio's, with few ready connections per iteration and a stall monitor.
+"""The node's asyncio event loop, which limits I/O events per iteration and detects stalls.
 
 asyncio handles all ready connections before it runs the callbacks that they schedule. With hundreds
 of clients an iteration takes tens of milliseconds, and an append needs ten iterations. epoll
@@ -27,11 +27,11 @@ from typing import Any, Final
 logger = logging.getLogger(__name__)
 
 READY_MAX: Final = 32
-"""Connections handled in one iteration of the loop."""
+"""Maximum number of ready sockets handled in one iteration of the event loop."""
 STALL_S: Final = 0.2
-"""CPU time above which an iteration is a stall."""
+"""CPU time above which an event loop iteration counts as a stall."""
 QUIET_S: Final = 10.0
-"""Minimum time between two warnings, unless the second stall is the longest so far."""
+"""Minimum time between two stall warnings, unless the second stall is the longest so far."""
 _SLOW_CALLBACK_S: Final = 0.001
 """Elapsed time above which a callback's CPU time is read; that costs a system call."""
 
@@ -41,7 +41,7 @@ class Stalls:
     longest_s: float = 0.0
     """CPU time of the longest iteration, even if it is below STALL_S."""
     count: int = 0
-    """Iterations above STALL_S."""
+    """Number of event loop iterations that took more than STALL_S of CPU time."""
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -49,7 +49,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def stalls() -> Stalls:
-    """Return the running loop's stalls; zeros unless `new_event_loop` created it."""
+    """Return the running loop's stall statistics; zeros unless `new_event_loop` created it."""
     loop = asyncio.get_running_loop()
     return loop.stalls if isinstance(loop, _MonitoredLoop) else Stalls()
 
@@ -146,7 +146,7 @@ def _name_of(callback: object) -> str:
 if sys.platform == "linux":
 
     class _Epoll:
-        """`select.epoll`, which cannot be subclassed, with READY_MAX events at most."""
+        """A wrapper of `select.epoll` whose `poll` returns at most READY_MAX events."""
 
         def __init__(self) -> None:
             self._epoll = select.epoll()

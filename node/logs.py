@@ -1,4 +1,4 @@
-"""One line per event on stderr, as text or as JSON.
+"""Logging setup: one line per event on stderr, as text or as JSON.
 
 The format string of an event is constant; its facts are the `extra` fields of the logging call.
 """
@@ -43,7 +43,7 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 
 
 def configure_logging(level: str, log_format: str) -> None:
-    """Log to stderr at `level` and above. Called only for a process that is a node."""
+    """Log to stderr at `level` and above. Only node processes call this function."""
     handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(RateLimit())
     handler.setFormatter(JsonLines() if log_format == "json" else TextLines())
@@ -83,7 +83,7 @@ class RateLimit(logging.Filter):
     def __init__(self) -> None:
         super().__init__()
         self._logged: dict[str, tuple[float, int]] = {}
-        """Time of the last line and count of lines dropped since, by event."""
+        """Time of the last logged line and number of lines suppressed since, by event."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         event = record.name if record.name.startswith("aiohttp.") else record.msg
@@ -108,7 +108,7 @@ class LoopErrors:
     def __init__(self) -> None:
         self._quiet_until = 0.0
         self._suppressed = 0
-        """Failed attempts since the last line."""
+        """Number of failed `accept` calls since the last logged error."""
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -133,7 +133,10 @@ def _time(record: logging.LogRecord) -> str:
 
 
 class TextLines(logging.Formatter):
-    """`2026-01-31T12:00:00.000Z INFO node.node: node started http='127.0.0.1:8101'`"""
+    """A plain-text log formatter.
+
+    Example: `2026-01-31T12:00:00.000Z INFO node.node: node started http='127.0.0.1:8101'`
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [f"{_time(record)} {record.levelname} {_short(record.name)}: {record.getMessage()}"]
@@ -168,7 +171,7 @@ class Line(msgspec.Struct, frozen=True):
 
 
 class LastLines(logging.Handler):
-    """A handler that keeps the last lines in memory, for the web UI.
+    """A logging handler that keeps recent log lines in memory, for the web UI.
 
     When it is full, it drops the oldest line of the most frequent event. So routine lines, such as
     those of retention, do not displace a rare election.
@@ -186,7 +189,7 @@ class LastLines(logging.Handler):
             del self._records[events.index(most_frequent)]
 
     def since(self, moment: int) -> list[Line]:
-        """Return the lines after `moment`, ms since the Unix epoch."""
+        """Return the lines logged after `moment`, in ms since the Unix epoch."""
         return [_line(each) for each in list(self._records) if int(each.created * 1000) > moment]
 
 

@@ -13,9 +13,9 @@ _MEANT = {
     **dict.fromkeys(("count", "max", "size"), "limit"),
     "since": "timestamp",
 }
-"""Our names for other APIs' names, where spelling similarity would not find them."""
+"""Parameter names common in other APIs, mapped to their equivalents in this API."""
 _ALIKE = 0.6
-"""Similarity of two names that differ in one letter out of four."""
+"""Minimum similarity for a likely typo; about that of one wrong letter out of four."""
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
@@ -25,7 +25,7 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _nearest(name: str, known: tuple[str, ...]) -> str | None:
-    """Search for `nearest`; cached, since a client that is wrong once repeats its mistake."""
+    """Implement `nearest` with a cache, since clients tend to repeat the same mistake."""
     if (meant := _MEANT.get(name.lower())) in known:
         return meant
     parts = _parts(name)
@@ -33,7 +33,7 @@ def _nearest(name: str, known: tuple[str, ...]) -> str | None:
 
 
 def is_near(name: str, other: str) -> bool:
-    """Return whether `name` may be `other` mistyped, or another API's word for it."""
+    """Return whether `name` is a likely typo of `other`, or another API's name for `other`."""
     is_alike = _likeness(_parts(name[:100]), _parts(other)) >= _ALIKE
     return is_alike or _MEANT.get(name.lower()) == other
 
@@ -48,17 +48,14 @@ def _likeness(these: frozenset[str], those: frozenset[str]) -> float:
 
 @lru_cache(maxsize=1024)
 def _parts(name: str) -> frozenset[str]:
-    """Return the letters of a name, and its pairs of letters, the ends of the name included.
-
-    Case makes no difference.
-    """
+    """Return the letters and bigrams of the lowercased name, including start and end markers."""
     name = name.lower()
     ended = f"^{name}$"
     return frozenset((*name, *map("".join, itertools.pairwise(ended))))
 
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> str:
-    """Return a sentence that refuses `name` and offers the nearest known one."""
+    """Return an error message for the unknown `name` that suggests the most similar known name."""
     hint = nearest(name, known)
     if hint is None:
         return f"unknown {kind} {_short(name)}: none is accepted here"

@@ -42,7 +42,10 @@ EXIT_REPLICA_FAILED: Final = 70
 _MAC_FILES_MAX: Final = 10_240
 """Largest limit of open files that macOS accepts (OPEN_MAX), even if it reports no hard limit."""
 STOP_TIMEOUT_S: Final = 60.0
-"""Maximum wait for the last checkpoint. Giving up is safe: the write-ahead log has everything."""
+"""Maximum wait for the replica to stop and write its final checkpoint.
+
+Timing out loses no data, because the write-ahead log is replayed at the next start.
+"""
 
 
 async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
@@ -98,7 +101,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
 async def _prepared(
     config: NodeConfig, read: Callable[[], NodeConfig], stop: asyncio.Event, manager: ServiceManager
 ) -> Context | None:
-    """Return the context that requests share; None if the node is stopped first.
+    """Create the node's `Context`; return None if the node is stopped before that succeeds.
 
     With a missing or bad certificate or token a new node raises ConfigError. A node that has run
     before waits: the file may be in the middle of a replacement, with nobody there to restart the
@@ -155,7 +158,10 @@ def _condition(context: Context) -> str:
 
 
 async def _recover(config: ReplicaConfig, stop: asyncio.Event) -> Replica:
-    """Start the replica. A signal meanwhile ends the process like a crash, which is safe."""
+    """Start the replica.
+
+    SIGTERM or SIGINT during recovery exits the process immediately, which is as safe as a crash.
+    """
     starting = asyncio.ensure_future(Replica.start(config))
     stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -185,7 +191,7 @@ async def _stop(config: NodeConfig, replica: Replica, server: Server) -> None:
 
 
 def _allow_files(connections_max: int) -> None:
-    """Raise the limit of open files to its maximum; warn if that allows too few connections."""
+    """Raise the open file limit to the hard limit; warn if it is too low for `connections_max`."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = min(hard, _MAC_FILES_MAX) if sys.platform == "darwin" else hard
     resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))

@@ -49,8 +49,11 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
 def _load(
     old: NodeConfig, read: Callable[[], NodeConfig]
 ) -> tuple[NodeConfig, NodeConfig, Sequence[str], Certificates | None]:
-    """Return the settings that apply without a restart, the settings as read, the root tokens and
-    the certificates. Raises ConfigError."""
+    """Read the settings and the files that they name. Raises ConfigError.
+
+    Returns the settings that can take effect without a restart, the settings as read, the root
+    tokens and the certificates.
+    """
     wanted = read()
     kept = {
         name: getattr(old, name)

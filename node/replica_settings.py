@@ -1,4 +1,4 @@
-"""Translation of a node's settings into its replica's."""
+"""Conversion of a `NodeConfig` into a `ReplicaConfig`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def replica_config(config: NodeConfig, certificates: Certificates | None = None)
 
 
 def _values_for(part: type[Timing | Limits], config: NodeConfig) -> dict[str, Any]:
-    """Return the settings that name a field of `part`; the replica counts time in seconds."""
+    """Return the keyword arguments for `Timing` or `Limits`, with durations in seconds."""
     names = {each.name for each in fields(part)}
     values = {}
     for name, row in SETTINGS.items():

@@ -1,4 +1,4 @@
-"""The listening socket. A connection's first bytes say which protocol its client speaks.
+"""The server for clients, which detects each connection's protocol from its first bytes.
 
 With certificates every connection uses TLS. A plaintext client gets an error in its own protocol.
 """
@@ -43,7 +43,7 @@ class Server:
         self._http = App(context)
         self._listening: asyncio.Server
         self._watching: asyncio.Task[None] | None = None
-        """The task that watches the certificates' files."""
+        """The task that watches the certificate files for changes."""
         self._watch: asyncio.TimerHandle | None = None
 
     @classmethod
@@ -102,7 +102,10 @@ class Server:
 
 
 class _Sniffer(asyncio.Protocol):
-    """A new connection, until its first bytes show which protocol's class takes it over."""
+    """The initial protocol of a connection, which detects HTTP, Kafka or the framed protocol.
+
+    The first bytes received decide which protocol class takes over the transport.
+    """
 
     def __init__(self, context: Context, feeds: Feeds, broker: Broker, http: web.Server) -> None:
         self._context = context
@@ -142,7 +145,7 @@ class _Sniffer(asyncio.Protocol):
 
 
 def _handshakes(context: Context, certificates: Certificates) -> Handshakes:
-    """Return the TLS handshakes for clients, which answer a plaintext client with a problem."""
+    """Return the TLS handshake handler of the client port; plaintext clients get an error."""
     problem = invalid("scheme", f"this port requires TLS: connect to {context.config.http_url}")
 
     async def refuse(_: web.BaseRequest) -> web.Response:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 REPORT_S: Final = 2.0
-"""Interval of reports; the unit's watchdog timeout is longer."""
+"""Interval of watchdog and status notifications; shorter than the unit's watchdog timeout."""
 
 
 class ServiceManager:
@@ -31,7 +31,7 @@ class ServiceManager:
                 there.sendto("\n".join(lines).encode(), address)
 
     async def report(self, condition: Callable[[], str]) -> None:
-        """Feed the watchdog and send `condition` as the status, forever.
+        """Periodically send systemd a watchdog keep-alive, with `condition()` as the status.
 
         Returns at once without NOTIFY_SOCKET.
         """

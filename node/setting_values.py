@@ -14,7 +14,7 @@ from .addresses import Address, parse_address
 
 
 class Takes(enum.Enum):
-    """The step that a running node needs before a setting's new value takes effect."""
+    """The action (reload or restart) that makes a setting's new value take effect."""
 
     RELOAD = "reload"
     SWITCH = "reload; restart to turn it on or off"
@@ -99,11 +99,14 @@ def parse_cluster(value: object) -> dict[str, Address]:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A parser for one of `words`, in any case; a comma-separated word matches in any order."""
+    """A case-insensitive parser that accepts one of `words`.
+
+    The items of a comma-separated word, such as `compact,delete`, may come in any order.
+    """
 
     words: tuple[str, ...]
     others: Mapping[str, str] = field(default_factory=dict)
-    """Aliases, each with the word that it stands for."""
+    """Accepted aliases, each mapped to its canonical word."""
 
     def __call__(self, value: object) -> str:
         given = _listed(str(value))
@@ -125,7 +128,7 @@ class Number:
     high: int
     parse: Callable[[str], int] = parse_count
     show: Callable[[int], str] = str
-    """The inverse of `parse`."""
+    """Formatter of a number as text; the inverse of `parse`."""
     metavar: str = "N"
 
     def __call__(self, value: object) -> int:

@@ -22,7 +22,7 @@ Given: TypeAlias = int | float | str | bool
 """A setting's value as decoded from a request's body."""
 
 KAFKA_CODECS: Final[Mapping[str, str]] = {"gzip": "zstd", "snappy": "lz4", "uncompressed": "none"}
-"""Kafka's other values of `compression.type`, each with the nearest codec of native batches."""
+"""Kafka-only values of `compression.type`, each mapped to the closest native codec."""
 RECORDS_MAX: Final = 10_000
 """Limit on the records in one append."""
 
@@ -50,7 +50,7 @@ class StreamSetting:
 
 
 def complete_stream_config(given: Mapping[str, Given]) -> StreamConfig:
-    """Return all settings, those `given` parsed and the others at their defaults.
+    """Parse the `given` stream settings and fill in defaults for all others.
 
     Raises StreamConfigError.
     """
@@ -62,7 +62,7 @@ def complete_stream_config(given: Mapping[str, Given]) -> StreamConfig:
 
 
 def whole_stream_config(kept: StreamConfig) -> StreamConfig:
-    """Return `kept` with defaults for the settings that it lacks.
+    """Return the stored settings `kept`, with defaults for any missing settings.
 
     System streams lack settings, and so do streams that are older than a setting.
     """
@@ -70,7 +70,7 @@ def whole_stream_config(kept: StreamConfig) -> StreamConfig:
 
 
 def shown(name: str, value: int | str | bool) -> str:
-    """Return the value of a setting as people write it."""
+    """Format a stream setting's value for display, with a unit for sizes and durations."""
     parse = STREAM_SETTINGS[name].parse
     return parse.show(value) if isinstance(parse, Number) and type(value) is int else str(value)
 
@@ -87,7 +87,7 @@ def parse_stream_config(given: Mapping[str, Given]) -> dict[str, int | str | boo
 
 
 def minutes_for_m(given: Mapping[str, Given]) -> dict[str, Given]:
-    """Return the settings with `6M` read as six minutes, as released builds read it.
+    """Return the settings with durations such as `6M` rewritten to `6min`, as in earlier releases.
 
     A program that creates its stream at each start so keeps working with the existing stream.
     """
@@ -112,7 +112,7 @@ def _parsed(name: str, setting: StreamSetting, value: Given) -> int | str | bool
 
 
 def _parse_irreversible(value: Given) -> bool:
-    """Parse the flag of an irreversible setting: only `true` and `false` are clear enough."""
+    """Parse an irreversible boolean setting; only `true` and `false` are accepted."""
     word = str(value).strip().lower()
     if word not in ("true", "false"):
         raise ValueError(f"expected true or false, got {value!r}")
@@ -120,7 +120,7 @@ def _parse_irreversible(value: Given) -> bool:
 
 
 def _ratio(value: Given) -> str:
-    """Return the ratio as decimal text: what goes through Raft holds no floats."""
+    """Parse a ratio from 0 to 1 into a decimal string, since Raft commands contain no floats."""
     try:
         ratio = float(value)
     except (ValueError, OverflowError):
@@ -131,7 +131,7 @@ def _ratio(value: Given) -> str:
 
 
 _EVER: Final = 2**53 - 1
-"""Largest integer that every JSON reader keeps exactly."""
+"""Largest integer that all JSON parsers represent exactly."""
 _DAY_MS: Final = 86_400_000
 
 STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {

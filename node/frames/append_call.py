@@ -32,7 +32,7 @@ from .responses import problem_frame, receipt_frame
 logger = logging.getLogger(__name__)
 
 ROUTE: Final = ("door", "APPEND")
-"""The route's labels in the metrics."""
+"""The `route` and `method` labels of framed appends in the request metrics."""
 _head_decoder: Final = msgspec.msgpack.Decoder(AppendHead)
 
 
@@ -61,10 +61,10 @@ class AppendCall:
         self._task: asyncio.Task[None] | None = None
 
     def begin(self, after: asyncio.Task[None] | None) -> asyncio.Task[None] | None:
-        """Check the append and queue it after `after`, the task of an earlier, unqueued one.
+        """Validate the append and submit it to the replica, preserving arrival order.
 
-        Returns the task that ends when this append is queued; None if it is queued already, or
-        refused.
+        `after` is the task of an earlier append that has not been submitted yet, if any. Returns a
+        task that finishes once this append is submitted, or None if the next append need not wait.
         """
         self._context.begin()
         try:
@@ -108,7 +108,7 @@ class AppendCall:
     async def _queue(
         self, append: Append | Sent, timeout_s: float, after: asyncio.Task[None] | None
     ) -> None:
-        """Queue in arrival order: a batch that overtakes its predecessor would be refused."""
+        """Submit the append once `after` has finished; out-of-order batches would be refused."""
         try:
             if isinstance(append, Sent):
                 append = await append_of(self._context, append)
@@ -165,7 +165,7 @@ class AppendCall:
 
 
 def _sent(payload: bytes) -> tuple[Sent, float]:
-    """Return the append and its timeout in seconds. Raises Problem."""
+    """Decode an APPEND payload into the append and its timeout in seconds. Raises Problem."""
     try:
         packed, batch = frames.append_parts(payload)
         head = _head_decoder.decode(packed)

@@ -68,7 +68,7 @@ TOKEN: Final = 9
 
 CREDIT_MAX: Final = 16 * MiB
 BEAT_S: Final = 0.75
-"""Maximum time without a page; an empty one is sent then."""
+"""Maximum time between two pages of a subscription; an empty page serves as a heartbeat."""
 
 FRAME: Final = struct.Struct("<IIB")
 """A frame's header: size, request id, kind."""
@@ -92,7 +92,8 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     refuse a FOLLOW with a `stream_id`."""
     needs_token: bool = False
     beat_ms: int = 0
-    """Interval of empty pages while there are no records; 2500 if the node omits the field."""
+    """Interval of heartbeats (empty pages) on an idle subscription; 2500 if the field is omitted.
+    """
 
 
 class AppendHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -110,9 +111,10 @@ class FollowHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stream: str
     credit: Annotated[int, Meta(ge=1, le=CREDIT_MAX)]
     offset: Annotated[int, Meta(ge=-INTEGER_MAX, le=INTEGER_MAX)] | UnsetType = UNSET
-    """First offset, negative from the end; by default the oldest kept record."""
+    """First offset to send; negative counts from the end. Defaults to the oldest retained record.
+    """
     after: Count | UnsetType = UNSET
-    """A Raft index that the node has to apply before it begins."""
+    """Raft index that the node must have applied before the subscription starts."""
     stream_id: str | None = None
     """Expected stream id; the FOLLOW is refused if the name belongs to another stream."""
 
@@ -136,7 +138,7 @@ class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReceiptResponse(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A receipt, and the facts that an HTTP response has in its `Cute-…` headers."""
+    """The payload of a RECEIPT: the receipt, and the equivalents of HTTP's `Cute-…` headers."""
 
     receipt: Receipt
     node: str
@@ -202,7 +204,7 @@ def append_parts(payload: bytes) -> tuple[bytes, bytes]:
 
 
 class FrameReader:
-    """A buffer that cuts received bytes into frames."""
+    """A receive buffer that splits the byte stream into frames."""
 
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
@@ -256,7 +258,7 @@ class FrameReader:
         self._at, self._more, self._more_bytes = 0, [], 0
 
     def skip(self) -> int | None:
-        """Discard the incomplete frame, and its rest as it arrives; return its request id.
+        """Discard the partly received frame, including bytes yet to arrive; return its request id.
 
         Returns None, and discards nothing, if its header has not arrived yet.
         """

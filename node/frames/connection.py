@@ -37,7 +37,7 @@ REQUESTS_MAX: Final = 1024
 FRAMES_PER_SLICE: Final = 100
 FRAME_US: Final = 25
 _FRAME_BYTES: Final = 128
-"""Size of a small append, to estimate the count of waiting frames for `TimeSlices`."""
+"""Assumed frame size, for estimating the number of buffered frames from their total size."""
 _follow_decoder: Final = msgspec.msgpack.Decoder(FollowHead)
 
 
@@ -54,21 +54,22 @@ class FramedConnection(BinaryConnection):
         self._feeds = feeds
         self._identifying: asyncio.Task[None] | None = None
         self._reader = FrameReader(HEAD_BYTES_MAX)
-        """The reader; its limit is raised once the client is authenticated."""
+        """The frame reader; its frame size limit is raised once the client is authenticated."""
         self._preamble = b""
         self._partial_taken = 0
         """Bytes of the body budget that an incomplete frame holds."""
         self._in_flight = 0
         self._not_queued: asyncio.Task[None] | None = None
-        """The task of the newest append that is still being checked on another thread."""
+        """The task of the latest append that is still being validated or waiting to be submitted.
+        """
         self._subscribers: dict[int, Subscriber] = {}
         self._responses: list[bytes] = []
         self._pushed_bytes = 0
         self._slice_wait: asyncio.Task[None] | None = None
-        """The task that waits for this client's turn."""
+        """The task that waits for this connection's next time slice."""
         self._is_flush_due = False
         self._fenced_by = context.fenced_by
-        """The node's `fenced_by` when the connection was opened."""
+        """Id of the cluster that had fenced this node when the connection was opened, or None."""
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -170,7 +171,7 @@ class FramedConnection(BinaryConnection):
             time_slices.spend(FRAME_US * count)
 
     def _await_slice(self) -> None:
-        """Stop reading until it is this client's turn, then continue with the buffered frames."""
+        """Stop reading until this connection's next time slice, then handle the buffered frames."""
         if self._slice_wait is None:
             self._slice_wait = asyncio.get_running_loop().create_task(self._resume())
 
@@ -220,7 +221,7 @@ class FramedConnection(BinaryConnection):
             self._subscribers[frame.request_id] = subscriber
 
     def _hold_partial(self) -> None:
-        """Count an incomplete frame against the budget; without room, skip and refuse it."""
+        """Charge a partial frame to the body budget; refuse the frame if it does not fit."""
         held = self._reader.held_bytes
         try:
             self._context.bodies.take(held, self._reader.size_max)
@@ -260,7 +261,7 @@ class FramedConnection(BinaryConnection):
                 self._slot.rest()
 
     def push(self, frame: bytes) -> None:
-        """Send a subscriber's frame, in one write with others that are ready soon."""
+        """Queue a subscriber's frame for sending; queued frames are coalesced into one write."""
         if self._is_closing:
             return
         self._responses.append(frame)
@@ -271,7 +272,7 @@ class FramedConnection(BinaryConnection):
             self._flush_soon()
 
     def forget(self, request_id: int) -> None:
-        """Drop a subscriber that has ended by itself."""
+        """Unregister a subscriber that the node has ended with an error."""
         self._subscribers.pop(request_id, None)
 
     @property
@@ -280,7 +281,7 @@ class FramedConnection(BinaryConnection):
         return self._is_write_paused
 
     def _flush_soon(self) -> None:
-        """Schedule one flush: appends finish in groups, and one write serves them all."""
+        """Schedule one flush, so that the responses of appends committed together share a write."""
         if not self._is_flush_due:
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self._flush_and_work)
@@ -303,7 +304,7 @@ class FramedConnection(BinaryConnection):
             self._transport.close()
 
     def _end(self, problem: Problem) -> None:
-        """Send the problem and close."""
+        """Send `problem` as a connection-level PROBLEM frame, and close the connection."""
         self._flush()
         self._transport.write(problem_frame(self._context, 0, problem))
         self._is_closing = True

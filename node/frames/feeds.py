@@ -35,16 +35,16 @@ from .responses import page_payload, problem_frame
 logger = logging.getLogger(__name__)
 
 ROUTE: Final = ("door", "FOLLOW")
-"""The route's labels in the metrics."""
+"""The `route` and `method` labels of subscriptions in the request metrics."""
 PAGE_BYTES: Final = 256 * KiB
-"""Bytes read and sent at a time."""
+"""Number of bytes of batches to read and send per page."""
 SHARED_BYTES_MAX: Final = 5 * MiB
 """Largest page that is copied to write buffers without counting against the response budget."""
 _BUSY_S: Final = 0.02
-"""Pause before the next try while the response budget is full."""
+"""Delay before a read is retried while the response budget is exhausted."""
 _COPIED_PER_WEIGHT: Final = 16
 PAUSE_S_EACH: Final = 0.0003
-"""Pause between two rounds of a feed, for each of its subscribers."""
+"""Pause per subscriber between two reads of a feed, so that more records share a page."""
 PAUSE_S_MAX: Final = 0.007
 _PAUSE_S_MIN: Final = 0.001
 _EVERYTHING: Final = ReadQuery(limit=INTEGER_MAX, max_bytes=INTEGER_MAX)
@@ -58,14 +58,14 @@ class Outlet(Protocol):
         """Whether the write buffer is full because the client does not read."""
 
     def push(self, frame: bytes) -> None:
-        """Send a frame, in one write with others that are ready soon."""
+        """Queue a frame for sending; queued frames are coalesced into one write."""
 
     def forget(self, request_id: int) -> None:
-        """Drop a subscriber that has ended by itself."""
+        """Unregister a subscriber that the node has ended with an error."""
 
 
 class Feeds:
-    """All subscribers of one node."""
+    """The node's subscribers, and the shared reader (feed) of each subscribed stream."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -89,7 +89,7 @@ class Feeds:
         return subscriber
 
     def join(self, subscriber: Subscriber) -> bool:
-        """Feed a subscriber that has caught up; False if its stream's feed is ahead of it."""
+        """Add a caught-up subscriber to its stream's feed; return False if the feed is ahead."""
         feed = self._feeds.get(subscriber.stream_id)
         if feed is None:
             self._feeds[subscriber.stream_id] = _Feed(self, subscriber)
@@ -120,7 +120,7 @@ class Feeds:
 
 
 class Subscriber:
-    """One FOLLOW of a connection, until it fails or ends.
+    """One subscription, started by a FOLLOW frame.
 
     Owns the next offset to send and the client's credit. It either catches up in its own task or is
     served by the stream's feed, never both, so records are sent in offset order.
@@ -166,7 +166,7 @@ class Subscriber:
         self._outlet.push(frames.raw_frame(frames.PAGE, self._request_id, payload))
 
     def fall_behind(self) -> None:
-        """Leave the feed, and read independently once the client can take more."""
+        """Catch up in a separate task, after the shared feed has dropped this subscriber."""
         self._task = asyncio.get_running_loop().create_task(self._guarded_catching_up())
 
     def fail(self, error: Exception) -> None:
@@ -254,7 +254,10 @@ class Subscriber:
                 await asyncio.sleep(_BUSY_S)
 
     async def _send_page(self, page: Page) -> None:
-        """Send a page and release its budget; a large page holds it until it is delivered."""
+        """Send a page and release its share of the response budget.
+
+        For a large page, first wait until the connection's write buffer has drained.
+        """
         context = self._feeds.context
         try:
             self.send(page_payload(context, self.stream.name, page, page.start), page.next_offset)
@@ -266,7 +269,7 @@ class Subscriber:
 
 
 class _Feed:
-    """The subscribers of one stream that have caught up, and the task that feeds them."""
+    """A task that reads one stream and sends each page to all caught-up subscribers."""
 
     def __init__(self, feeds: Feeds, first: Subscriber) -> None:
         self.stream = first.stream

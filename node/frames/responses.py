@@ -51,7 +51,7 @@ def problem_frame(
 
 
 def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes:
-    """Return a PAGE's payload for a subscriber that has all records before `start`."""
+    """Return the payload of a PAGE frame for a subscriber whose next offset is `start`."""
     result = page.result
     head = frames.PageHead(
         start,

@@ -134,7 +134,7 @@ _ROUTES: Final = _by_address()
 
 @lru_cache(256)
 def _at(path: str) -> tuple[Mapping[str, Route], Mapping[str, str]]:
-    """Return the routes at this path by method, and its path parameters."""
+    """Return the routes that match `path`, by HTTP method, and the path parameters."""
     for pattern, routes in _ROUTES.items():
         if found := pattern.fullmatch(path):
             names = found.groupdict().items()
@@ -179,7 +179,7 @@ def _failure(request: Request, error: Exception) -> web.Response:
 
 
 def _is_rest_too_large(request: Request) -> bool:
-    """Return whether the unread body is too large to wait for, or may never come."""
+    """Return whether the rest of the request body is too large to drain, or may never arrive."""
     if request.content.is_eof():
         return False
     return "Expect" in request.headers or (request.content_length or INTEGER_MAX) > HEAD_BYTES_MAX

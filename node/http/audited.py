@@ -20,7 +20,7 @@ from .request import Request
 _PATH_MAX: Final = 500
 _NOTED: Final = 204
 _REFUSAL_S: Final = 1.0
-"""Timeout for a refusal that is forwarded to the leader."""
+"""Timeout for forwarding a refused request to the leader, which audits the refusal."""
 
 
 async def audited(
@@ -54,7 +54,7 @@ async def audited(
 async def copied(
     request: Request, handle: Callable[[], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Let `handle` send raw data from this node's disk, once the leader has recorded the copy.
+    """Serve a backup download with `handle`, once the leader has written an audit record.
 
     A copy takes many requests and gets one audit record.
     """
@@ -126,5 +126,5 @@ async def _note(request: Request, body: object, outcome: str, *, has_begun: bool
 
 
 def _kind(request: Request, code: str) -> str:
-    """Return the key that rate-limits refusals: the route's template, whatever names are tried."""
+    """Return the key for rate-limiting audit records of refusals: method, route and error code."""
     return f"{request.method} {request.address} {code}"

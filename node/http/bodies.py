@@ -1,4 +1,4 @@
-"""Request bodies: read within limits, then decoded from JSON or msgpack into a msgspec struct.
+"""Reading of request bodies within size limits, and their decoding from JSON or msgpack.
 
 - A body counts against the node's budget byte by byte as it arrives, until the response is sent.
 - A `Content-Encoding` is refused: 8 KB can unpack to 256 MB.
@@ -33,9 +33,9 @@ BODY_TIMEOUT_S: Final = 30.0
 """Maximum wait for a body to arrive."""
 _FORM: Final = "application/x-www-form-urlencoded"
 SHOWN_BYTES_MAX: Final = 64 * 1024
-"""Largest refused body whose values are quoted in the problem."""
+"""Maximum size of an invalid body for which the error message quotes the offending value."""
 INLINE_BYTES_MAX: Final = 512 * 1024
-"""Largest body decoded on the event loop; the densest content takes 200 ms for a MiB."""
+"""Largest body decoded on the event loop; the worst case takes 200 ms per MiB."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 _Type = TypeVar("_Type")
@@ -43,11 +43,11 @@ _Type = TypeVar("_Type")
 
 @dataclass(frozen=True, slots=True)
 class Form(Generic[T]):
-    """The types that a body may have, by encoding."""
+    """The struct types of a request or response body, for JSON and for msgpack."""
 
     json: type[T]
     msgpack: type[T] | None = None
-    """The type for msgpack, where keys and values of records are bytes; None: as for JSON."""
+    """The msgpack type, in which record keys and values are bytes; None to use the JSON type."""
     takes_batches: bool = False
     """Whether the body may also be a stored batch that the client has packed."""
     has_records: bool = False
@@ -85,7 +85,7 @@ def forget_body(request: Request) -> None:
 
 
 def _check_headers(request: Request, size: int, limit: int) -> None:
-    """Refuse what the headers alone show to be wrong, before any of the body is read."""
+    """Reject an unsupported or oversized request by its headers, before the body is read."""
     headers = request.headers
     if headers.get("Content-Encoding", "identity").lower() != "identity":
         raise invalid("Content-Encoding", "compressed bodies are not supported")
@@ -147,7 +147,7 @@ def body_type(request: Request) -> str:
 
 
 async def read_form(request: Request, form: Form[T]) -> T | bytes:
-    """Read and decode a body; a stored batch stays bytes.
+    """Read and decode a request body; a pre-encoded batch is returned as bytes.
 
     An empty body counts as an object without fields, if no field is required.
     """
@@ -196,7 +196,10 @@ def _decode(raw: bytes, wanted: type[_Type], is_json: bool) -> _Type:
 
 
 def _untyped(raw: bytes, is_json: bool) -> Any:
-    """Decode without a type, to show what was received; NOTHING if even that fails."""
+    """Decode `raw` into plain Python objects for an error message.
+
+    Returns NOTHING if the body is too large or malformed.
+    """
     if len(raw) > SHOWN_BYTES_MAX:
         return NOTHING
     try:

@@ -28,7 +28,7 @@ from .request import Request
 
 
 class Browsers:
-    """The check of browsers' requests against one node's host names."""
+    """A guard against DNS rebinding and cross-site requests from browsers."""
 
     def __init__(self, context: Context) -> None:
         config = context.config
@@ -50,8 +50,11 @@ class Browsers:
             self._check_page(request, host)
 
     def _is_own(self, host: str) -> bool:
-        """Return whether `host` names this node. A name without a dot is local: nobody can rebind
-        it."""
+        """Return whether the `Host` header is acceptable in a request from a browser.
+
+        It must be a configured name, an IP address, or a name without a dot, which is local and so
+        safe from DNS rebinding.
+        """
         name = host.partition(":")[0].rstrip(".").lower()
         is_known = name in self._names or name in self._added
         return "." not in name or is_known or is_address(name)
@@ -92,7 +95,7 @@ _OWN: Final = ("same-origin", "none")
 
 
 def origins_of_nodes(context: Context) -> set[str]:
-    """Return the origins of the cluster's own pages, as far as this node knows them."""
+    """Return the web origins of all cluster nodes whose URLs this node knows."""
     replica = context.replica
     nodes = [] if replica is None else replica.status.cluster().nodes
     urls = {context.config.http_url, *(node.http for node in nodes if node.http)}
@@ -100,12 +103,12 @@ def origins_of_nodes(context: Context) -> set[str]:
 
 
 def is_preflight(request: Request) -> bool:
-    """Return whether this is a CORS preflight from the page of another node."""
+    """Return whether the request is a CORS preflight from an allowed origin."""
     return request.allowed_origin is not None and request.method == "OPTIONS"
 
 
 def allow_origin(request: Request, response: web.StreamResponse) -> None:
-    """Add the CORS headers that let the page of another node read the response."""
+    """Add CORS headers to the response if the request came from another, allowed origin."""
     if request.allowed_origin is not None:
         response.headers["Access-Control-Allow-Origin"] = request.allowed_origin
         response.headers["Access-Control-Expose-Headers"] = _MAY_READ
@@ -120,13 +123,13 @@ def _plain_origins(request: Request) -> set[str]:
 
 
 def _plain(origin: str) -> str:
-    """Return the origin with a loopback host as `localhost`, which people type for `127.0.0.1`."""
+    """Return the origin with any loopback host normalized to `localhost`."""
     name = _name(origin)
     return origin.replace(name, "localhost", 1) if name and is_loopback(name) else origin
 
 
 def _is_link(request: Request) -> bool:
-    """Return whether the user follows a link here; the linking page never sees the response."""
+    """Return whether the request is a top-level navigation, which the linking page cannot read."""
     return request.method == "GET" and request.headers.get("Sec-Fetch-Dest") == "document"
 
 

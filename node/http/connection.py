@@ -22,8 +22,10 @@ KEEPALIVE_TIMEOUT_S: Final = 75.0
 HEAD_BYTES_MAX: Final = 64 * KiB
 """Limit on a request's first line and headers together; aiohttp's own limits add up to a MiB."""
 PIPELINED_MAX: Final = 2
-"""Pipelined requests at which reading pauses until all have begun. With aiohttp's 32, each
-connection could have a MiB of bodies waiting."""
+"""Number of queued pipelined requests at which reading pauses until the queue is empty.
+
+With aiohttp's default of 32, each connection could buffer a MiB of bodies.
+"""
 LINGER_S: Final = 1.0
 """Time that a refused client may keep sending its body, so that it can read the refusal."""
 
@@ -50,11 +52,11 @@ class HttpConnection(web.RequestHandler):
         self._max_msg_queue_size, self._msg_queue_resume_size = PIPELINED_MAX, 0
         self._context = context
         self._unasked_bytes = 0
-        """Bytes received of an incomplete head, or of a body whose request is already answered."""
+        """Bytes received of incomplete request headers, or of the body of an answered request."""
         self.slot = slot
 
     def data_received(self, data: bytes) -> None:
-        """Bound what aiohttp does not: the size of a head, and the bytes that follow a refusal."""
+        """Limit the size of request headers, and the bytes read after a request was refused."""
         super().data_received(data)
         if self._waiter is not None and not self._waiter.done():
             self._unasked_bytes += len(data)

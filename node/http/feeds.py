@@ -1,4 +1,4 @@
-"""Feeds: open reads that want the same events share one read and one encoding.
+"""Feeds: streaming reads with the same query share one read and one encoding of each page.
 
     an open read, for itself ── has caught up ──> in the feed, with all that want the same
               ^                                              │
@@ -26,18 +26,17 @@ from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 
 _UNCOUNTED_BYTES: Final = 64 * KiB
-"""Bytes that may wait in a connection's buffer without counting against the budget for
-responses."""
+"""Bytes that a connection's write buffer may hold without a charge to the response budget."""
 _AT_A_TIME: Final = 32
-"""Readers that are written to in one time slice."""
+"""Number of readers that a feed writes to in one time slice."""
 _WRITE_US: Final = 30
 
 
 class Source(Protocol):
-    """The events that a feed's readers want. A position is an offset, or a Raft index."""
+    """The source of a feed's events. A position is an offset or a Raft index."""
 
     async def wait(self, position: int, timeout_s: float) -> None:
-        """Wait until there may be something after `position`."""
+        """Wait until new events may be available after `position`, or until the timeout."""
 
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
         """Return the next events before `end` and the position after them.
@@ -49,14 +48,15 @@ class Source(Protocol):
 
 
 class Seat:
-    """An open read's membership in a feed."""
+    """The state of one streaming read while a shared feed serves it."""
 
     def __init__(self, request: web.BaseRequest, caller: Caller, position: int) -> None:
         self.request = request
         self.caller = caller
         self.position = position
         self.held_bytes = 0
-        """Bytes of the response budget that the reader releases once they are delivered."""
+        """Bytes of the response budget to release once the client has received the pending events.
+        """
         self.left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def leave(self) -> None:
@@ -65,14 +65,17 @@ class Seat:
 
 
 class Feeds:
-    """All feeds of one node."""
+    """The node's feeds: shared readers, each serving the streaming reads with the same query."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._feeds: dict[Hashable, _Feed] = {}
 
     async def follow(self, key: Hashable, source: Source, seat: Seat, heartbeat_s: float) -> None:
-        """Feed `seat` until it must read on its own; return immediately if it lags the feed."""
+        """Serve a reader from the shared feed for `key` until the reader must continue on its own.
+
+        Returns immediately if the reader's position is behind the feed's.
+        """
         feed = self._feeds.get(key)
         if feed is None or feed.task.done():
             feed = self._feeds[key] = _Feed(self._context, source, seat.position, heartbeat_s)
@@ -97,7 +100,9 @@ class _Feed:
         self._share = Share()
         self._seats: dict[Seat, None] = {}
         self._ahead: dict[int, list[Seat]] = {}
-        """Seats that are not fed yet, by the position at which they wait for the feed."""
+        """Readers that are ahead of the feed, by the position at which the feed starts serving
+        them.
+        """
         self._fed: list[Seat] = []
         self.task = asyncio.get_running_loop().create_task(self._run())
 
@@ -106,7 +111,7 @@ class _Feed:
         self._ahead.setdefault(seat.position, []).append(seat)
 
     def remove(self, seat: Seat) -> bool:
-        """Forget a seat that has left, and return whether it was the last."""
+        """Remove a reader from the feed; return whether it was the last one."""
         del self._seats[seat]
         return not self._seats
 
@@ -133,7 +138,10 @@ class _Feed:
                 seat.leave()
 
     async def _next(self) -> bytes | None:
-        """Read until there are events or the log ends, adding the seats that the feed reaches."""
+        """Read the next events, and start serving the readers whose position the feed reaches.
+
+        Returns empty bytes at the end of the log, and None if the feed has to end.
+        """
         while True:
             start = self.position
             self._fed += self._ahead.pop(start, ())
@@ -160,7 +168,7 @@ class _Feed:
                 await self._context.time_slices.take(self._share, _AT_A_TIME * _WRITE_US)
 
     async def _write(self, seat: Seat, events: bytes, position: int) -> None:
-        """Write without waiting for the client; a seat whose client is slow leaves."""
+        """Write events to one reader without blocking; a slow reader is dropped from the feed."""
         transport, size, responses = seat.request.transport, len(events), self._context.responses
         if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():
             seat.leave()

@@ -38,7 +38,7 @@ FORWARDED: Final = "Cute-Forwarded"
 LEADER_WAIT_S: Final = 1.0
 """Maximum wait for a leader; an election takes about as long."""
 DEPOSED_S: Final = 0.2
-"""Time that a deposed leader has left to respond; enough for a leadership transfer."""
+"""Grace period for a deposed leader to respond; long enough for a leadership transfer."""
 _POLL_S: Final = 0.02
 _WATCH_S: Final = 0.1
 """Interval of the check for a new leader, while requests wait for the leader's response."""
@@ -69,7 +69,7 @@ class NotConnected(Exception):
 
 
 class NotTaken(Exception):
-    """The node that was asked has lost leadership, and did nothing."""
+    """The node that received the forwarded request is not the leader, and did not execute it."""
 
     def __init__(self, asked: str | None) -> None:
         super().__init__(f"{asked} is not the leader")
@@ -83,7 +83,10 @@ class ResponseLost(Exception):
 async def _one_attempt(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Send once, and raise NotConnected or AnswerLost: aiohttp would repeat a PUT or DELETE."""
+    """Send a request without aiohttp's automatic retry of PUT and DELETE.
+
+    Raises NotConnected or ResponseLost.
+    """
     try:
         return await send(request)
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
@@ -113,7 +116,7 @@ class Forwarder:
     ) -> web.Response:
         """Forward the request to `base_url`, the leader in `term`; return its response.
 
-        Raises NotConnected; AnswerLost, also when that node is deposed.
+        Raises NotConnected or ResponseLost; the latter also if that leader is deposed meanwhile.
         """
         body = await read_body(request)
         replica = request.context.live_replica()
@@ -151,7 +154,7 @@ class Forwarder:
 
 
 class _LeaderWatch:
-    """A watch that ends waits for a leader's response with TimeoutError once it is deposed."""
+    """A timer that makes forwarded requests time out once their leader has been deposed."""
 
     def __init__(self) -> None:
         self._waiting: dict[asyncio.Timeout, tuple[Replica, int]] = {}
@@ -206,7 +209,7 @@ async def on_leader(
 
 
 class _Attempt:
-    """One request's search for the leader, bounded by a deadline and by two tries."""
+    """The routing of one request to the leader, limited by a deadline and to two attempts."""
 
     def __init__(self, request: Request, query: WriteQuery, handler: LeaderHandler) -> None:
         self._request = request
@@ -266,7 +269,7 @@ class _Attempt:
                 await self._replica.reads.wait_applied(index, timeout_s=_APPLIED_S)
 
     async def _find_leader(self, failed: str | None) -> None:
-        """Return once a node other than `failed` is leader; at the deadline raise `no_leader`."""
+        """Wait for a leader other than the node `failed`; raise `no_leader` at the deadline."""
         replica = self._replica
         while not replica.status.is_leader:
             if (

@@ -1,4 +1,4 @@
-"""The last half hour of this node, sampled every 2 s, for a page that has just been opened."""
+"""The node's metrics of the last half hour, sampled every 2 s, for the web UI's charts."""
 
 from __future__ import annotations
 

@@ -54,7 +54,10 @@ def _msgpack_headers(record: _Record) -> int:
 
 
 def _json_headers(record: _Record) -> int:
-    """Return a lower bound: a header has two strings, a pair of a list up to three."""
+    """Return a lower bound on a JSON record's header count, by counting strings.
+
+    An entry of `headers` has two strings, and an entry of `header_list` up to three.
+    """
     if not (record.headers or record.header_list):
         return 0
     return max(_strings(record.headers) // 2, _strings(record.header_list) // 3)

@@ -1,4 +1,4 @@
-"""A request as handlers need it: its node, its parameters, and the freshness that it asks for."""
+"""The HTTP request class, query parameter parsing, and waiting for a read's consistency level."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ class Forwarding(Protocol):
 
 
 class Request(web.BaseRequest):
-    """aiohttp's request, with what the node has found out about it so far."""
+    """An aiohttp request, extended with the node's context, the route, the caller and the body."""
 
     context: Context
     slot: ConnectionSlot
-    """The slot of the request's connection."""
+    """The connection's slot in the node's limit on open connections."""
     forwarder: Forwarding
     history: History
     feeds: Feeds
@@ -57,7 +57,7 @@ class Request(web.BaseRequest):
     caller: Caller = STRANGER
     """The caller that the token identifies."""
     allowed_origin: str | None = None
-    """Origin of the requesting page, if another node of the cluster served it."""
+    """Origin of the requesting web page, if it is an allowed cross-origin request; else None."""
     body: bytes | None = None
     """The body; None until it is read."""
     body_bytes_taken: int = 0
@@ -76,10 +76,10 @@ def partitions_of(request: Request, stream: str) -> list[str] | UnsetType:
 
 
 _HEADERS: Final = "header.NAME"
-"""The field of a query that collects all parameters of that form."""
+"""Name of the query struct's field that collects all `header.<name>` parameters."""
 _PARAMETERS_MAX: Final = 100
 _INLINE_CHARS_MAX: Final = 64 * KiB
-"""Longest query parsed on the event loop; some megabytes of escaped bytes take a second."""
+"""Longest query string parsed on the event loop; a few megabytes can take a second."""
 
 
 async def read_query(request: Request, wanted: type[Q]) -> Q:
@@ -148,7 +148,7 @@ def _is_integer(info: inspect.Type) -> bool:
 
 @contextmanager
 def waiting(request: Request) -> Iterator[None]:
-    """Register a waiting read, as `Context.waiting` does; it is cancelled if its client leaves."""
+    """Register a long poll with `Context.waiting`; it is cancelled if the client disconnects."""
     if request.transport is None:
         raise ConnectionResetError("the client disconnected")
     with request.context.waiting(request.transport, request.caller):

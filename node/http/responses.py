@@ -27,7 +27,7 @@ _WHOLE_BYTES_MAX: Final = 4 * MiB
 """Largest body that is written in one piece."""
 _SLICE_BYTES: Final = 1 * MiB
 _ENCODED_PER_WEIGHT: Final = 4
-"""Bytes of records that are encoded in the time that decoding one takes."""
+"""Bytes of records that count as one unit of the decoder's CPU cost estimate when encoded."""
 
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
@@ -85,8 +85,10 @@ def stamp(
 
 
 def add_headers(request: Request, response: web.StreamResponse) -> None:
-    """Add the headers that all responses carry, and charge the quota. Called once, before
-    sending."""
+    """Add the common response headers, and charge the body to the caller's quota.
+
+    Must be called once, before the response is sent.
+    """
     caller, context, stream = request.caller, request.context, request.names.get("stream")
     if isinstance(response, web.Response) and isinstance(response.body, bytes):
         caller.charge(len(response.body))
@@ -106,7 +108,10 @@ def add_headers(request: Request, response: web.StreamResponse) -> None:
 
 @asynccontextmanager
 async def delivering(request: Request) -> AsyncIterator[None]:
-    """Limit the time of the enclosed writes; on timeout abort and raise ConnectionResetError."""
+    """Apply WRITE_TIMEOUT_S to the writes in the block.
+
+    On timeout, abort the connection and raise ConnectionResetError.
+    """
     slot = request.slot
     slot.rest()
     try:
@@ -142,7 +147,7 @@ async def deliver(request: Request, response: web.Response) -> None:
 
 
 async def write_in_slices(response: web.StreamResponse, data: bytes) -> None:
-    """Write a large body without the copies that the transport would make of it in one callback."""
+    """Write `data` in chunks, so that copying a large body does not stall the event loop."""
     for start in range(0, len(data), _SLICE_BYTES):
         if start:
             await asyncio.sleep(0)
@@ -182,7 +187,7 @@ async def deliver_records(
 
 
 def prefers_msgpack(request: Request) -> bool:
-    """Return whether `Accept` weighs msgpack at least as high as JSON."""
+    """Return whether the `Accept` header ranks msgpack at least as high as JSON."""
     accept = request.headers.get("Accept")
     if accept is None or MSGPACK not in accept:
         return False
@@ -191,7 +196,7 @@ def prefers_msgpack(request: Request) -> bool:
 
 
 def prefers_batches(request: Request) -> bool:
-    """Return whether `Accept` weighs stored batches at least as high as JSON and msgpack."""
+    """Return whether `Accept` ranks stored batches at least as high as JSON and msgpack."""
     accept = request.headers.get("Accept")
     if accept is None or BATCHES not in accept.lower():
         return False
@@ -201,7 +206,7 @@ def prefers_batches(request: Request) -> bool:
 
 
 def accepted(accept: str) -> dict[str, float]:
-    """Return the media types of an `Accept` header with their weights, 0 … 1."""
+    """Return the media types of an `Accept` header with their quality values, from 0 to 1."""
     weights = {}
     for part in accept.split(","):
         name, *parameters = (piece.strip().lower() for piece in part.split(";"))

@@ -76,7 +76,7 @@ async def get_metrics(request: Request) -> web.Response:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One method of one path."""
+    """An HTTP route: method, path, handler, request and response types, and required role."""
 
     method: str
     path: str
@@ -87,21 +87,22 @@ class Route:
     """Type of the query parameters; None if they are ignored."""
     body: Form[Any] | None = None
     statuses: tuple[int, ...] = (200,)
-    """Statuses of success."""
+    """HTTP status codes of a successful response."""
     on_leader: bool = False
-    """Whether other nodes forward the request to the leader; its parameters are a WriteQuery then.
-    """
+    """Whether followers forward the request to the leader; if so, `query` is a `WriteQuery`."""
     needs: Role | None = "admin"
     """The role needed (`requests/admission/access.py`); None if no token is needed. The token's
     patterns must match the stream and group in the path; the handler checks names from elsewhere.
     """
     audit_on: tuple[int, ...] = ()
-    """Statuses that mean that an administrative action succeeded, which `_audit` then records."""
+    """HTTP status codes for which the request is recorded in `_audit` as a successful action."""
     noted_first: bool = False
-    """Whether `_audit` also records the start: the action is slow, or may cost the node its
-    leadership."""
+    """Whether `_audit` also records the start of the action.
+
+    Set for actions that are slow or may end this node's leadership.
+    """
     copies: bool = False
-    """Whether the route sends raw data from disk; `_audit` records a run of such requests once."""
+    """Whether the route downloads backup data; `_audit` gets one record per series of requests."""
 
     async def handle(self, request: Request) -> web.StreamResponse:
         try:  # rights come first, so that a refusal never reveals what exists

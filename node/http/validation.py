@@ -26,9 +26,9 @@ _FAULTS: Final = {
     "object keys must be strings": "object keys need double quotes",
     "trailing characters": "unexpected data after the value",
 }
-"""Plain wordings by msgspec's message."""
+"""Clearer wordings of msgspec's JSON syntax errors, by original message."""
 _HALF_AT_END: Final = re.compile(rb'\\u[dD][89abAB]..[^"]*"')
-"""A text that ends with a lone high surrogate, which msgspec reports as a truncated body."""
+"""A JSON string that ends in a lone high surrogate, which msgspec reports as truncated input."""
 _UNKNOWN = re.compile(r"Object contains unknown field `(?P<name>.*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(?P<name>.*)`", re.DOTALL)
 
@@ -45,7 +45,9 @@ _KINDS: Final = {
 
 
 def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: str) -> Problem:
-    """Return the problem that explains why the untyped value `came` is not a valid `wanted`.
+    """Convert a msgspec validation error into a Problem that names the invalid field.
+
+    `wanted` is the expected type, and `came` is the input decoded without a type.
 
     `what` is `field` or `parameter`. If `came` is NOTHING, the problem does not quote it.
     """
@@ -82,7 +84,7 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
 
 
 def _describe(detail: str, wanted: type, steps: list[str | int | None], value: object) -> str:
-    """Return msgspec's complaint about a type, with JSON's names of types and a hint."""
+    """Reword msgspec's type error with JSON type names, and add a hint on how to fix it."""
     expected, _, got = detail.partition(", got ")
     expected = re.sub(r"\bstr\b", "text", expected).replace(" | ", " or ")
     if value is NOTHING:
@@ -98,7 +100,10 @@ def _describe(detail: str, wanted: type, steps: list[str | int | None], value: o
 
 
 def _named(came: Any, steps: list[str | int | None], text: str) -> list[str | int | None]:
-    """Return the steps with the key that msgspec omits: that of the first mistyped value."""
+    """Fill in the dict key that msgspec omits from the error path `steps`.
+
+    The key chosen is the first one whose value has the type that the error reports.
+    """
     got = _KINDS.get(text.rpartition("got `")[2].rstrip("`"))
     if None not in steps or got is None:
         return steps
@@ -111,7 +116,7 @@ def _named(came: Any, steps: list[str | int | None], text: str) -> list[str | in
 
 
 def fault_in_json(error: Exception, raw: bytes) -> str:
-    """Return what is wrong in the JSON `raw`, with line and column."""
+    """Describe the syntax error in the JSON `raw`, with line and column."""
     try:
         raw.decode()
     except UnicodeDecodeError as wrong:
@@ -131,7 +136,7 @@ def fault_in_json(error: Exception, raw: bytes) -> str:
 
 
 def _steps(path: str) -> Iterator[str | int | None]:
-    """Yield the names and positions of a path; None where msgspec does not say which key."""
+    """Yield the field names and list indexes of a msgspec error path; None for a dict key."""
     for name, position, _ in _STEP.findall(path):
         yield name or (int(position) if position else None)
 
@@ -171,7 +176,7 @@ def _excerpt(value: object) -> str:
 
 
 def _fields(wanted: type, steps: list[str | int | None], *, only_needed: bool = False) -> list[str]:
-    """Return the names of the fields that the object at `steps` may have, or must."""
+    """Return the field names of the struct at the path `steps`, or only the required ones."""
     found = _struct_or_list(_type_at(wanted, steps))
     if isinstance(found, inspect.StructType):
         return [each.encode_name for each in found.fields if each.required or not only_needed]
@@ -179,7 +184,7 @@ def _fields(wanted: type, steps: list[str | int | None], *, only_needed: bool = 
 
 
 def _home(wanted: type, steps: list[str | int | None], name: str) -> str | None:
-    """Return the field of the object at `steps` in which a misplaced `name` belongs."""
+    """Return the field of the struct at the path `steps` under which the unknown `name` belongs."""
     found = _struct_or_list(_type_at(wanted, steps))
     for field in found.fields if isinstance(found, inspect.StructType) else ():
         inner = _struct_or_list(field.type)
@@ -194,17 +199,17 @@ def _home(wanted: type, steps: list[str | int | None], name: str) -> str | None:
 
 
 def _choices(wanted: type, steps: list[str | int | None]) -> list[str]:
-    """Return the values that the literal at `steps` may have."""
+    """Return the allowed values of the Literal type at the path `steps`."""
     found = _type_at(wanted, steps)
     return [str(value) for value in found.values] if isinstance(found, inspect.LiteralType) else []
 
 
 _type_info = cache(inspect.type_info)
-"""`type_info`, cached: inspecting a type takes longer than all the rest of a refusal."""
+"""Cached `type_info`: inspecting a type takes longer than building the rest of the error."""
 
 
 def _type_at(wanted: type, steps: list[str | int | None]) -> inspect.Type | None:
-    """Return the type at `steps`; None if there is none, for a field's name can look like steps."""
+    """Return the type at the path `steps` within `wanted`; None if the path matches no field."""
     current: inspect.Type | None = _type_info(wanted)
     for step in steps:
         current = _struct_or_list(current)

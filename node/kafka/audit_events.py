@@ -24,7 +24,10 @@ _AUDITED: Final = (
 
 
 async def audit_request(call: Call, message: Message, response: Values) -> None:
-    """Record an administrative request in `_audit`; if all of it failed, with its first error."""
+    """Record a Kafka admin request in `_audit`.
+
+    If every item failed, the recorded outcome is the first error code.
+    """
     context = call.broker.context
     if (
         message.name not in _AUDITED

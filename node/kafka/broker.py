@@ -33,7 +33,7 @@ _PORTS: Final = {"http": 80, "https": 443}
 
 
 class Node(NamedTuple):
-    """A node as Kafka's clients know it."""
+    """A node's Kafka broker id and advertised address."""
 
     id: int
     host: str
@@ -42,13 +42,15 @@ class Node(NamedTuple):
 
 class Cluster(NamedTuple):
     nodes: list[Node]
-    """Reachable nodes, and for `GONE_MS` those that were reachable: kafkajs does nothing before it
-    is connected to all, and librdkafka waits forever if a group's coordinator vanishes at once.
+    """Nodes that are reachable, or were within the last `GONE_MS`.
+
+    kafkajs does nothing until it is connected to all listed brokers, and librdkafka waits forever
+    if a group's coordinator vanishes abruptly.
     """
     leader: int
     """The leader's broker id; -1 if there is none."""
     voters: list[int]
-    """Broker ids of the nodes that have every record."""
+    """Broker ids of the Raft voters."""
 
 
 class Broker:
@@ -69,13 +71,16 @@ class Broker:
         self.coordinator.close()
 
     def transactions_of(self, holder: Holder) -> Transactions | ReplicatedTransactions:
-        """Return the manager of a producer's transaction. One begun in memory stays there."""
+        """Return the in-memory or the replicated transaction manager for a producer.
+
+        A transaction that began in memory stays with the in-memory manager.
+        """
         is_kept = self.context.live_replica().open_transactions.are_kept
         in_memory = not is_kept or self.transactions.is_open(holder)
         return self.transactions if in_memory else self._replicated
 
     def start(self, work: Coroutine[None, None, None]) -> None:
-        """Run a part of a request that the next request need not wait for."""
+        """Run part of a request in a background task, so that the next request can start."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -130,7 +135,7 @@ class Broker:
         return self.context.live_replica().status.is_leader
 
     def check_leading(self) -> None:
-        """Raise NotLeader or NoLeader unless this node leads."""
+        """Raise NotLeader or NoLeader unless this node is the leader."""
         leader = self.context.live_replica().status.leader_id
         if not self.is_leading:
             raise NoLeader("no leader is available") if leader is None else NotLeader(leader)

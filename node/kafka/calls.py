@@ -1,4 +1,4 @@
-"""The argument and the result of a handler."""
+"""The argument and result types of Kafka request handlers."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from .protocol.errors import INVALID_GROUP, Refusal
 from .protocol.fields import Values
 
 _TIMEOUT_MS: Final = 10_000
-"""Timeout of requests that carry none."""
+"""Default timeout for requests without a `timeout_ms` field."""
 _TIMEOUT_S_MAX: Final = 60.0
 
 SYSTEMS: Final = (AUDIT, BACKUPS, ARCHIVE, ARCHIVE_GAPS, EVENTS)
-"""The system's own streams. Other names that begin with _ are common among topics, and allowed."""
+"""The read-only system streams. Other topic names may also start with an underscore."""
 
 Outcome: TypeAlias = Values | asyncio.Future[Values | None] | None
 """The response's fields, None if no response is expected, or a future of either.
@@ -36,7 +36,7 @@ Returning a future lets the next request begin.
 
 @dataclass(slots=True)
 class Call:
-    """One request and its caller."""
+    """One Kafka request, with its connection and authenticated caller."""
 
     broker: Broker
     transport: asyncio.Transport
@@ -55,7 +55,7 @@ class Call:
     held_bytes: int = 0
     """Bytes of the response budget held until the client has read the response."""
     is_pressed: bool = False
-    """Whether another request is queued after this one, which should therefore finish soon."""
+    """Whether another request is queued on the connection, so that this one should stop waiting."""
     _pause: asyncio.Timeout | None = None
 
     def check(self, role: Role, *, stream: str | None = None, group: str | None = None) -> None:
@@ -101,7 +101,7 @@ class Call:
 
 
 def each_once(asked: Sequence[Values], *names: str) -> list[Values]:
-    """Return the items without duplicates in the fields `names`.
+    """Return the request's items, deduplicated by the fields `names`.
 
     A response must not grow because a request names the same thing a thousand times.
     """

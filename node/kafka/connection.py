@@ -62,7 +62,10 @@ class _PendingResponse:
     def __init__(self, request: Request, size: int, whole: LongProduce | None) -> None:
         self.request = request
         self.whole = whole
-        """The request of which this one is a part, and which encodes `values` with the others."""
+        """The oversized Produce that this request is a part of, or None.
+
+        All parts get one combined response.
+        """
         self.values: Values | None = None
         self.size = size
         """Bytes of the body budget that the request holds."""
@@ -90,9 +93,10 @@ class KafkaConnection(BinaryConnection):
         self._wanted: int | None = None
         """Size of the request that is arriving; None until its size field is read."""
         self._long: LongProduce | None = None
-        """The Produce that is arriving, if it is processed batch by batch."""
+        """The oversized Produce being received and processed batch by batch, or None."""
         self._is_token_next = False
-        """Whether the next bytes are a token without a header, as after SaslHandshake 0."""
+        """Whether the next message is a raw SASL token without a header, as after SaslHandshake v0.
+        """
         self._reserved = 0
         """Bytes of the body budget reserved for the request that is arriving."""
         self._held_bytes = 0
@@ -101,7 +105,7 @@ class KafkaConnection(BinaryConnection):
         self._task: asyncio.Task[None] | None = None
         """The task that handles the current request, which all others wait for."""
         self._call: Call | None = None
-        """The current request, once the client is within its quota."""
+        """The request being handled; None while idle, or while the request is being throttled."""
         self._room_wait: asyncio.TimerHandle | None = None
         self._is_flush_due = False
 
@@ -131,7 +135,7 @@ class KafkaConnection(BinaryConnection):
             self._work()
 
     def _work(self) -> None:
-        """Start the requests that have arrived, as far as there is room."""
+        """Start buffered requests until the connection is busy or no complete request is left."""
         try:
             while not (self._is_busy or self._is_closing):
                 data = self._next()
@@ -203,7 +207,7 @@ class KafkaConnection(BinaryConnection):
         self._task = asyncio.get_running_loop().create_task(self._handle(response))
 
     async def _handle(self, response: _PendingResponse) -> None:
-        """Answer a request, now or later; then continue with the next one."""
+        """Run a request's handler, then start the next request; the response may complete later."""
         is_later = False
         try:
             outcome = await self._outcome(response)
@@ -328,7 +332,11 @@ class KafkaConnection(BinaryConnection):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _sasl_response(self, request: Request, values: Values) -> list[Buffer]:
-        """Encode a SASL response. A bare token gets an empty one, or the connection is closed."""
+        """Encode a SASL response.
+
+        After SaslHandshake v0, a valid raw token gets an empty response and an invalid one closes
+        the connection.
+        """
         was_bare, error = self._is_token_next, values.get("error")
         is_handshake = request.message.key == SASL_HANDSHAKE
         self._is_token_next = is_handshake and request.version == 0 and not error

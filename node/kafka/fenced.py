@@ -15,7 +15,7 @@ from typing import Final
 from .calls import Call
 
 _PAUSE_S: Final = 0.1
-"""Pause before a reset: kafka-python backs off only from a node that refuses to connect."""
+"""Delay before a reset, since kafka-python backs off only when a connection is refused."""
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 

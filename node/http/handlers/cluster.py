@@ -68,7 +68,7 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:
-    """Return whether `caller` may read the stream or group that owns the limit."""
+    """Return whether `caller` may read the stream or group that the limit's usage refers to."""
     stream, group = limit.owner.get("stream"), limit.owner.get("group")
     return caller.may("read", stream=stream, group=group)
 

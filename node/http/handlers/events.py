@@ -1,4 +1,4 @@
-"""Reads that stay open: records as they are committed, as server-sent events or lines of JSON.
+"""Streaming reads: records as they are committed, as server-sent events or JSON lines.
 
     record      {offset, timestamp, key, value, headers}; a server-sent event's `id` is the offset
     gap         {from, to, reason}: records of [from, to) that are gone; the stream resumes at `to`
@@ -73,25 +73,25 @@ class Heartbeat(msgspec.Struct):
 
 
 HEARTBEAT_S: Final = 5.0
-"""Maximum time without an event."""
+"""Maximum time without an event before a heartbeat is sent."""
 _PAGE_BYTES: Final = 256 * KiB
 PAGE_RECORDS: Final = 1_000
-"""Limit on the records that one open read holds at a time."""
+"""Maximum number of records that a streaming read holds in memory at a time."""
 _FED_BYTES_MAX: Final = 5 * MiB
-"""Largest page that a feed encodes whole; JSON can be six times as large as the records."""
+"""Largest page that a shared feed encodes at once; JSON can be six times the records' size."""
 _PIECE_BYTES: Final = 64 * KiB
 _BUSY_S: Final = 0.02
-"""Pause before the next try while the response budget is full; each try reads and unpacks."""
+"""Delay before a read is retried while the response budget is exhausted."""
 _EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
 
 _to_json = msgspec.json.Encoder().encode
 
 Fields: TypeAlias = TextRecord | Gap | Heartbeat | dict[str, object]
-"""The data of an event; a dict is a problem."""
+"""The payload of an event; a dict is the problem details of an `error` event."""
 
 
 def as_event(kind: str, fields: Fields) -> bytes:
-    """Return a server-sent event. JSON has no line breaks: one data line is enough.
+    """Encode a server-sent event, with its JSON payload on a single `data` line.
 
     An error about the stream clears the last event id: a browser reconnects automatically, and
     would otherwise resume in the middle of a different stream with the same name.
@@ -115,7 +115,7 @@ FORMS: Final[Mapping[str, Callable[[str, Fields], bytes]]] = {
 
 
 def stream_type(request: Request) -> str | None:
-    """Return the streaming media type that `Accept` prefers to a page; None if there is none."""
+    """Return the streaming media type that `Accept` ranks above all paged formats, or None."""
     weights = accepted(request.headers.get("Accept", ""))
     best = max(FORMS, key=lambda media_type: weights.get(media_type, 0))
     page = max(weights.get(each, 0) for each in (JSON, MSGPACK, BATCHES))
@@ -137,7 +137,7 @@ async def follow_records(
 
 
 async def serve_open_read(request: Request, read: OpenRead) -> web.StreamResponse:
-    """Run an open read to its end.
+    """Run a streaming read until it ends, and return its response.
 
     Refusals before the first byte are raised, and so is ConnectionResetError if the client stops
     reading.
@@ -178,7 +178,7 @@ def _resumed(request: Request) -> int | None:
 
 
 class OpenRead(ABC):
-    """One open read: `run` until it ends, `fail` if that was an error. It is a `feeds.Source`.
+    """Base class of streaming HTTP reads; also implements `feeds.Source`.
 
     Owns the streamed response and the read's `position`. Every record before that position was
     sent, did not match, or was removed.
@@ -190,7 +190,7 @@ class OpenRead(ABC):
         self.response = web.StreamResponse(headers=headers)
         self.request = request
         self.position = start
-        """The point up to which every record was sent, did not match, or is gone."""
+        """The offset or Raft index up to which every record was sent, filtered out or removed."""
         self._context = request.context
         self._encode = FORMS[media_type]
         self._end = end
@@ -201,11 +201,14 @@ class OpenRead(ABC):
     @property
     @abstractmethod
     def feed_key(self) -> Hashable:
-        """A value that is equal for all reads that get the same events from the same position."""
+        """The key of the shared feed; equal for reads that get identical events at a position."""
 
     @abstractmethod
     async def _step(self) -> bool:
-        """Send the next page, waiting until a heartbeat is due; return whether it has caught up."""
+        """Send the next page; return whether the read has caught up with the log.
+
+        May wait for new records until the next heartbeat is due.
+        """
 
     @abstractmethod
     def heartbeat(self, position: int) -> bytes: ...
@@ -237,7 +240,7 @@ class OpenRead(ABC):
 
     @property
     def _beat_in_s(self) -> float:
-        """The time that a step may wait for records; an endless read waits in a feed instead."""
+        """Time that `_step` may wait for records; 0 for an unbounded read, which uses a feed."""
         return 0 if self._is_endless else max(0, self._beat_at - _now())
 
     async def _read_from_feed(self) -> None:
@@ -256,8 +259,7 @@ class OpenRead(ABC):
             await asyncio.sleep(pause_s)
 
     async def _wait_for_budget(self) -> None:
-        """Wait before the next try; while the response budget is full, open reads retry one at a
-        time."""
+        """Back off while the response budget is exhausted; streaming reads retry one at a time."""
         while True:
             try:
                 async with asyncio.timeout(max(0, self._beat_at - _now())), self._context.retrying:
@@ -270,7 +272,7 @@ class OpenRead(ABC):
         await self._write(self.heartbeat(self.position))
 
     async def _write_all(self, events: Iterator[bytes], weight: int = 0) -> None:
-        """Encode and write events in pieces; on a thread if their `weight` is high."""
+        """Encode and write events in chunks, on a thread if `weight` (their CPU cost) is high."""
         decoder, next_piece = self._context.live_replica().reads.decoder, partial(_piece_of, events)
         is_heavy = weight > INLINE_WEIGHT
         streams = self.request.names.get("stream") or self.request.parameters.get("streams", "*")
@@ -282,7 +284,7 @@ class OpenRead(ABC):
             await self._write(piece)
 
     async def _joined(self, events: Iterator[bytes], page: Page | LogPage) -> bytes | None:
-        """Return a page's events for a feed; None if they may be too large to hold at once."""
+        """Encode all events of a page for a shared feed; return None if the page is too large."""
         if page.scanned_bytes > _FED_BYTES_MAX:
             return None
         decoder = self._context.live_replica().reads.decoder
@@ -300,7 +302,7 @@ class OpenRead(ABC):
 
 
 class EventStream(OpenRead):
-    """One open read of a stream. Its position is an offset."""
+    """A streaming read of one stream. Its position is an offset."""
 
     def __init__(
         self,
@@ -393,12 +395,12 @@ class EventStream(OpenRead):
 
 
 def weight_of(page: Page | LogPage) -> int:
-    """Return the weight of encoding a page's records as events."""
+    """Estimate the CPU cost of encoding a page's records as events, in the decoder's units."""
     return page.scanned_bytes // 2 + headers_weight(page.records)
 
 
 def _piece_of(events: Iterator[bytes]) -> bytes:
-    """Return the next events, about _PIECE_BYTES of them; nothing at the end."""
+    """Return the next chunk of about _PIECE_BYTES of events; empty if no events are left."""
     piece, size = [], 0
     for event in events:
         piece.append(event)

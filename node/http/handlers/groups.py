@@ -1,4 +1,4 @@
-"""Consumer groups: committed offsets, and leases that say who may commit."""
+"""Consumer groups: committed offsets, and the leases that grant the right to commit."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ async def list_groups(request: Request, query: LevelQuery) -> web.Response:
 
 
 def _seen_by(caller: Caller, info: GroupInfo) -> GroupInfo | None:
-    """Return the group with its positions in streams that the caller may read; None if none."""
+    """Return `info` restricted to the streams that the caller may read; None if none remain."""
     positions = [
         each for each in info.streams if caller.may("read", group=info.name, stream=each.stream)
     ]

@@ -1,4 +1,4 @@
-"""Jobs: a stream's records, shared among a group's workers so that each goes to one of them."""
+"""Job queues: each record of a stream is delivered to one worker of a group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One node's report: its view of the cluster, its last half hour, and its last log lines."""
+"""The status route of one node: its view of the cluster, recent metrics and log lines."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ async def _respond(request: Request, name: str) -> web.Response:
 
 @cache
 def _files() -> Mapping[str, File]:
-    """Return all files by their paths in the folder; no other path can be served."""
+    """Return the web UI's files by relative path; no other file can be served."""
     files = {}
     for path in sorted(_FOLDER.rglob("*")):
         if path.suffix in _TYPES:

@@ -1,4 +1,4 @@
-"""Producers: an id and an epoch for appends that happen at most once."""
+"""Registration of idempotent producers, which get an id and an epoch."""
 
 from __future__ import annotations
 

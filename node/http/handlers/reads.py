@@ -218,7 +218,7 @@ async def _describe(
 async def records_for_response(
     request: Request, records: list[StoredRecord]
 ) -> Sequence[TextRecord | StoredRecord]:
-    """Return records of the request's stream in the response's format; report a failure."""
+    """Convert records to the response format; conversion errors are logged and counted."""
     with request.context.converting(request.names["stream"]):
         return await _converted(request, records)
 

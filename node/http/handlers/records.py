@@ -39,7 +39,7 @@ from ..request import Request
 from ..responses import respond
 
 SLICE_RECORDS: Final = 1000
-"""Records converted between two yields to the event loop."""
+"""Number of records converted between two yields to the event loop."""
 _HEADERS: Final = attrgetter("headers")
 _HEADER_LIST: Final = attrgetter("header_list")
 _HEADER_WEIGHT: Final = 32
@@ -122,7 +122,7 @@ def _from_json(item: JsonRecord, position: int) -> Record:
 
 
 def _listed_headers(item: JsonRecord | MsgpackRecord, position: int) -> Mapping[str, str]:
-    """Return the headers of a record that has a list of them, as they are stored."""
+    """Convert a record's `header_list` to the stored form of headers. Raises Problem."""
     try:
         pairs: object = item.header_list
         if isinstance(item, MsgpackRecord):
@@ -244,7 +244,7 @@ def _sent(query: AppendQuery, stream: str, key: str | None, body: bytes) -> Sent
 async def packed_append(
     context: Context, stream: str, body: JsonAppend | MsgpackAppend, key: str | None = None
 ) -> Append:
-    """Return the body's append, without holding the event loop for long. Raises Problem.
+    """Encode the request's records as an `Append` without stalling the event loop. Raises Problem.
 
     Records are converted in slices; on a thread if they have many headers.
     """
@@ -266,7 +266,7 @@ async def packed_append(
 
 
 def _weight_of_headers(items: Sequence[JsonRecord | MsgpackRecord]) -> int:
-    """Return the weight of converting the records' headers. Raises Problem if they are too many."""
+    """Estimate the CPU cost of converting headers. Raises Problem if there are too many."""
     counts = [max(header_count(item.headers or {}), len(item.header_list or ())) for item in items]
     weight = _HEADER_WEIGHT * check_header_counts(counts)
     if weight > INLINE_WEIGHT:
@@ -285,7 +285,7 @@ def build_append(
     key: str | None = None,
     context: Context | None = None,
 ) -> Append:
-    """Turn a body and its records into what the replica appends.
+    """Build the `Append` for the replica from a request body and its converted records.
 
     Raises Problem `batch_too_large` above the default limit, or that of the `context`.
     """
@@ -318,7 +318,10 @@ def build_append(
 async def check_newest(
     context: Context, body: JsonAppend | MsgpackAppend, batch: Append, *, creates: bool = False
 ) -> None:
-    """Refuse timestamps in seconds; JSON only, so released (msgpack) clients keep working."""
+    """Refuse an append whose newest timestamp appears to be in seconds rather than ms.
+
+    Only JSON bodies are checked, so that released clients, which use msgpack, keep working.
+    """
     newest = batch.max_timestamp or 0
     if isinstance(body, JsonAppend) and looks_like_seconds(newest):
         try:
@@ -331,7 +334,7 @@ async def check_newest(
 
 
 def idempotency_key(request: Request) -> str | None:
-    """Return the request's key, None if it has none; raises Problem `invalid_request`."""
+    """Return the `Idempotency-Key` header, or None. Raises Problem `invalid_request`."""
     given = request.headers.getall("Idempotency-Key", [])
     if not given:
         return None

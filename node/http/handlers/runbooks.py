@@ -21,7 +21,7 @@ from .page import policy
 
 _DOCS: Final = Path(__file__).parents[3] / "docs"
 _ELSEWHERE: Final = re.compile(r"\[([^]]+)\]\(\.\./[^)]+\)")
-"""A link to the rest of the manual, which nodes do not have."""
+"""A Markdown link to a manual page outside the runbooks, which nodes do not serve."""
 _PAGE: Final = """<!doctype html>
 <html lang="en">
   <head>
@@ -58,7 +58,7 @@ async def get_runbook(request: Request) -> web.Response:
 
 @cache
 def _pages() -> dict[str, str]:
-    """Return all runbooks by their paths."""
+    """Return all runbooks, rendered as HTML, by URL path."""
     from markdown_it import MarkdownIt  # few nodes ever need it
 
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")

@@ -206,7 +206,7 @@ async def _respond_with_page(
 
 
 async def _reach(request: Request, query: StreamQuery, cursor: str | None) -> None:
-    """Wait until this node is as fresh as the query requires, and as the cursor's page was."""
+    """Wait for the query's consistency level, and for the Raft index stored in the cursor."""
     if cursor is not None:
         shown = request.context.live_replica().indexes.cursor_index(cursor)
         after = shown if isinstance(query.after, UnsetType) else max(shown, query.after)
@@ -287,6 +287,6 @@ async def _answer_newest(request: Request, query: KeyQuery, key: bytes) -> web.R
 
 
 def _size_of(records: Sequence[StoredRecord]) -> int:
-    """Estimate the records' size without going through their headers."""
+    """Estimate the records' size in bytes without measuring each header."""
     size = sum([len(each.key or b"") + len(each.value or b"") for each in records])
     return size + headers_weight(records)

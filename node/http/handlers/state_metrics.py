@@ -12,7 +12,7 @@ from cute_logger.replication.replica import Replica
 from ...requests.admission.access import Caller
 
 INDEXES_REPORTED: Final = 20
-"""Count of secondary indexes reported by name: those furthest behind."""
+"""Number of secondary indexes with their own metrics; those with the largest lag are chosen."""
 
 
 def limits(replica: Replica) -> Iterator[Metric]:

@@ -31,7 +31,7 @@ from .records import (
 )
 
 PARTS_MAX: Final = 100
-"""Limit on a transaction's appends, of its commits, and of its groups of jobs."""
+"""Maximum length of each list in a transaction: `appends`, `commits` and `jobs`."""
 
 
 class JsonPart(JsonAppend, kw_only=True):
@@ -112,7 +112,10 @@ def _check_access(
     commits: Sequence[CommitPart],
     jobs: Sequence[JobsPart],
 ) -> None:
-    """Check the caller's rights to all parts, before a refusal can reveal anything about one."""
+    """Check the caller's permissions for the whole transaction before validating any part.
+
+    Otherwise a validation error could leak information about a stream or group.
+    """
     for at, append in enumerate(appends):
         with _attributed_to("appends", at):
             caller.check("write", stream=append.stream)
@@ -157,7 +160,7 @@ def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
 
 @contextmanager
 def _attributed_to(part: str, at: int) -> Iterator[None]:
-    """Make a refusal name the part that caused it, as the state machine's refusals do."""
+    """Add the list name `part` and the index `at` to any Problem raised in the block."""
     try:
         yield
     except Problem as problem:

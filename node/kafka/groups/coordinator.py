@@ -31,9 +31,9 @@ from .group import EMPTY, SYNCING, Group
 
 MEMBERS_BYTES_MAX: Final = LIMITS["kafka_members"].most
 GROUPS_MAX: Final = LIMITS["kafka_groups"].most
-"""Limit of groups; at the limit, empty ones are forgotten."""
+"""Maximum number of groups in memory; at the limit, empty groups are evicted."""
 _WATCH_S: Final = 0.1
-"""Interval of the check whether this node leads, and has group metadata to write."""
+"""Interval of the check for leadership changes and unsaved group metadata."""
 _SAVE_S: Final = 10.0
 
 
@@ -113,7 +113,9 @@ class Coordinator:
     async def committer(
         self, name: str, claimed: Committer, *, is_transactional: bool = False
     ) -> Committer | None:
-        """Return the member that apply validates a commit against; None below feature level 6.
+        """Validate the member that commits offsets, and return its identity for the state machine.
+
+        Returns None below feature level 6, where group metadata is not replicated.
 
         Raises Refusal if the member's partitions may be another member's by now, and what `save`
         raises.

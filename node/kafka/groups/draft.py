@@ -16,7 +16,7 @@ class Draft:
     def __init__(self, saved: GroupMetadata | None, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self._head = saved or GroupMetadata()
-        """The metadata other than the members."""
+        """The group's metadata; its members are superseded by `rows`."""
         self.rows = dict(self._head.members)
         self._saved = saved
         """The metadata last written; None if there is none, or a write's outcome is unknown."""
@@ -61,7 +61,7 @@ class Draft:
     async def save(
         self, write: Callable[[GroupMetadata, GroupMetadata | None], Awaitable[None]]
     ) -> None:
-        """Return once all changes are applied; `write` gets the new and the old metadata."""
+        """Write any unsaved changes by calling `write(new, old)`, and wait for the result."""
         wanted = self._changes
         if self.is_saved:
             return

@@ -1,4 +1,4 @@
-"""Reads of the global order that stay open, as server-sent events or lines of JSON.
+"""Streaming reads of the global order, as server-sent events or JSON lines.
 
     record      {stream, id, index, offset, timestamp, key, value, headers}
     gap         {stream, id, through, at, why}: records that were removed before they were sent
@@ -62,8 +62,10 @@ async def follow_log(
 
 
 class LogEvents(OpenRead):
-    """One open read of the global order. Its position is the Raft index up to which all was
-    sent."""
+    """A streaming read of the global order.
+
+    Its position is the Raft index up to which all records have been sent.
+    """
 
     def __init__(self, request: Request, query: LogQuery, wanted: Range, media_type: str) -> None:
         super().__init__(request, query.limit, media_type, wanted.after, wanted.until)
@@ -73,9 +75,14 @@ class LogEvents(OpenRead):
             query, within="", limit=PAGE_RECORDS, max_bytes=min(query.max_bytes, _PAGE_BYTES)
         )
         self._began = 0 if query.after else self._context.live_replica().reads.order.applied_index
-        """For a reader without a cursor, the Raft index up to which removals are not gaps."""
+        """Removals at or before this Raft index are not reported as gaps.
+
+        For a reader without a cursor this is the applied index at the start of the read, otherwise
+        0.
+        """
         self._reported: set[tuple[str | None, int]] = set()
-        """The gaps ahead that were already sent: their stream ids and end indexes."""
+        """Stream id and last Raft index of each upcoming gap that was already sent to the client.
+        """
 
     @property
     def feed_key(self) -> Hashable:

@@ -106,7 +106,7 @@ def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLog
 
 
 def with_bodies(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
-    """Return `application/vnd.cute.log`; `page` has no records."""
+    """Encode `pieces` and the metadata in `page` as `application/vnd.cute.log`."""
     numbers: dict[int, int] = {}
     names: list[tuple[str, str]] = []
     parts: list[tuple[int, int, int, int, int, object]] = []

@@ -79,7 +79,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
 
 
 async def _catch_up(request: Request, query: LogQuery) -> None:
-    """Return once this node has every entry that the query names, if the cluster has it."""
+    """Wait until this node has applied the committed Raft indexes that the query refers to."""
     context = request.context
     await reach_level(request, query)
     reads, within = context.live_replica().reads, query.position_within
@@ -99,7 +99,7 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
 async def _page_or_wait(
     request: Request, query: LogQuery, wanted: Range, as_bodies: bool
 ) -> log_pages.LogPage:
-    """Return the first page; if the order ends before there is a record or a gap, wait for one."""
+    """Read a page of the global order, waiting up to `wait_ms` for a record or a gap."""
     context, caller, loop = request.context, request.caller, asyncio.get_running_loop()
     deadline = loop.time() + query.wait_ms / 1000
     # A reader without a cursor reads what is retained: only removals while it waits are gaps.
