@@ -26,12 +26,15 @@ from .protocol.errors import NOT_LEADER, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
 _KEEPS_ITS_EPOCH: Final = "kafka-python"
-"""The client that aborts with a batch unanswered and does not ask for a new epoch. Others keep
-their connection for batches: librdkafka's pause before a reconnect would grow with each abort."""
+"""The client library that keeps its epoch when it aborts with a batch still in flight.
+
+Only this client loses its Produce connection on an abort. Doing the same to librdkafka would
+increase its reconnect backoff with each abort.
+"""
 
 
 class Channel(Enum):
-    """The requests of a transaction that clients send to the same broker role."""
+    """A class of transactional requests that a client sends over one connection."""
 
     COORDINATOR = "AddPartitionsToTxn, AddOffsetsToTxn, EndTxn"
     RECORDS = "Produce"
@@ -40,18 +43,21 @@ class Channel(Enum):
 
 @dataclass(slots=True)
 class Origin:
-    """The age of a connection."""
+    """The age of a Kafka connection, used to detect delayed requests."""
 
     number: int
-    """Position among this node's connections, in the order in which they were opened."""
+    """Sequence number of the connection on this node, in order of opening."""
     term: int | None
-    """A term up to which only this node has led since the connection was opened, if any."""
+    """Latest term up to which this node is known to have been the only leader.
+
+    Counted from when the connection was opened; None if this node was not the leader then.
+    """
     is_refused: bool = False
     """Whether the connection is to be closed once its responses are sent."""
 
 
 class _Producer:
-    """The connections of one producer, by `Origin.number`."""
+    """The connections that one transactional producer uses, identified by `Origin.number`."""
 
     __slots__ = ("awaits_offsets", "current", "floors", "registered_in")
 
@@ -59,7 +65,7 @@ class _Producer:
         self.current: dict[Channel, int] = {}
         """The connection in use for each channel."""
         self.floors = dict.fromkeys(Channel, floor)
-        """For each channel, the newest connection that is refused unless it is in use."""
+        """For each channel, the number up to which connections are refused unless in use."""
         self.registered_in: int | None = None
         """The term in which this node gave the producer its epoch, if it did."""
         self.awaits_offsets = False
@@ -81,7 +87,7 @@ class _Producer:
 
 
 class LateRequests:
-    """The connections that transactional producers use on this node."""
+    """A tracker of transactional producers' connections, which detects delayed requests."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -90,23 +96,23 @@ class LateRequests:
         self._producers: OrderedDict[Holder, _Producer] = OrderedDict()
         """Up to PRODUCERS_MAX producers, the least recently active first."""
         self._forgotten = 0
-        """The highest floor of the producers that were evicted."""
+        """The highest `floors` value of any evicted producer; the initial floor of new entries."""
 
     def open(self) -> Origin:
-        """Return the origin of a new connection."""
+        """Assign the next sequence number to a new connection, and return its `Origin`."""
         self._opened += 1
         return Origin(self._opened, self._led_term())
 
     def note_registered(self, holder: Holder) -> None:
-        """Note a new epoch, of which no request can be in flight yet."""
+        """Record that this node gave the producer a new epoch, which has no earlier requests."""
         self._producer(holder).registered_in = self._led_term()
 
     def expect_offsets(self, holder: Holder, *, is_due: bool) -> None:
-        """Note whether the producer has announced offsets that have no final response yet."""
+        """Record whether a TxnOffsetCommit is outstanding after the producer's AddOffsetsToTxn."""
         self._producer(holder).awaits_offsets = is_due
 
     def note_abort(self, holder: Holder, software: str | None) -> None:
-        """Refuse the connections on which a part of the aborted transaction may be in flight."""
+        """On an abort, invalidate connections that may still carry the transaction's writes."""
         producer = self._producer(holder)
         if software == _KEEPS_ITS_EPOCH:
             producer.current.pop(Channel.RECORDS, None)
@@ -116,7 +122,7 @@ class LateRequests:
             producer.current.pop(Channel.OFFSETS, None)
 
     def check(self, holder: Holder, channel: Channel, origin: Origin) -> None:
-        """Note a request's connection. Raises Refusal if the request may be a late one."""
+        """Record the request's connection as in use. Raises Refusal if the request may be stale."""
         term = self._led_term()
         if term is None:
             return  # a follower refuses the request anyway

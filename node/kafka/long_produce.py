@@ -20,15 +20,15 @@ from .protocol.fields import KINDS, MEMBERS_MAX, MalformedRequest, Reader, Value
 from .received import Received
 
 REQUEST_BYTES_MAX: Final = 100 * MiB
-"""Limit of a Produce: Kafka's default for `socket.request.max.bytes`."""
+"""Maximum size of a Produce request: Kafka's default for `socket.request.max.bytes`."""
 NAMED_MAX: Final = 1_000
-"""Limit of the refused records listed in a Produce response; its messages give the counts."""
+"""Maximum number of per-record errors listed in one Produce response."""
 _WINDOW_BYTES: Final = 64 * KiB
-"""Limit of the fields between two batches."""
+"""Maximum size of the request fields between two batches."""
 
 
 class LongProduce:
-    """The parser of one large Produce request, and the collector of its responses.
+    """A parser that splits an oversized Produce into sub-requests, and merges their responses.
 
     `next_size` and `request_of` must be called alternately, and `respond` once for each small
     request, in order. The limits on array elements and on field bytes apply to the whole request.
@@ -38,16 +38,16 @@ class LongProduce:
         self.left = size
         """Bytes of the request that are not consumed yet."""
         self.is_read = False
-        """Whether the last small request has been made."""
+        """Whether the final sub-request has been created."""
         self._batch_bytes_max = batch_bytes_max
         self._head: Request | None = None
         self._topic: str | None = None
         self._topics_left = self._partitions_left = 0
         self._members_left, self._field_bytes_left = MEMBERS_MAX, OTHERS_BYTES_MAX
         self._partition: Values | None = None
-        """The fields of the batch that is arriving; None after the last one."""
+        """Partition index and size of the batch being received; None after the last batch."""
         self._skipped = 0
-        """Bytes to discard before the next fields."""
+        """Remaining bytes of an oversized batch, which are discarded as they arrive."""
         self._pending = 0
         self._responses: list[Values] = []
         self._names_left = NAMED_MAX
@@ -113,7 +113,7 @@ class LongProduce:
         return count
 
     def request_of(self, records: bytes) -> Request:
-        """Return the small request for the bytes that `next_size` asked for."""
+        """Build the sub-request for `records`, whose size `next_size` returned."""
         assert self._head is not None
         self.left -= len(records)
         self._pending += 1
@@ -124,7 +124,7 @@ class LongProduce:
         return self._head._replace(fields=self._head.fields | {"topics": topics})
 
     def respond(self, values: Values | None) -> list[Buffer]:
-        """Collect the small requests' responses in order; after the last, return them as one."""
+        """Collect a sub-request's response; after the last one, return the merged response."""
         assert self._head is not None
         self._pending -= 1
         if values is None:

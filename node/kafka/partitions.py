@@ -1,4 +1,4 @@
-"""Topics and their partitions, as streams."""
+"""The mapping of Kafka topics and partitions to streams."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _NAMES_MAX: Final = 10_000
 
 
 class Topics:
-    """Topics by name. Methods raise UnknownStream, and those that write what `Writes` raises."""
+    """Kafka topic operations on the node's streams.
+
+    Methods raise UnknownStream; those that write also raise the errors of `Writes`.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -29,7 +32,7 @@ class Topics:
         """A cache of topic names by id; each hit is verified."""
 
     def id_of(self, topic: str) -> uuid.UUID:
-        """Return the topic's id, which no other has, not even a later one of the same name."""
+        """Return the topic's UUID; a topic recreated under the same name gets a new one."""
         replica = self._context.live_replica()
         cluster = _id_of_cluster(replica.status.cluster_id or "")
         return uuid.UUID(int=cluster << _NUMBER_BITS | replica.reads.find(topic).id)

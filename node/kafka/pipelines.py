@@ -16,20 +16,20 @@ from ...replication.model.kafka_ids import KAFKA_SEQUENCES
 from ...storage.batches.kafka import KafkaBatch
 
 PIPELINES_MAX: Final = 100_000
-"""Pairs of producer and stream that are kept; beyond that the oldest is forgotten."""
+"""Maximum number of (producer, stream) pairs tracked; the oldest is evicted first."""
 
 
 class Sent(NamedTuple):
-    """One batch."""
+    """An in-flight or refused batch of an idempotent producer."""
 
     pipeline: int
-    """Hash of its producer's id and its stream, whose name may be of any length here."""
+    """Hash of the producer id and the stream name; hashed because the name may be of any length."""
     next_stamp: tuple[int, int]
-    """Epoch and sequence of the batch that follows it."""
+    """Producer epoch and base sequence that the next batch is expected to have."""
     is_taken: asyncio.Future[bool]
 
     async def wait_taken(self, timeout_s: float) -> None:
-        """Wait for its outcome. Raises Throttled unless it was accepted."""
+        """Wait for the batch's result. Raises Throttled if it is refused or the wait times out."""
         done, _ = await asyncio.wait([self.is_taken], timeout=timeout_s)
         if not (done and self.is_taken.result()):
             raise Throttled("an earlier batch must be retried first")
@@ -40,7 +40,7 @@ class Pipelines:
         self._newest: dict[int, Sent] = {}
 
     def enter(self, stream: str, batch: KafkaBatch) -> tuple[Sent, Sent | None]:
-        """Register a batch; return it, and its predecessor unless that was accepted.
+        """Track a batch; return its entry, and the preceding batch's unless that was accepted.
 
         A retried batch has no predecessor: its client may have abandoned the previous one.
         """

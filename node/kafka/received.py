@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Received:
-    """Received bytes, joined only when a read needs more than the first piece."""
+    """A buffer of received chunks, which are joined only when a read spans several."""
 
     def __init__(self) -> None:
         self._first = b""
@@ -29,7 +29,7 @@ class Received:
         return self._first[self._at : self._at + size]
 
     def take(self, size: int) -> bytes | None:
-        """Return the next `size` bytes; None if there are fewer."""
+        """Consume and return the next `size` bytes; None if fewer are buffered."""
         taken = self.peek(size)
         if taken is None:
             return None

@@ -1,4 +1,4 @@
-"""Transactions whose writes are in the replicated state, so that they survive a failover.
+"""Kafka transactions whose writes are replicated, so that they survive a failover.
 
 Each write (a *part*: a batch or offset commits) is a Raft entry, and so is the commit or abort. The
 leader records the begin in memory, so that it can end an empty transaction, and refuse a write that
@@ -40,14 +40,17 @@ from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
 BEGIN_S = 0.02
-"""Time for which a begin waits for the first write; clients linger for 5 ms by default."""
+"""Delay before a transaction's begin is logged on its own, if no write has arrived.
+
+Kafka producers wait 5 ms by default before they send a batch.
+"""
 _BEGUN: Final = object()
 _ABORTING: Final = object()
 _ENDED: Final = object()
 
 
 class ReplicatedTransactions:
-    """The interface and errors of `Transactions`, on replicated state, from feature level 6.
+    """The transaction manager from feature level 6 on; same interface as `Transactions`.
 
     It holds only what the log may lack: each producer's last step, and unlogged begins and
     refusals. Steps and refusals are dropped when the term changes. A transaction with a refused
@@ -57,7 +60,7 @@ class ReplicatedTransactions:
     def __init__(
         self, context: Context, start: Callable[[Coroutine[None, None, None]], object]
     ) -> None:
-        """`start` runs work for which no request waits."""
+        """Create the manager; `start` runs a coroutine as a background task."""
         self._context = context
         self._start = start
         self._heard: dict[Holder, object] = {}
@@ -65,7 +68,7 @@ class ReplicatedTransactions:
         connection on which it was told that its transaction is lost.
         """
         self._begins: dict[Holder, asyncio.TimerHandle] = {}
-        """The timers of the begins that are not in the log."""
+        """Timers, by producer, that log the begin of a transaction if no write arrives first."""
         self._unlogged: dict[Holder, set[WriteId]] = {}
         """Refused writes that may be missing from the log, and that were not retried."""
         self._term = 0
@@ -115,7 +118,10 @@ class ReplicatedTransactions:
         self._note(holder, _BEGUN)
 
     async def _begin(self, holder: Holder, timeout_s: float) -> None:
-        """Log the begin, unless a write or the end came first. On failure, a write implies it."""
+        """Log the transaction's begin, unless a write, commit or abort has arrived meanwhile.
+
+        Errors are ignored, because the first write also begins the transaction.
+        """
         self._begins.pop(holder, None)
         with suppress(Problem, ReplicationError):
             state = self._context.live_replica().producers.state(holder)
@@ -140,7 +146,10 @@ class ReplicatedTransactions:
 
     @contextmanager
     def _writes_of(self, holder: Holder, parts: list[WriteId]) -> Iterator[None]:
-        """Refuse a late write; in a failed transaction, use the error that failed it."""
+        """Guard a transactional write: raise ProducerExpired if the transaction has ended.
+
+        If the transaction has failed, the write is refused with the original error.
+        """
         if self._is_over(holder):
             self._context.live_replica().producers.state(holder)
             raise ProducerExpired("the transaction has ended: begin a new one")

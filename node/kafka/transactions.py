@@ -1,4 +1,4 @@
-"""Transactions below feature level 6, which the leader holds in memory until their commit.
+"""Kafka transactions below feature level 6, buffered in the leader's memory until commit.
 
 Readers never see a part of one, and an aborted one leaves nothing behind. The Raft log records that
 a transaction is open and how it ended, so no leader commits one that another leader held in part:
@@ -33,14 +33,14 @@ from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 
 PRODUCERS_MAX: Final = 10_000
-"""Limit of producers; beyond it the oldest one without an open transaction is forgotten."""
+"""Maximum number of producers tracked; the oldest without an open transaction is evicted."""
 
 Holder: TypeAlias = tuple[int, int]
 """A producer's id and epoch."""
 
 
 class _Producer:
-    """The leader's state of one producer."""
+    """The leader's in-memory state of one transactional producer."""
 
     def __init__(self, epoch: int, timeout_s: float) -> None:
         self.epoch = epoch
@@ -58,7 +58,7 @@ class _Producer:
         self.refused = set[WriteId]()
         """Refused writes that have not been retried yet."""
         self.refusal: Refusal | None = None
-        """The refusal of a write that will not be retried; all later writes get it too."""
+        """The error that permanently failed the transaction; returned for all its later writes."""
         self.size = 0
 
 
@@ -120,7 +120,7 @@ class Transactions:
         producer.timer = loop.call_later(producer.timeout_s, self._drop, holder[0])
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
-        """Hold a batch until the transaction ends.
+        """Buffer a batch until its transaction commits or aborts.
 
         Raises ProducerExpired if the transaction is lost, OutOfOrderSequence, Refusal if it gets
         too large, Problem `throttled`.
@@ -146,7 +146,10 @@ class Transactions:
         committer: Committer | None,
         timeout_s: float,
     ) -> None:
-        """Hold offsets; the coordinator has validated `committer`. Raises what `hold` raises."""
+        """Buffer offset commits until the transaction ends.
+
+        Raises the same errors as `hold`. The group coordinator has already validated `committer`.
+        """
         producer = self._open(holder)
         for commit in commits:
             self._take(producer, len(commit.group) + len(commit.stream) + len(commit.metadata))
@@ -162,7 +165,10 @@ class Transactions:
         *,
         is_final: bool = False,
     ) -> None:
-        """Make the transaction fail unless `parts` are retried; with `is_final`, in any case."""
+        """Record the refused writes `parts`; the transaction cannot commit until they are retried.
+
+        With `is_final`, the transaction fails even if they are.
+        """
         producer = self._producers.get(holder[0])
         if producer is None or producer.epoch != holder[1]:
             return
@@ -214,7 +220,10 @@ class Transactions:
         return producer
 
     async def commit(self, holder: Holder, timeout_s: float) -> None:
-        """Commit all writes as one entry. Raises TransactionEnded if one is lost or refused."""
+        """Commit the buffered writes as one Raft entry.
+
+        Raises TransactionEnded if the transaction was lost or has a refused write.
+        """
         replica = self._context.live_replica()
         try:
             producer = self._open(holder)
@@ -249,7 +258,7 @@ class Transactions:
         self._drop(holder[0])
 
     def _check_term(self) -> None:
-        """Forget the transactions of earlier terms; their producers are told that they are lost."""
+        """Drop all producers and their open transactions if the Raft term has changed."""
         term = self._context.live_replica().status.term
         if term != self._term:
             for producer_id in list(self._producers):

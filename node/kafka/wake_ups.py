@@ -16,7 +16,7 @@ from typing import Final
 from .transactions import Holder
 
 PATIENCE_S = 2.0
-"""Timeout for TxnOffsetCommit. librdkafka ignores a wake-up in the first second of its wait."""
+"""Wait for TxnOffsetCommit before closing the connection; librdkafka ignores a close within 1 s."""
 _LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
 """The names that librdkafka and its bindings give in ApiVersions."""
 
@@ -26,7 +26,7 @@ def is_librdkafka(software: str | None) -> bool:
 
 
 class WakeUps:
-    """The producers that have announced offsets, and have yet to send them."""
+    """Timers for the producers that have sent AddOffsetsToTxn but no TxnOffsetCommit yet."""
 
     def __init__(self) -> None:
         self._timers: dict[Holder, asyncio.TimerHandle] = {}

@@ -1,1 +1,1 @@
-"""Parts of a request that all protocols share: checks, budgets, pages, problems."""
+"""Request handling shared by all protocols: validation, admission, reads, writes and errors."""

@@ -13,16 +13,16 @@ _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
 
 
 def checked_key(key: str, field: str) -> str:
-    """Return an idempotency key. Raises Problem `invalid_request`."""
+    """Validate an idempotency key and return it. Raises Problem `invalid_request`."""
     if not _KEY.fullmatch(key):
         raise invalid(field, "expected 1 to 256 visible ASCII characters")
     return key
 
 
 PRODUCER_CHARS_MAX: Final = 256
-"""Limit on a producer's name, which may have any characters."""
+"""Maximum length of a producer's name, which may contain any characters."""
 _NAME: Final = r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}"
-"""The name of a stream or a group, as Kafka allows it; `.` and `..` cannot stand in a path."""
+"""Pattern of stream and group names, as in Kafka; `.` and `..` are invalid in a URL path."""
 GROUP_NAME: Final = re.compile(_NAME, re.ASCII)
 STREAM_NAME: Final = re.compile(_NAME + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
 """The name of a stream, or of one of its partitions."""
@@ -30,14 +30,14 @@ _PATTERN: Final = re.compile(r"[A-Za-z0-9._*-]{1,249}(?:@[0-9*]{1,3})?", re.ASCI
 PATTERNS_MAX: Final = 5_000
 """Maximum number of names and patterns in one read of the global order."""
 WILDCARDS_MAX: Final = 100
-"""Maximum number of `*` in them."""
+"""Maximum total number of `*` wildcards in one read's stream patterns."""
 ORDER_CHARS_MAX: Final = 1_000
-"""Maximum length of the patterns under which a group stores its position."""
+"""Maximum length of the `@patterns` name under which a group commits a global-order cursor."""
 INDEX_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 
 
 def check_names(path: Mapping[str, str], *, writes: bool) -> None:
-    """Check the names in a request's path, before anything looks at them. Raises Problem."""
+    """Validate the group, stream and index names in a request's path. Raises Problem."""
     if "group" in path:
         checked_name("group", path["group"], writes=writes)
     if "stream" in path:
@@ -48,7 +48,7 @@ def check_names(path: Mapping[str, str], *, writes: bool) -> None:
 
 
 def checked_index(field: str, name: str) -> str:
-    """Return the name of a secondary index. Raises Problem `invalid_request`."""
+    """Validate a secondary index name and return it. Raises Problem `invalid_request`."""
     if not INDEX_NAME.fullmatch(name):
         came = name if len(name) <= 64 else name[:63] + "…"
         raise invalid(field, f"must match [a-z0-9][a-z0-9._-]{{0,63}}, got {came!r}")
@@ -56,7 +56,7 @@ def checked_index(field: str, name: str) -> str:
 
 
 def checked_patterns(field: str, text: str) -> str:
-    """Return patterns of streams, separated by commas. Raises Problem `invalid_request`."""
+    """Validate and return comma-separated stream patterns. Raises Problem `invalid_request`."""
     patterns = text.split(",")
     if len(patterns) > PATTERNS_MAX or text.count("*") > WILDCARDS_MAX:
         raise invalid(
@@ -70,7 +70,11 @@ def checked_patterns(field: str, text: str) -> str:
 
 
 def checked_position(field: str, name: str, *, writes: bool) -> str:
-    """Return the name of a stream, or `@` and patterns for their global order. Raises Problem."""
+    """Validate and return the name under which a group commits its position.
+
+    Raises Problem. The name is a stream name, or `@` followed by stream patterns for the global
+    order.
+    """
     if not is_order(name):
         return checked_name(field, name, writes=writes)
     if len(name) > ORDER_CHARS_MAX:
@@ -80,7 +84,7 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
 
 
 def checked_name(field: str, name: str, *, writes: bool) -> str:
-    """Return the name of a stream or group, or raise Problem: `invalid_request`, `forbidden`."""
+    """Validate and return a stream or group name. Raises Problem `invalid_request`, `forbidden`."""
     if not (GROUP_NAME if field == "group" else STREAM_NAME).fullmatch(name):
         came = name if len(name) <= 128 else name[:127] + "…"
         raise invalid(field, f"expected up to 249 letters, digits and . _ -, got {came!r}")

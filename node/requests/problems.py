@@ -22,7 +22,7 @@ class Row(NamedTuple):
     status: int
     title: str
     help: str
-    """Advice for the reference: what happened, and what to do."""
+    """Text for the error reference in the manual: the cause, and what to do."""
     facts: tuple[str, ...] = ()
     """The fields of `Facts` that the problem may have."""
     retryable: bool = False
@@ -315,7 +315,7 @@ DETAIL_CHARS_MAX: Final = 500
 
 
 class Problem(Exception):
-    """A failure on its way to the client; `facts` become fields of the response."""
+    """An error to be sent to the client; `facts` become extra fields of the response."""
 
     def __init__(self, code: str, detail: str, **facts: object) -> None:
         if len(detail) > DETAIL_CHARS_MAX:
@@ -333,7 +333,7 @@ class Problem(Exception):
 
 
 def invalid(field: str, detail: str, **facts: object) -> Problem:
-    """Return the refusal of one `field`, named as the client wrote it."""
+    """Return an `invalid_request` Problem for `field`, spelled as in the request."""
     return Problem("invalid_request", f"{field}: {detail}", field=field, **facts)
 
 

@@ -1,4 +1,4 @@
-"""Queries as conditions and searches take them: items joined by OR, of terms joined by AND."""
+"""The query format of searches and conditions: an OR of items, each an AND of terms."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from .problems import invalid
 
 ITEMS_MAX: Final = 100
 TERMS_MAX: Final = 16
-"""Limit on one item's terms."""
+"""Maximum number of terms joined by AND in one item of a query."""
 VALUES_MAX: Final = 100
-"""Limit on one term's values."""
+"""Maximum number of values in one term's `in` list."""
 VALUES_IN_ALL_MAX: Final = 2_000
 """Limit on the values in one search or append: each is parsed on the event loop and looked up."""
 
@@ -59,7 +59,7 @@ Items: TypeAlias = Annotated[list[Item], Meta(min_length=1, max_length=ITEMS_MAX
 
 
 def items_of(items: Items, field: str) -> AskedItems:
-    """Return the query in the body's `field`, as the replica takes it. Raises Problem."""
+    """Validate the query in the body's `field`; convert it for the replica. Raises Problem."""
     check_size([items], field)
     return [
         [_term_of(term, f"{field}[{number}][{nth}]") for nth, term in enumerate(item)]
@@ -68,7 +68,7 @@ def items_of(items: Items, field: str) -> AskedItems:
 
 
 def check_size(queries: Iterable[Items], field: str) -> None:
-    """Raise Problem if the queries have too many values together; an empty item counts as one."""
+    """Raise Problem if the queries exceed VALUES_IN_ALL_MAX values; an empty item counts as one."""
     count = 0
     for item in chain.from_iterable(queries):
         count += sum(len(term.among) if term.among else 1 for term in item) or 1
@@ -85,7 +85,7 @@ def _term_of(term: Term, field: str) -> AskedTerm:
 
 
 def _typed(value: TermValue, strings: TermType, field: str) -> tuple[bytes, TermType]:
-    """Return a value as a search term with its type; `strings` is the type of a string."""
+    """Encode a term's value as bytes with its type; `strings` is the type to use for a string."""
     if isinstance(value, Base64):
         try:
             return base64.b64decode(value.b64, validate=True), "text"

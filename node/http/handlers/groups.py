@@ -1,4 +1,4 @@
-"""Consumer groups: committed offsets, and the leases that grant the right to commit."""
+"""Consumer groups: committed offsets, and leases that say who may commit."""
 
 from __future__ import annotations
 

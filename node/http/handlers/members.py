@@ -1,4 +1,4 @@
-"""The status route of one node: its view of the cluster, recent metrics and log lines."""
+"""One node's status: its view of the cluster, recent metrics and log lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Registration of idempotent producers, which get an id and an epoch."""
+"""Idempotent producers: registration of an id and an epoch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One group's members, and how they agree on assignments: Kafka's classic rebalance protocol.
+"""A consumer group's membership and partition assignment: Kafka's classic rebalance protocol.
 
     EMPTY ──join──> JOINING ──all have joined, or the time is over──> SYNCING ──the leader's
       ^               ^  │                                              │       assignment──> STABLE
@@ -44,12 +44,12 @@ JOINING: Final = "PreparingRebalance"
 SYNCING: Final = "CompletingRebalance"
 STABLE: Final = "Stable"
 PROTOCOLS_MAX: Final = 100
-"""Limit of the protocols that one member may offer."""
+"""Maximum number of protocols (partition assignors) that a member may list in JoinGroup."""
 _TYPE_CHARS_MAX: Final = 255
 INITIAL_DELAY_S: Final = 0.1
-"""Time that the first member waits for others."""
+"""Time that the first rebalance of an empty group waits for more members to join."""
 FORMER_MEMBER_S: Final = 10.0
-"""Time during which a non-member's commit is attributed to a member from before a restore."""
+"""Time after an unknown member's request during which `has_former_member` may be true."""
 
 
 class Group:
@@ -61,25 +61,25 @@ class Group:
     """
 
     def __init__(self, name: str, room: Budget, draft: Draft, metadata: GroupMetadata) -> None:
-        """Continue from `metadata`, with a full session timeout for each member."""
+        """Restore the group from `metadata`, giving each member a full session timeout."""
         self.name = name
         self._room = room
         self.draft = draft
         self.state = STABLE if metadata.members else EMPTY
         self.generation = metadata.generation
-        """Count of completed join phases."""
+        """The generation id, which increases with each completed join phase."""
         self.protocol_type = metadata.protocol_type
         self.protocol = metadata.protocol
         self.leader = metadata.leader
         self.members = {key: Member(row, is_unheard=True) for key, row in metadata.members.items()}
         self._reserved_ids: dict[str, asyncio.TimerHandle] = {}
-        """Expiry timers of ids that new members were given and have not joined with yet."""
+        """Expiry timers by member id, for ids that were issued but not yet used to join."""
         self._timer: asyncio.TimerHandle | None = None
-        """The timeout of the states JOINING and SYNCING."""
+        """The timer that ends the current JOINING or SYNCING phase."""
         self._is_in_initial_delay = False
         """Whether the group still waits `INITIAL_DELAY_S` for more members."""
         self._stranger_at = float("-inf")
-        """Time of the last heartbeat or commit from a member while the group had none."""
+        """Time of the last request that carried a member id while the group had no members."""
         for member in self.members.values():
             room.take(member.row.size)
             self.heard(member)
@@ -87,7 +87,10 @@ class Group:
             self._rebalance()
 
     def subscribed_topics(self) -> set[str] | None:
-        """Return the members' topics; None if they may be any. Raises Refusal for non-consumers."""
+        """Return the topics that the members subscribe to; None if a subscription cannot be parsed.
+
+        Raises Refusal if the group has members that are not consumers.
+        """
         if self.members and self.protocol_type != CONSUMER:
             raise Refusal(NON_EMPTY_GROUP, f"group {self.name} has members")
         found = set[str]()
@@ -101,7 +104,7 @@ class Group:
     # ---- joining
 
     def reserve_id(self, client: str, session_s: float) -> str:
-        """Return an id for a new member to join with. Raises Problem `throttled`.
+        """Issue a member id for a new member's second JoinGroup. Raises Problem `throttled`.
 
         If this response is lost, no orphaned member remains.
         """
@@ -120,9 +123,10 @@ class Group:
         self._room.give_back(MEMBER_BYTES)
 
     def join(self, row: MemberRow, protocol_type: str, *, may_skip: bool) -> asyncio.Future[Values]:
-        """Add or update a member; return its future response. Raises Refusal, Problem `throttled`.
+        """Add or update a member; return a future of its JoinGroup response.
 
-        `may_skip`: the client can be told that it leads and need not assign (KIP-814).
+        `may_skip` says that the client supports skipping the assignment as group leader (KIP-814).
+        Raises Refusal, Problem `throttled`.
         """
         if not self.generation and row.id not in (*self.members, *self._reserved_ids):
             row = replace(row, id="")  # the id is from a Raft leader that stored no group metadata
@@ -158,7 +162,7 @@ class Group:
         return response
 
     def _known(self, row: MemberRow) -> Member | None:
-        """Return the existing member that this one replaces, if any. Raises Refusal."""
+        """Return the existing member that the joining `row` replaces, if any. Raises Refusal."""
         if not row.id:
             return self._static(row.instance)
         if row.id in self._reserved_ids:
@@ -182,9 +186,10 @@ class Group:
 
     @property
     def has_former_member(self) -> bool:
-        """Whether a member from before a restore has just called, although none has joined.
+        """Whether a consumer from before a restore recently contacted this group at generation 0.
 
-        aiokafka then commits its position as a non-member, which would skip the new records below.
+        Once refused, aiokafka commits its old offset as a non-member. Accepting that commit would
+        skip records appended below that offset since the restore.
         """
         return not self.generation and time.monotonic() - self._stranger_at < FORMER_MEMBER_S
 
@@ -212,7 +217,11 @@ class Group:
             raise Refusal(INCONSISTENT_GROUP_PROTOCOL, "the members have no protocol in common")
 
     def _keeps_generation(self, known: Member, row: MemberRow) -> bool:
-        """Return whether a join needs no rebalance: its response was lost, or it has restarted."""
+        """Return whether a JoinGroup needs no rebalance.
+
+        That is so for a retry after a lost response, and for a restarted static member whose
+        subscription is unchanged.
+        """
         if row.id:
             is_due = self.state == JOINING or (self.state == STABLE and known.id == self.leader)
             return known.row.protocols == row.protocols and not is_due
@@ -280,7 +289,7 @@ class Group:
             self._agree()
 
     def _agree(self) -> None:
-        """Complete the join phase with the members that have joined; absent static ones stay."""
+        """Complete the join phase; members that have not rejoined are removed unless static."""
         self._is_in_initial_delay = False
         for member in [each for each in self.members.values() if not each.waits]:
             if member.row.instance is None:
@@ -305,7 +314,7 @@ class Group:
             self.heard(member)
 
     def _joined(self, member: Member) -> Values:
-        """Return the response to JoinGroup. Only the group's leader gets the members."""
+        """Return a member's JoinGroup response. Only the group leader's lists the members."""
         assert self.protocol is not None
         described = [
             {
@@ -371,7 +380,7 @@ class Group:
             self.leave(member)
 
     def end(self, refusal: Refusal) -> None:
-        """Refuse all waiting members and forget them, because this node has lost leadership."""
+        """Fail all waiting requests with `refusal`, cancel the timers and release all members."""
         self._respond_to_waiting(refusal)
         self._end_after(0, None)
         for member in list(self.members.values()):
@@ -398,7 +407,7 @@ class Group:
         return max((each.row.rebalance_ms for each in self.members.values()), default=0) / 1000
 
     def _end_after(self, seconds: float, action: Callable[[], None] | None) -> None:
-        """Set the current state's timeout to run `action`; None clears it."""
+        """Set the phase timer to run `action` after `seconds`; None only cancels the timer."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None

@@ -15,9 +15,9 @@ from ..protocol.errors import Refusal
 from ..protocol.fields import KINDS, Array, MalformedRequest, Reader, Values
 
 CONSUMER: Final = "consumer"
-"""The protocol type of consumers; the metadata of other types is opaque."""
+"""The protocol type of Kafka consumers; member metadata of other types is not parsed."""
 _KAFKAJS: Final = "RoundRobinAssigner"
-"""The protocol that kafkajs offers, and no other client."""
+"""The name of kafkajs's partition assignor, which identifies that client."""
 _VERSION: Final = struct.Struct(">h")
 _TOPICS: Final = Array(KINDS["text"])
 
@@ -25,12 +25,12 @@ _TOPICS: Final = Array(KINDS["text"])
 @dataclass(slots=True, eq=False)
 class Member:
     row: MemberRow
-    """The member as its last JoinGroup described it; its id is empty before the first join."""
+    """The member's data from its last JoinGroup, and its assignment."""
     response: asyncio.Future[Values] | None = None
-    """The pending response to its JoinGroup or SyncGroup."""
+    """The future of the response to the member's pending JoinGroup or SyncGroup."""
     silence: asyncio.TimerHandle | None = None
     is_unheard: bool = False
-    """Whether it is known only from group metadata, and has sent nothing to this Raft leader."""
+    """Whether the member was loaded from group metadata and has not yet contacted this leader."""
 
     @property
     def id(self) -> str:
@@ -41,7 +41,7 @@ class Member:
         return self.response is not None and not self.response.done()
 
     def restarted_as(self, row: MemberRow) -> bool:
-        """Return whether a new member is this one, back under another id after a failover.
+        """Return whether the joining `row` is this kafkajs member with a new id after a failover.
 
         kafkajs looks for the next coordinator only by restarting its consumer, which forgets its
         id and cannot leave the group. Its partitions would be unread until its session ends.

@@ -26,11 +26,11 @@ from ..protocol.messages import MESSAGES, METADATA
 from .relay import ask_leader
 
 _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
-"""Topics that clients leave out of lists and patterns: the system's own, and Kafka's."""
+"""Topics reported as internal, which clients omit from listings and pattern subscriptions."""
 
 
 async def api_versions(call: Call) -> Values:
-    """List the supported versions. A request of an unknown version arrives here without fields."""
+    """Handle ApiVersions. `call.fields` is empty if the request's own version is unsupported."""
     call.software = call.fields.get("software")
     return {
         "error": NONE if call.fields else UNSUPPORTED_VERSION,
@@ -78,7 +78,7 @@ async def metadata(call: Call) -> Values:
 
 
 def _missing(call: Call, names: list[str | None]) -> list[str]:
-    """Return the topics that are to be created for a client that asks for them."""
+    """Return the requested topics that do not exist and may be created automatically."""
     topics, caller = call.broker.topics, call.caller
     return [
         name

@@ -1,4 +1,4 @@
-"""Fetch: stored batches, converted where Kafka's clients did not write them.
+"""The Fetch handler, which converts batches to Kafka's format unless stored in that format.
 
 A Fetch waits for more records only while no other request is queued after it.
 """
@@ -28,20 +28,20 @@ from ..protocol.errors import FENCED_LEADER_EPOCH, Refusal, refusal_of
 from ..protocol.fields import Values
 
 BYTES_MAX: Final = 4 * MiB
-"""Limit of one response, by converted size. Its first batch may exceed it."""
+"""Maximum size of a Fetch response, after conversion; only its first batch may exceed it."""
 WAIT_S_MAX: Final = 60.0
 _BARRIER_S: Final = 1.0
 _LINGER_S: Final = 0.005
-"""Pause between two reads for a client whose `bytes_min` is not reached."""
+"""Delay between two reads while a Fetch has fewer than `bytes_min` bytes."""
 _SLICE_BYTES_MIN: Final = 1 * MiB
-"""Size below which a compressed first batch is not cut: each slice decodes all of it again."""
+"""Minimum size returned of a compressed first batch; every slice decompresses the whole batch."""
 _SCANNED_BYTES_MAX: Final = 32 * MiB
-"""Stored and decompressed bytes after which a response with records reads no more partitions."""
+"""Bytes scanned (stored plus decompressed) after which a non-empty Fetch reads no more."""
 _PARTITION_WEIGHT: Final = 1 * KiB
 
 
 async def fetch(call: Call) -> Values:
-    """Return once there are `bytes_min` bytes, an error, or the wait is over.
+    """Handle Fetch: wait for `bytes_min` bytes of records, an error or the request's timeout.
 
     An empty response is always valid, and the client asks again. So the wait also ends when another
     request is queued, such as a heartbeat, which must not wait for records.
@@ -76,13 +76,13 @@ class _Reading:
         self._reads = self._context.live_replica().reads
         self.topics: list[Values] = []
         self.is_over = False
-        """Whether a partition has an error or more than fits, which ends the wait."""
+        """Whether to respond without waiting: a partition has an error, or a size limit was hit."""
         self.ends: dict[str, int] = {}
         """High watermarks by stream name."""
         self._scanned_bytes = 0
 
     def has_more(self) -> bool:
-        """Return whether anything was appended since the read."""
+        """Return whether any partition's high watermark has changed since it was read."""
         return any(
             self._reads.stream(name).high_watermark != end for name, end in self.ends.items()
         )
@@ -135,7 +135,7 @@ class _Reading:
     async def _records(
         self, stream: Stream, batches: list[Batch], offset: int, bytes_max: int
     ) -> list[Buffer]:
-        """Return the batches' records that fit `bytes_max` once converted. Problem `throttled`."""
+        """Convert batches to Kafka's format, up to `bytes_max`. Raises Problem `throttled`."""
         call, responses = self._call, self._context.responses
         epochs = [stream.epochs.of(batch.term) for batch in batches]
         convert = partial(_convert, batches, epochs, offset, bytes_max, not call.held_bytes)
@@ -173,12 +173,12 @@ def _bounds_of(stream: ReadResult | StreamInfo) -> Values:
 
 
 def _counted(size: int) -> int:
-    """Return the bytes that count against the budget; the largest batch must fit the smallest."""
+    """Cap `size` for the response budget, so that any batch fits the smallest allowed budget."""
     return min(size, BATCH_BYTES_MAX)
 
 
 def _weight_of(batch: Batch) -> int:
-    """Return the weight of converting a batch; a compressed one may hold any amount."""
+    """Estimate the CPU cost of converting a batch; a compressed one is assumed to be expensive."""
     if batch.codec == CODEC_KAFKA:
         return RECORD_WEIGHT
     return KAFKA_WEIGHT * batch.size if batch.codec == CODEC_NONE else HEAVY
@@ -189,7 +189,7 @@ class _Converted(NamedTuple):
     scanned_bytes: int
     """Decompressed bytes of the batches that were converted, whole or in part."""
     is_cut: bool
-    """Whether records were left out because of the limit."""
+    """Whether records were omitted because of the size limit."""
 
 
 def _convert(

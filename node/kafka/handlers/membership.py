@@ -23,10 +23,10 @@ from ..protocol.errors import (
 from ..protocol.fields import Values
 
 SESSION_S_MIN: Final = 1.0
-"""Shortest session. Kafka's default is 6 s, but many lower it to replace dead members sooner."""
+"""Minimum session timeout. Lower than Kafka's default of 6 s, which many operators reduce."""
 _S_MAX: Final = 1800
 _PROMISES_SINCE: Final = 4
-"""First version of JoinGroup in which a member gets its id before it joins."""
+"""First JoinGroup version in which a new member is sent MEMBER_ID_REQUIRED and an id."""
 _SKIPS_SINCE: Final = 9
 """First version of JoinGroup whose response can tell a group's leader not to assign."""
 _MANY_SINCE: Final = 3
@@ -57,7 +57,7 @@ def _group_of(call: Call) -> Group:
 
 @_or_refused
 async def join_group(call: Call) -> Values:
-    """Wait until all members have joined."""
+    """Handle JoinGroup; the response is delayed until the group's join phase completes."""
     fields, group = call.fields, _group_of(call)
     session_s, rebalance_ms = fields["session_ms"] / 1000, fields["rebalance_ms"]
     if not SESSION_S_MIN <= session_s <= _S_MAX:
@@ -92,7 +92,7 @@ def _member_of(call: Call, group: Group) -> Member:
 
 @_or_refused
 async def sync_group(call: Call) -> Values:
-    """Wait for the member's assignment; the group's leader delivers all of them."""
+    """Handle SyncGroup; the response is delayed until the group leader sends the assignments."""
     group = _group_of(call)
     member = _member_of(call, group)
     assignments = {each["member"]: bytes(each["assignment"]) for each in call.fields["assignments"]}
@@ -110,7 +110,7 @@ async def heartbeat(call: Call) -> Values:
 
 
 async def consumer_group_heartbeat(call: Call) -> Values:
-    """Refuse the protocol of KIP-848, with the error of a Kafka broker that has it switched off."""
+    """Reject the KIP-848 consumer protocol, as a Kafka broker does when it is disabled."""
     detail = "group.protocol=consumer is not supported: set group.protocol=classic"
     call.broker.warn_once(f"unsupported Kafka request: {detail}")
     return {"error": UNSUPPORTED_VERSION, "message": detail}
@@ -127,7 +127,10 @@ async def leave_group(call: Call) -> Values:
 
 
 def _left(group: Group, named: Values) -> Values:
-    """Remove one member. An administrator names a static member by its instance id alone."""
+    """Remove one member named in a LeaveGroup; return its entry of the response.
+
+    Admin clients identify a static member by its instance id alone.
+    """
     response = {"member": named["member"], "instance": named["instance"]}
     try:
         group.leave(group.member(named["member"], named["instance"]))

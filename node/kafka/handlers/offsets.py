@@ -25,7 +25,7 @@ async def list_offsets(call: Call) -> Values:
 
 
 async def end_of_epoch(call: Call) -> Values:
-    """Tell a consumer where an epoch ended: what it has read beyond that is gone."""
+    """Handle OffsetForLeaderEpoch, which lets consumers detect log truncation."""
 
     async def end_of(call: Call, stream: str, partition: Values) -> Values:
         replica = call.broker.context.live_replica()
@@ -102,7 +102,7 @@ async def _offset_of(call: Call, stream: str, partition: Values) -> Values:
 
 
 async def _newest_time(reads: Reads, info: StreamInfo) -> int:
-    """Return the largest timestamp, -1 if there is no record.
+    """Return the largest record timestamp in the stream; -1 if the stream is empty.
 
     Clients set timestamps in any order, so this is an exponential search.
     """
@@ -126,7 +126,7 @@ async def _time_at(reads: Reads, stream: str, offset: int) -> int | None:
 
 
 async def _trim(call: Call, stream: str, partition: Values) -> Values:
-    """Remove the records below an offset; -1: all."""
+    """Remove a partition's records below the requested offset; -1 means the high watermark."""
     replica, before = call.broker.context.live_replica(), partition["offset"]
     if before == LATEST:
         before = replica.reads.stream(stream).high_watermark

@@ -1,4 +1,4 @@
-"""Committed offsets of groups: the same ones that HTTP and `cute group` show."""
+"""OffsetCommit, OffsetFetch and OffsetDelete; the offsets are shared with the HTTP API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .offsets import each_partition
 _SEVERAL_SINCE: Final = 8
 """First version of OffsetFetch that asks for several groups."""
 _METADATA_CHARS_MAX: Final = 4096
-"""Limit of a commit's metadata, the same as Kafka's."""
+"""Maximum length of an offset commit's metadata, as in Kafka."""
 
 
 async def offset_commit(call: Call) -> Values:
@@ -73,7 +73,7 @@ async def _committed(call: Call, topic: str, partition: Values, committer: Commi
 
 
 def commit_of(group: str, stream: str, partition: Values) -> OffsetCommit:
-    """Return the commit that a request's `partition` asks for. Raises Refusal.
+    """Build the `OffsetCommit` for one partition of a commit request. Raises Refusal.
 
     As in Kafka, the offset may lie beyond the stream's end.
     """
@@ -113,7 +113,7 @@ async def offset_fetch(call: Call) -> Values:
 
 
 def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, str]]) -> Values:
-    """Return a group's offsets in the named partitions, or in all where it has one.
+    """Return a group's OffsetFetch response, for the requested partitions or all committed ones.
 
     `held` are the offsets that an open transaction will commit. A consumer that began at the older
     offset would repeat that work, so a client that wants stable offsets is told to ask again
@@ -155,7 +155,7 @@ def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, st
 
 
 def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
-    """Return what the group has committed, by topic and partition."""
+    """Return the group's committed offsets that the caller may read, by topic and partition."""
     try:
         positions = call.broker.context.live_replica().groups.info(group).streams
     except UnknownGroup:

@@ -39,13 +39,13 @@ from ..protocol.fields import Values
 ACKS: Final = (-1, 0, 1)
 """Accepted values of `acks`. All wait for an fsync on a majority; 0 gets no response."""
 _SLICE_BATCHES: Final = 500
-"""Batches of one request that are queued between two yields to the event loop."""
+"""Number of batches of one request to submit between two yields to the event loop."""
 _PAUSE_S: Final = 0.2
-"""Delay of the response to a throttled client, which slows down its retries."""
+"""Delay before responding to a throttled or disk-full batch, to slow the client's retries."""
 
 
 async def produce(call: Call) -> Outcome:
-    """Return once all batches are queued, in their order."""
+    """Handle Produce: submit the batches in order, and return a future of the response."""
     produced, count = _Produced(call), 0
     for topic in call.fields["topics"]:
         responses: list[Values] = []
@@ -68,7 +68,7 @@ async def produce(call: Call) -> Outcome:
 async def _append(
     call: Call, topic: str, partition: Values, response: Values, produced: _Produced
 ) -> None:
-    """Queue a batch, or keep it for its transaction."""
+    """Validate a batch and submit it to the replica, or add it to its open transaction."""
     if call.fields["acks"] not in ACKS:
         raise Refusal(INVALID_REQUIRED_ACKS, f"expected acks -1, 0 or 1, got {call.fields['acks']}")
     stream = call.broker.topics.stream_of(topic, partition["index"])
@@ -117,7 +117,10 @@ async def _append(
 
 
 def _enter(call: Call, stream: str, data: memoryview, response: Values) -> Sent | None:
-    """Register an idempotent producer's batch before any refusal; return its predecessor."""
+    """Track an idempotent producer's batch; return the preceding batch unless it was accepted.
+
+    Called before the batch is validated, so that refused batches are tracked too.
+    """
     if len(data) < KAFKA_HEADER_SIZE:
         return None
     batch, before = header_of(data), None
@@ -127,7 +130,7 @@ def _enter(call: Call, stream: str, data: memoryview, response: Values) -> Sent 
 
 
 async def _refused(call: Call, topic: str, partition: Values, error: Exception) -> Exception:
-    """Fail the batch's transaction, if it belongs to one; return the error for the client."""
+    """Record a refused batch in its transaction, if any; return the error to send the client."""
     name, data = call.fields["transactional_id"], partition["records"]
     if name is None or len(data) < KAFKA_HEADER_SIZE or not call.caller.may("write", group=name):
         return error
@@ -148,7 +151,7 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
 
 
 async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
-    """Return the batch's append; on a thread if many records have to be decoded."""
+    """Build the `Append` for a Kafka batch, on a thread if many records must be decoded."""
     context = call.broker.context
     reads = context.live_replica().reads
     config, is_indexed = reads.stream_config(stream), bool(reads.find(stream).indexes)
@@ -168,12 +171,12 @@ async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
 
 
 class _Produced:
-    """The response to a Produce, collected until the last batch has its outcome."""
+    """A Produce response under construction; complete once every batch has a result."""
 
     def __init__(self, call: Call) -> None:
         self.topics: list[Values] = []
         self.open = 1
-        """Count of batches without an outcome, plus one until all are queued."""
+        """Number of batches without a result, plus one until all batches have been submitted."""
         self.names_left = NAMED_MAX
         self.outcome: asyncio.Future[Values | None]
         self.outcome = asyncio.get_running_loop().create_future()

@@ -1,4 +1,4 @@
-"""Forwarding of requests that clients send to any node and only the leader can carry out."""
+"""Forwarding to the leader of Kafka requests that clients may send to any broker."""
 
 from __future__ import annotations
 

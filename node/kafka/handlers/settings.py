@@ -31,15 +31,15 @@ from ..protocol.fields import Values
 
 TOPIC: Final = 2
 BROKER: Final = 4
-"""Kafka's resource types."""
+"""Kafka's resource type codes in config requests."""
 SET: Final = 0
 DELETE: Final = 1
 APPEND: Final = 2
 SUBTRACT: Final = 3
-"""Kafka's operations on a setting."""
+"""The operation codes of IncrementalAlterConfigs."""
 _OWN: Final = 1
 _DEFAULT: Final = 5
-"""Kafka's codes for the source of a value."""
+"""Kafka's config source codes: set on the topic, or the default."""
 _TYPES: Final[Mapping[type, int]] = {bool: 1, str: 2, int: 5}
 _LIST: Final = 7
 _EVER: Final = str(2**63 - 1)
@@ -59,7 +59,7 @@ _OF_FILES: Final = (
 
 
 def _fixed(voters: int) -> dict[str, str]:
-    """Return the fixed settings with their values."""
+    """Return the Kafka topic settings that cannot be changed here, with their values."""
     return {
         "message.timestamp.type": "CreateTime",
         "min.insync.replicas": str(voters // 2 + 1),
@@ -78,7 +78,7 @@ def _of_broker(voters: int, partitions: int) -> dict[str, str]:
 
 
 def config_of(given: Mapping[str, str | None], voters: int) -> StreamConfig:
-    """Return all settings of a new stream. Raises Refusal."""
+    """Convert Kafka topic settings into a complete stream configuration. Raises Refusal."""
     return _parsed(complete_stream_config, given, voters)
 
 
@@ -112,7 +112,7 @@ def _members(listed: object) -> list[str]:
 
 
 def described(config: StreamConfig, voters: int) -> list[Values]:
-    """Return the settings of a stream as Kafka's clients read them."""
+    """Return a stream's settings as entries of a DescribeConfigs response."""
     config = whole_stream_config(config)
     entry = [
         {
@@ -192,7 +192,7 @@ async def alter_configs(call: Call) -> Values:
 
 
 async def incremental_alter_configs(call: Call) -> Values:
-    """Change a topic's settings; those not named stay."""
+    """Handle IncrementalAlterConfigs: change only the named settings of a topic."""
 
     def changes_of(topic: str, given: list[Values], voters: int) -> StreamConfig:
         changes = {}

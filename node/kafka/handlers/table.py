@@ -77,11 +77,11 @@ _ON_LEADER: Final = (
 )
 """Requests that clients send to any node, and that are forwarded to the leader."""
 _AT_ONCE: Final = (*_FOR_STRANGERS, "Metadata", "FindCoordinator", "DescribeCluster")
-"""Requests that a new leader serves before it has applied all that earlier ones committed."""
+"""Requests that a new leader serves without first applying its predecessors' entries."""
 
 
 async def handle(call: Call, message: Message) -> Outcome:
-    """Return the response to a request. Raises Problem or ReplicationError if there is none."""
+    """Dispatch a request to its handler. Raises Problem, ReplicationError."""
     await reset_if_fenced(call)
     if call.caller is STRANGER and message.name not in _FOR_STRANGERS:
         raise Problem("unauthenticated", "token required: send it as the SASL PLAIN password")

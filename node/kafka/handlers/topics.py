@@ -62,7 +62,11 @@ async def _each(
 
 
 async def _create(call: Call, topic: Values) -> Values:
-    """Create a topic. Replica assignments are only counted: every node has every partition."""
+    """Create a topic.
+
+    Of explicit replica assignments only the count is used, as the number of partitions: every node
+    stores every partition.
+    """
     topics, name = call.broker.topics, topic["name"]
     if not topics.is_name(name):
         raise Refusal(INVALID_TOPIC, "topic name must be 1 to 249 characters of [A-Za-z0-9._-]")

@@ -44,7 +44,7 @@ from .positions import commit_of
 _MS_MAX: Final = 900_000
 """Longest timeout of a transaction."""
 _FENCED_SINCE: Final = 2
-"""First version that knows the error PRODUCER_FENCED."""
+"""First request version for which the error PRODUCER_FENCED is returned."""
 _ABORTABLE: Final[Mapping[int, int]] = MappingProxyType(
     {
         POLICY_VIOLATION: UNKNOWN_MEMBER_ID,
@@ -90,7 +90,7 @@ async def init_producer_id(call: Call) -> Values:
 
 
 def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAPPING) -> int:
-    """Return Kafka's error code for `error`; `lost` if the transaction is lost.
+    """Return Kafka's error code for `error`, or `lost` if the transaction or producer is gone.
 
     The code that lets most clients abort and continue depends on the request. Other codes make them
     give up the producer, and some then wait forever.
@@ -103,7 +103,10 @@ def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAP
 
 
 def _holder_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
-    """Return a request's producer, after checking its transactional id and that it is not late."""
+    """Return the request's producer id and epoch, after authorizing its transactional id.
+
+    Raises Refusal if the request may be a delayed one from an earlier transaction.
+    """
     name, producer_id = call.fields["transactional_id"], call.fields["producer_id"]
     call.caller.check("write", group=name)
     call.broker.context.live_replica().producers.check_name(producer_id, name)
@@ -113,7 +116,7 @@ def _holder_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
 
 
 async def add_partitions(call: Call) -> Values:
-    """Begin the transaction.
+    """Handle AddPartitionsToTxn, which begins a transaction unless one is open.
 
     Access to the partitions is checked when records arrive: if it were refused here, aiokafka would
     abandon the transaction without ending it.
@@ -148,7 +151,7 @@ async def add_offsets(call: Call) -> Values:
 
 
 async def commit_offsets(call: Call) -> Values:
-    """Hold offsets back until the transaction is committed."""
+    """Handle TxnOffsetCommit: add offsets to the transaction, to take effect when it commits."""
     fields, coordinator = call.fields, call.broker.coordinator
     holder: Holder | None = None
     refused, committer, commits = NONE, None, list[OffsetCommit]()
@@ -186,9 +189,10 @@ async def commit_offsets(call: Call) -> Values:
 
 
 async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int) -> None:
-    """Mark the refused offsets in their transaction, which cannot be committed without them.
+    """Record refused offset commits in their transaction, and set their errors in `topics`.
 
-    `refused` is the error of those that have none of their own.
+    The transaction cannot commit unless they are retried. `refused` is the error code for
+    partitions that have no error of their own.
     """
     by_error: defaultdict[int, list[tuple[WriteId, Values]]] = defaultdict(list)
     for topic in topics:

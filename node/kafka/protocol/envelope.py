@@ -1,4 +1,4 @@
-"""The envelope of requests and responses: size, kind, version and correlation id."""
+"""Headers of Kafka requests and responses: size, API key, version and correlation id."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _RESPONSE_HEAD: Final = struct.Struct(">ii")
 
 
 OTHERS_BYTES_MAX: Final = 1 * MiB
-"""Limit of a request other than Produce: its fields stay in memory, some for minutes."""
+"""Maximum size of a request other than Produce; its fields may stay in memory for minutes."""
 _CLIENT_CHARS_MAX: Final = 255
 
 
 class UnsupportedRequest(MalformedRequest):
-    """The request's kind or version is not supported."""
+    """The request's API key or version is not supported."""
 
 
 class Request(NamedTuple):
@@ -58,7 +58,10 @@ def parse_request(data: bytes) -> Request:
 
 
 def parse_produce_head(reader: Reader) -> Request:
-    """Parse a Produce up to its topics. Raises MalformedRequest, also for any other request."""
+    """Parse the header of a Produce and its fields before `topics`.
+
+    Raises MalformedRequest if the request is invalid or is not a Produce.
+    """
     head = _parse_head(reader)
     if head.message.key != PRODUCE:
         raise MalformedRequest(f"{head.message.name} request exceeds the size limit")
@@ -84,7 +87,7 @@ def _parse_head(reader: Reader) -> Request:
 
 
 def encode_response(request: Request, values: Values) -> list[Buffer]:
-    """Return the parts of a response, for `writelines`."""
+    """Encode a response as a list of buffers for `writelines`."""
     message, version = request.message, request.version
     is_flexible = version >= message.flexible
     writer = Writer(version, is_flexible=is_flexible)
@@ -98,7 +101,7 @@ def encode_response(request: Request, values: Values) -> list[Buffer]:
 
 
 def bytes_of(message: Message, version: int, client: str, fields: Values) -> list[Buffer]:
-    """Return the parts of a request to another node."""
+    """Encode a request to another node as a list of buffers for `writelines`."""
     writer = Writer(version, is_flexible=version >= message.flexible)
     name = client.encode()
     head = (_HEAD.pack(message.key, version, 0), _TEXT_SIZE.pack(len(name)), name)

@@ -126,7 +126,7 @@ class Refusal(Exception):
 
 
 def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) -> Refusal:
-    """Return the Kafka error for `error`; `forbidden` is the code for missing rights."""
+    """Convert `error` to a Kafka error; `forbidden` is the code for an authorization failure."""
     if isinstance(error, Refusal):
         return error
     if isinstance(error, BadKafkaBatch):
@@ -142,9 +142,10 @@ def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) ->
 
 
 def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAILED) -> Refusal:
-    """Return the Kafka error for a group's member or a transactional producer.
+    """Convert `error` to a Kafka error for a group member or a transactional producer.
 
-    Where another leader may help, it is NOT_COORDINATOR, which makes the client look for it.
+    Leadership errors and timeouts become NOT_COORDINATOR, so that the client looks up the
+    coordinator again.
     """
     if isinstance(error, StreamReplaced):  # the consumer gives up its position
         return Refusal(ILLEGAL_GENERATION, error.detail)
@@ -155,7 +156,7 @@ def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAIL
 
 
 def controller_refusal_of(error: Exception) -> Refusal:
-    """Return the Kafka error for an admin client; NOT_CONTROLLER makes it ask the leader again."""
+    """Convert `error` to a Kafka error for an admin client; NOT_LEADER becomes NOT_CONTROLLER."""
     refusal = refusal_of(error)
     if refusal.number == NOT_LEADER:
         return Refusal(NOT_CONTROLLER, refusal.detail)

@@ -20,7 +20,7 @@ from cute_logger.storage.filesystem import Buffer
 
 MEMBERS_MAX: Final = 50_000
 LATEST: Final = 99
-"""A version above those of all messages."""
+"""A version number higher than any real one, meaning "no upper bound"."""
 _SIZE: Final = struct.Struct(">i")
 _SHORT: Final = struct.Struct(">h")
 _VARINT_BYTES_MAX: Final = 5
@@ -30,7 +30,7 @@ Values: TypeAlias = dict[str, Any]
 
 
 class MalformedRequest(ValueError):
-    """The bytes are not a valid request of their kind and version."""
+    """The bytes are not a valid request for their API key and version."""
 
 
 class Reader:
@@ -46,7 +46,7 @@ class Reader:
         self.is_flexible = False
 
     def speak(self, version: int, flexible_since: int) -> None:
-        """Decode the remaining bytes as this version."""
+        """Set the API version in which the remaining bytes are decoded."""
         self.version, self.is_flexible = version, version >= flexible_since
 
     def number(self, form: struct.Struct) -> int:
@@ -82,7 +82,7 @@ class Reader:
         return memoryview(self._data)[start : self.at]
 
     def members(self) -> int:
-        """Return the length of the array that begins here; negative means null."""
+        """Read the length of an array; negative means null."""
         return self._counted(self.length(_SIZE))
 
     def _counted(self, count: int) -> int:
@@ -101,7 +101,7 @@ class Reader:
 
 
 class Writer:
-    """A builder of a response, as `parts` for `writelines`."""
+    """A buffer for an encoded message, kept as a list of `parts` for `writelines`."""
 
     __slots__ = ("is_flexible", "parts", "version")
 
@@ -179,7 +179,7 @@ class _Text:
 
 
 class _Bytes:
-    """A field of bytes: read as a view of the request, written from parts, never copied."""
+    """Kafka's BYTES type, read as a memoryview and written from buffers, without copying."""
 
     def read(self, reader: Reader) -> memoryview:
         return reader.take(max(reader.length(_SIZE), 0))

@@ -243,7 +243,7 @@ class Message(NamedTuple):
     oldest: int
     newest: int
     flexible: int
-    """The first flexible version."""
+    """The first flexible version, which uses compact lengths and tagged fields (KIP-482)."""
     request: Structure
     response: Structure
 

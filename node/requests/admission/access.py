@@ -39,11 +39,11 @@ logger = logging.getLogger(__name__)
 
 _RANKS: Final = {"read": 1, "write": 2, "admin": 3}
 _BURST_S: Final = 1.0
-"""Length of a burst: a token may use this much time's unused quota at once."""
+"""Seconds of unused quota that a token may accumulate and spend in a burst."""
 
 
 class Quota:
-    """A rate limit per second. Its only state is the time at which past use is paid off."""
+    """A per-second rate limiter, which tracks the time until which the quota is already spent."""
 
     __slots__ = ("_paid_at", "_per_s")
 
@@ -59,12 +59,12 @@ class Quota:
 
 
 def _matcher(patterns: Iterable[str]) -> re.Pattern[str]:
-    """Return a regular expression that matches any of the patterns; nothing if there are none."""
+    """Compile glob patterns into one regular expression; with no patterns it never matches."""
     return re.compile("|".join(map(fnmatch.translate, patterns)) or r"(?!)")
 
 
 class Caller:
-    """The sender of a request. `name` is the token's, for display."""
+    """A client's identity, permissions and quotas. `name` is the name of its token."""
 
     __slots__ = ("_bytes", "_groups", "_rank", "_requests", "_streams", "name", "token")
 
@@ -80,7 +80,7 @@ class Caller:
         self._requests = Quota(token.requests_per_s) if token and token.requests_per_s else None
 
     def may(self, role: Role, *, stream: str | None = None, group: str | None = None) -> bool:
-        """Return whether the caller has this role for that stream and that group."""
+        """Return whether the caller has at least `role`, and access to `stream` and `group`."""
         if self._rank == _RANKS["admin"]:
             return True
         return (
@@ -90,7 +90,10 @@ class Caller:
         )
 
     def check(self, role: Role, *, stream: str | None = None, group: str | None = None) -> None:
-        """Raise Problem `forbidden` unless `may`; it never reveals whether a thing exists."""
+        """Raise Problem `forbidden` unless `may` returns True for these arguments.
+
+        The error does not reveal whether the stream or group exists.
+        """
         if not self.may(role, stream=stream, group=group):
             missing = " and ".join(self._missing(role, stream, group))
             raise Problem("forbidden", f"the token {self.name} lacks permission: {missing}")
@@ -117,22 +120,22 @@ class Caller:
             self._requests.use(1)
 
     def delay_s(self) -> float:
-        """Return the time until the next request is within both quotas."""
+        """Return the seconds until both the byte quota and the request quota allow a request."""
         return max(self.wait_s(), self._requests.wait_s() if self._requests else 0.0)
 
     def charge(self, size: int) -> None:
-        """Count bytes that went in or out."""
+        """Charge `size` bytes, sent or received, to the token's byte quota."""
         if self._bytes:
             self._bytes.use(size)
 
     def wait_s(self) -> float:
-        """Return the time until the bytes used are within the quota."""
+        """Return the seconds until the token is within its byte quota again."""
         return self._bytes.wait_s() if self._bytes else 0.0
 
 
 ROOT_NAME: Final = "root"
 ANYBODY: Final = Caller("anonymous", "admin")
-"""The caller of an open node."""
+"""The caller of every request on a node without a root token; has all permissions."""
 STRANGER: Final = Caller("", None)
 """A caller without a valid token."""
 OWN_NAMES: Final = (ROOT_NAME, ANYBODY.name)
@@ -140,10 +143,13 @@ OWN_NAMES: Final = (ROOT_NAME, ANYBODY.name)
 
 
 class Access:
-    """One node's look-up of callers by token."""
+    """A node's authenticator, which maps tokens to callers."""
 
     def __init__(self, roots: Sequence[str], replica: Callable[[], Replica]) -> None:
-        """Start with the root tokens `roots`. `replica` raises while the node is not ready."""
+        """Create the authenticator with the root tokens `roots`.
+
+        `replica` returns the node's replica, and raises while the node is recovering.
+        """
         self.is_open = not roots
         self._roots: dict[bytes, Caller] = {}
         self._replica = replica
@@ -167,14 +173,14 @@ class Access:
         return next(matching, None)
 
     def sign(self, text: str) -> str:
-        """Return a signature that proves to other nodes that a node wrote `text`."""
+        """Return an HMAC of `text`, keyed by the root token, which other nodes can verify."""
         return self._signed(next(iter(self._roots), b""), text)
 
     def _signed(self, digest: bytes, text: str) -> str:
         return hmac.new(digest, text.encode(), sha256).hexdigest()
 
     def has_signed(self, text: str, signature: str) -> bool:
-        """Return whether a node signed `text`; always False without a root token."""
+        """Return whether `signature` is a valid HMAC of `text`; False without a root token."""
         given = signature.encode(errors="surrogateescape")
         return any(
             hmac.compare_digest(self._signed(digest, text).encode(), given)

@@ -23,13 +23,13 @@ logger = logging.getLogger(__name__)
 
 AUDIT: Final = "_audit"
 _CONFIG: Final = {"retention.ms": 730 * 86_400_000}
-"""Retention by age alone, so that nobody can push a record out by causing others."""
+"""Settings of `_audit`: retention by age only, so a flood of events cannot evict a record."""
 BODY_BYTES_MAX: Final = 64 * KiB
-"""Largest body recorded, more than any action needs; a larger one is recorded as too large."""
+"""Largest request body included in an audit record; a larger one becomes a placeholder."""
 QUIET_S: Final = 10.0
 """Minimum time between two records of the same refusal."""
 COPY_S: Final = 300.0
-"""Longest pause between a token's requests that still belong to one copy of the data."""
+"""Longest pause between a token's backup downloads that still share one audit record."""
 RESPONSE_S: Final = 0.5
 """Maximum time that a response waits for its audit record."""
 TRIES_S: Final = 10.0
@@ -70,10 +70,10 @@ class Audit:
         self._refused: dict[tuple[str, str], float] = {}
         """Time of the last recorded refusal, by caller and kind."""
         self._copied: dict[str, float] = {}
-        """Time of the last request to copy data, by caller."""
+        """Time of the last backup download request, by token name."""
 
     def is_unrecorded(self, who: str, kind: str) -> bool:
-        """Return whether such a refusal was not recorded lately, and count it as recorded now."""
+        """Rate-limit audit records of refusals: True once per `QUIET_S` per caller and kind."""
         now = time.monotonic()
         if now < self._refused.get((who, kind), -QUIET_S) + QUIET_S:
             return False
@@ -82,17 +82,17 @@ class Audit:
         return True
 
     def is_copying(self, who: str) -> bool:
-        """Return whether the caller's current copy of the data is recorded already."""
+        """Return whether the caller has an audited backup download within the last `COPY_S`."""
         return time.monotonic() < self._copied.get(who, -COPY_S) + COPY_S
 
     def copies(self, who: str) -> None:
-        """Extend the caller's recorded copy to now."""
+        """Remember that the caller made a backup download request just now."""
         now = time.monotonic()
         self._copied = {name: at for name, at in self._copied.items() if now < at + COPY_S}
         self._copied[who] = now
 
     async def note(self, replica: Replica, event: AuditEvent) -> None:
-        """Record an audit event; return when that is done, or after `RESPONSE_S`."""
+        """Append an event to `_audit`, waiting at most `RESPONSE_S` for the write to finish."""
         if len(self._in_flight) >= _IN_FLIGHT_MAX:
             self._lose(event, "too many audit writes in flight")
             return
@@ -126,7 +126,7 @@ def log(event: AuditEvent) -> None:
 
 
 def bounded(body: object) -> object:
-    """Return a request's body for its audit record, or a remark if it is too large."""
+    """Return a request body for an audit record, or a placeholder if it is too large."""
     builtins = msgspec.to_builtins(body)
     return (
         builtins

@@ -13,7 +13,7 @@ from .context import Context
 from .slot import ConnectionSlot
 
 HEAD_BYTES_MAX: Final = 64 * KiB
-"""Allowance per request beyond `body_bytes_max`; the whole limit until authentication."""
+"""Bytes by which a request may exceed `body_bytes_max`; also the limit before authentication."""
 WRITE_BUFFER_BYTES: Final = 256 * KiB
 WATCH_S: Final = 30.0
 """Interval of the watchdog, which closes a connection whose request or response made no
@@ -45,11 +45,11 @@ class BinaryConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def _is_in_use(self) -> bool:
-        """Return whether the client waits for something from the node."""
+        """Return whether the connection has a pending request or an open subscription."""
 
     @abstractmethod
     def _partial_progress(self) -> int:
-        """Return 0 without a partial request, else a number that changes as it makes progress."""
+        """Return 0 if no request is partly received, else a value that changes on progress."""
 
     @abstractmethod
     def _end_stalled(self, detail: str) -> None:
@@ -79,7 +79,7 @@ class BinaryConnection(asyncio.Protocol, ABC):
         self._moves += 1
 
     def _regulate(self) -> None:
-        """Pause or resume reading, as `_is_full` says."""
+        """Pause reading from the socket while `_is_full` is true, and resume it otherwise."""
         if self._is_closing or self._is_full == self._is_read_paused:
             return
         self._is_read_paused = not self._is_read_paused

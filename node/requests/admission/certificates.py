@@ -1,4 +1,4 @@
-"""The certificates that a node's settings name."""
+"""Loading of the node's TLS certificates, and TLS contexts for connecting to other nodes."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ from .traffic import Traffic
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
-"""CPU time above which computed vitals are cached."""
+"""CPU time to compute the monitoring statistics above which `Context.vitals` caches them."""
 
 
 class Budget:
@@ -43,10 +43,10 @@ class Budget:
         self.taken = 0
 
     def take(self, count: int, size: int = 0) -> None:
-        """Count `count` bytes; raise Problem `throttled`, counting nothing, if they do not fit.
+        """Reserve `count` bytes; raise Problem `throttled`, reserving nothing, if they do not fit.
 
-        They are part of an allocation of `size` bytes. Large allocations must leave room for small
-        ones, so that slow large requests cannot starve the others.
+        `size` is the total size of the allocation that the bytes belong to. Large allocations must
+        leave room for small ones, so that slow large requests cannot starve the others.
         """
         room = max(0, min(size, self.bytes_max - size) // 4)
         if self.taken + count + room > self.bytes_max:
@@ -69,7 +69,7 @@ class Evictable(Protocol):
 
 
 class Poll(NamedTuple):
-    """A read that waits."""
+    """A long poll: the task that waits, and the caller it waits for."""
 
     task: asyncio.Task[object]
     caller: Caller
@@ -97,25 +97,28 @@ class Context:
         self.shares = descriptor_shares()
         self.connections = 0
         self.idle: dict[Evictable, None] = {}
-        """Connections on which the node waits for the client, the longest idle first."""
+        """Connections that are waiting for their client, longest idle first; eviction candidates.
+        """
         self.non_http: set[asyncio.Transport] = set()
-        """Open connections that do not speak HTTP, or have not spoken yet."""
+        """Open connections that use another protocol than HTTP, or whose protocol is not known yet.
+        """
         self.bodies = Budget("request bodies", config.bodies_bytes_max)
         self.responses = Budget("responses", config.answers_bytes_max)
         self.retrying = asyncio.Lock()
-        """The lock that lets open reads retry one at a time while the response budget is full."""
+        """A lock that makes streaming reads retry one at a time while the response budget is full.
+        """
         self.in_flight = 0
         """Number of requests in flight, including waiting reads."""
         self._idle: asyncio.Future[None] | None = None
         """The future that `wait_idle` awaits."""
         self.unpacking = asyncio.Semaphore(1)
-        """A permit to decode one large batch: its records may take fifty times its bytes."""
+        """A semaphore that allows one large decode at a time; records can expand fiftyfold."""
         self.polls: dict[asyncio.BaseTransport, Poll] = {}
-        """Waiting reads by their clients' connections."""
+        """Long polls in progress, by client connection."""
         self.traffic = Traffic()
         self.time_slices = TimeSlices()
         self.has_members: Callable[[str], bool] = lambda _: False
-        """A check whether a group has Kafka members; only the leader knows of any."""
+        """A function that returns whether a group has Kafka members; always False on followers."""
         self._vitals: Vitals | None = None
         self._vitals_until = 0.0
         self._prefix = secrets.token_hex(4)
@@ -152,7 +155,7 @@ class Context:
 
     @property
     def body_bytes_max(self) -> int:
-        """Limit on a request body: the setting, which rises with `append_bytes_max`."""
+        """The request body size limit: `body_bytes_max`, scaled up with `append_bytes_max`."""
         given = self.config.body_bytes_max
         risen = given * self.append_bytes_max // APPEND_BYTES
         return max(given, min(risen, self.bodies.bytes_max * 3 // 4))  # room for small bodies
@@ -164,7 +167,7 @@ class Context:
         return self.replica
 
     def vitals(self) -> Vitals:
-        """Return the replica's figures for operators. Raises Problem `not_ready`.
+        """Return the replica's monitoring statistics. Raises Problem `not_ready`.
 
         Counting a long backlog of jobs blocks the event loop for half a second. Figures that took
         long are cached, so that they cost a hundredth of the time at most.
@@ -192,21 +195,24 @@ class Context:
         raise Problem("session_lost", detail, cluster_id=own)
 
     def stream_config(self, stream: str) -> StreamConfig:
-        """Return a stream's settings; empty if it is unknown here, where apply may find it."""
+        """Return a stream's settings; empty if this node does not know the stream (yet)."""
         try:
             return self.live_replica().reads.stream_config(stream)
         except UnknownStream:
             return {}
 
     def note_read_error(self, stream: str, error: BaseException) -> None:
-        """Report an error in decoding or converting a stream's records, unless it is a refusal."""
+        """Log and count an unexpected error in decoding or converting a stream's records.
+
+        Problem and ReplicationError are expected, and ignored.
+        """
         is_refusal = isinstance(error, Problem | ReplicationError)
         if isinstance(error, Exception) and not is_refusal and self.replica is not None:
             report(self.replica.measures, "conversion", stream, error)
 
     @contextmanager
     def converting(self, stream: str) -> Iterator[None]:
-        """Report an error of the block with `note_read_error`, and raise it."""
+        """Pass any exception raised in the block to `note_read_error`, then re-raise it."""
         try:
             yield
         except Exception as error:
@@ -236,7 +242,7 @@ class Context:
 
     @contextmanager
     def waiting(self, connection: asyncio.BaseTransport, caller: Caller) -> Iterator[None]:
-        """Register the one waiting read of a client's connection.
+        """Register the current task as a long poll; a connection has at most one.
 
         Losing the connection cancels the read. It ends with `shutting_down` when the node stops,
         and with `unauthenticated` when the caller's token expires or is revoked. Raises Problem
@@ -266,7 +272,10 @@ class Context:
             poll.task.cancel()
 
     def end_of(self, caller: Caller) -> Problem | None:
-        """Return the problem that ends this caller's open reads now; None if they may continue."""
+        """Return the error that must end the caller's reads now, or None.
+
+        Reads end when the node is stopping, or when the token is revoked or expired.
+        """
         try:
             self.check_stopping()
             self.access.check_good(caller)

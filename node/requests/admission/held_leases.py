@@ -1,4 +1,4 @@
-"""Leases whose holders stay connected, and that end soon after the connection does."""
+"""Connection-bound leases, which expire shortly after their holder disconnects."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cute_logger.replication.replica import Replica
 from ..problems import Problem
 
 AWAY_S: Final = 0.5
-"""Grace period for a holder that lost only its connection, and comes back through any node."""
+"""Time that a disconnected lease holder has to reconnect, through any node."""
 _TIMEOUT_S: Final = 5.0
 
 Lease: TypeAlias = tuple[str, str, str]
@@ -22,24 +22,27 @@ Lease: TypeAlias = tuple[str, str, str]
 
 
 class _Asked:
-    """One request for a lease."""
+    """A marker object that identifies one lease request."""
 
 
 class HeldLeases:
-    """The held leases on the leader. A forwarded request ends with its client too."""
+    """The leader's tracker of lease requests, which expires a disconnected holder's lease.
+
+    This includes forwarded requests, which are cancelled when their client disconnects.
+    """
 
     def __init__(self, live_replica: Callable[[], Replica]) -> None:
         self._live_replica = live_replica
         self._newest: WeakValueDictionary[Lease, _Asked] = WeakValueDictionary()
-        """The newest request for each lease, while it is in flight or may still end the lease."""
+        """The latest request for each lease, kept while it runs or its grace period lasts."""
         self._ending: set[asyncio.Task[None]] = set()
 
     @contextlib.contextmanager
     def asked(self, lease: Lease, *, is_gone: Callable[[], bool]) -> Iterator[None]:
-        """Track a request for `lease`.
+        """Track a request for `lease` for the duration of the block.
 
-        If it is cancelled because the client `is_gone`, the lease ends soon, unless the client asks
-        again.
+        If the block is cancelled and `is_gone()` reports a disconnected client, the lease expires
+        after `AWAY_S`, unless the client requests it again.
         """
         request = self._newest[lease] = _Asked()
         try:
@@ -52,7 +55,7 @@ class HeldLeases:
             raise
 
     async def _end(self, lease: Lease, request: _Asked) -> None:
-        """Let the lease expire unless its holder is back; it can renew if nobody took over."""
+        """After `AWAY_S`, expire the lease unless its holder has sent a newer request."""
         await asyncio.sleep(AWAY_S)
         if self._newest.get(lease) is not request:
             return

@@ -1,4 +1,4 @@
-"""Limits for connections: how many may be open, and how long a new one may be silent."""
+"""Limits on the number of open connections, and on the wait for their first request."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 
 
 class ConnectionSlot:
-    """One connection's slot among the open connections.
+    """One connection's entry in the node's count of open connections, with its idle state.
 
     Beyond `connections_max`, the node closes the connection that has kept it waiting longest: for a
     request, the rest of a body, or room for a response. If it waits for none, the new client gets a
@@ -48,7 +48,7 @@ class ConnectionSlot:
             self._context.idle[self] = None
 
     def heard(self) -> None:
-        """Mark the connection as active: the client has done what the node waited for."""
+        """Mark the connection as active, which exempts it from eviction."""
         self._context.idle.pop(self, None)
         if self._silence is not None:
             self._silence.cancel()

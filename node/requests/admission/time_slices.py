@@ -1,4 +1,4 @@
-"""Fair scheduling of requests in time slices (turns); between two, the node does its own work.
+"""Fair scheduling of requests in time slices, so that they cannot starve Raft's messages.
 
 One event loop runs the whole node. It runs all ready callbacks before it polls for messages again,
 and a thousand requests that arrive together are ready together: Raft's messages would wait for all
@@ -20,44 +20,44 @@ from typing import Final
 
 SLICE_US: Final = 1_000
 _CREDIT_US: Final = 2_000
-"""Credit with which a client that was idle comes before all others."""
+"""Head start in virtual time that lets a previously idle client run before busy ones."""
 REQUEST_US: Final = 100
 _KIB_US: Final = 50
-"""Cost of decoding or encoding a KiB of records: 60 if they are tiny, 2 if they are large."""
+"""CPU time in µs to decode or encode a KiB of records: from 2 (large ones) to 60 (tiny ones)."""
 DEBT_US_MAX: Final = 20_000
-"""Limit on the debt that an overlong turn leaves, and so of the wait that it causes."""
+"""Maximum overrun that one time slice carries over, which bounds the delay of later requests."""
 PAGE_US: Final = 500
-"""Cost of reading a page of few records."""
+"""Estimated CPU time in µs to read a page of a few records."""
 _RECORD_US: Final = 3
-"""Cost of decoding a record and putting it into a response."""
+"""Estimated CPU time in µs to decode one record and add it to a response."""
 
 
 def bytes_us(size: int) -> int:
-    """Return the cost of decoding or encoding `size` bytes of records."""
+    """Estimate the CPU time in µs to decode or encode `size` bytes of records."""
     return size * _KIB_US >> 10
 
 
 def page_us(records: int) -> int:
-    """Return the cost of answering with a page of that many records."""
+    """Estimate the CPU time in µs to respond with a page of `records` records."""
     return PAGE_US + records * _RECORD_US
 
 
 class Share:
-    """One connection's use of the node's time."""
+    """One connection's CPU usage, as tracked by the fair scheduler `TimeSlices`."""
 
     __slots__ = ("until_us",)
 
     def __init__(self) -> None:
         self.until_us = 0.0
-        """Virtual finish time of its requests, by `TimeSlices`' clock, given equal shares."""
+        """Virtual finish time of the connection's requests; the smallest is scheduled first."""
 
 
 class TimeSlices:
     def __init__(self) -> None:
         self._left_us = SLICE_US
-        """Time left in this turn; negative if a request has borrowed from the following turns."""
+        """Time left in the current slice; a negative value is deducted from the next slices."""
         self._clock_us = 0.0
-        """The virtual clock: the time that each always-busy client has had."""
+        """The virtual clock: the CPU time that a continuously busy client would have received."""
         self._waiting: list[tuple[float, int, int, asyncio.Future[None]]] = []
         """A heap of waiting requests: virtual finish time, tie-breaker, cost, future."""
         self._numbers = itertools.count()
@@ -70,11 +70,11 @@ class TimeSlices:
 
     @property
     def is_overdrawn(self) -> bool:
-        """Whether so much work was charged that even a client that has the turn must yield."""
+        """Whether the overrun has reached DEBT_US_MAX, so even the running client must yield."""
         return self._left_us <= -DEBT_US_MAX
 
     async def take(self, share: Share, cost_us: int = REQUEST_US) -> None:
-        """Wait for a turn."""
+        """Wait until a time slice has room, then charge `cost_us` to the slice and to `share`."""
         until_us = share.until_us = max(share.until_us, self._clock_us - _CREDIT_US) + cost_us
         if self._left_us > 0:
             self._clock_us = max(self._clock_us, until_us - cost_us)
@@ -85,14 +85,14 @@ class TimeSlices:
         await granted
 
     def spend(self, cost_us: int) -> None:
-        """Count a cost that was not known in advance."""
+        """Charge `cost_us` to the current time slice without waiting."""
         self._left_us = max(self._left_us - cost_us, -DEBT_US_MAX)
         if not self._is_running:
             self._is_running = True
             asyncio.get_running_loop().call_soon(self._next)
 
     def _next(self) -> None:
-        """Begin a new turn, now that the loop has run what else was due."""
+        """Start a new time slice, and wake the waiting requests that fit into it."""
         self._left_us = min(self._left_us + SLICE_US, SLICE_US)
         while self._waiting and self._left_us > 0:
             until_us, _, cost_us, granted = heappop(self._waiting)

@@ -8,11 +8,11 @@ from cute_logger.replication.model.measures import Durations
 
 BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 10.0)
 APPENDS: Final = (("/v1/streams/{stream}/records", "POST"), ("door", "APPEND"))
-"""The routes of appends, over HTTP and as frames."""
+"""The metric labels (route, method) of HTTP appends and framed appends."""
 
 
 class Traffic:
-    """Statistics by route, which is a path template and a method; so their size is bounded."""
+    """Request statistics by path template and method, which keeps the number of keys bounded."""
 
     def __init__(self) -> None:
         self.requests: dict[tuple[str, str, str], int] = {}

@@ -1,1 +1,1 @@
-"""Reads in every protocol: how fresh the node has to be, and pages of records."""
+"""Read handling shared by all protocols: consistency levels, and pages of records."""

@@ -27,7 +27,7 @@ from .pages import Page, first_offset, hold, offset_at, page_by_index, take_batc
 
 
 async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
-    """Return a page of about `max_bytes` scanned bytes, downward from the query's start.
+    """Read a page in descending offset order, scanning about `max_bytes` bytes.
 
     The caller releases the page's `held_bytes`. Raises Problem `throttled`, and what `Reads.read`
     raises.
@@ -77,7 +77,7 @@ async def _start(context: Context, query: ReadQuery, info: StreamInfo) -> int:
 
 
 async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery) -> None:
-    """Add the records that the query wants to the page, until it is full."""
+    """Add matching records to the page in descending offset order, until the page is full."""
     replica, name = context.live_replica(), info.name
     key = query.key_bytes
     low = page.result.log_start_offset

@@ -1,4 +1,4 @@
-"""Freshness of reads: waiting for a Raft index, and catching up before a refusal."""
+"""Read consistency: waiting for a Raft index, and catching up before reporting "not found"."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ LEVEL_TIMEOUT_S: Final = 5.0
 _ONLY_ROOT: Final = "this node is fenced and accepts only the root token"
 _SECOND_CHECK_S: Final = 1.0
 _START_S: Final = 1.0
-"""Maximum wait of a request at a node that has not caught up since it started."""
+"""Maximum time that a request waits for a newly started node to catch up."""
 _POLL_S: Final = 0.02
 _DOUBT_S: Final = 0.5
-"""Wait for a Raft index after which the leader is asked whether it exists at all."""
+"""Time to wait for a Raft index before using a read barrier to check that it exists."""
 
 
 async def started(context: Context) -> None:
-    """Give a node that has just started a moment to catch up, before anything is refused."""
+    """Wait up to `_START_S` for a newly started node to catch up."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_START_S):
             while not (context.has_caught_up or context.fenced_by):
@@ -47,10 +47,10 @@ async def started(context: Context) -> None:
 
 
 async def reach_index(context: Context, index: int) -> None:
-    """Return once this node has applied the Raft index `index`.
+    """Wait until this node has applied the Raft index `index`.
 
-    Raises NoLeader, or NotCaughtUp: with `log_end` if no such entry exists. The node has all that
-    was acknowledged then, so the index is another cluster's, or from before a restore.
+    Raises NoLeader or NotCaughtUp. NotCaughtUp has `log_end` if the index is beyond the cluster's
+    committed log, which means that it comes from another cluster or from before a restore.
     """
     replica = context.live_replica()
     with contextlib.suppress(NotCaughtUp):
@@ -134,7 +134,7 @@ async def find_or_catch_up(context: Context, find: Callable[[], T], missing: typ
 
 
 async def before_refusing(context: Context) -> None:
-    """Catch up with the leader, so that a follower refuses only what exists nowhere.
+    """On a follower, catch up with the leader before reporting that something does not exist.
 
     A client that has just created a stream on another node would otherwise be told that it does not
     exist. Without a leader, local state is used.

@@ -41,11 +41,11 @@ from .log_query import LogQuery, time_of
 STREAMS_MAX: Final = 5_000
 """Maximum number of streams that one read may match."""
 ENTRY_BYTES_MAX = 32 * MiB
-"""Bytes of one entry's records from which a page ends in the middle of it."""
+"""Size of one Raft entry's records above which the entry is split across pages."""
 _RECORD_BYTES: Final = 200
 """Memory overhead of a decoded record."""
 _DECODED_BYTES_MAX: Final = 32 * MiB
-"""Memory for the decoded batches of which a page takes several parts."""
+"""Memory limit of the cache of decoded batches that a page reads in several parts."""
 _UNCOUNTED_BYTES: Final = 16 * KiB
 _PART_US: Final = 5
 _RECORD_US: Final = 3
@@ -55,7 +55,7 @@ _offset_of = attrgetter("offset")
 
 
 class Range(NamedTuple):
-    """The entries `(after, until]`; of one of them only the part that lies beyond `within`."""
+    """A range of Raft indexes `(after, until]`; `within` resumes in the middle of an entry."""
 
     after: int
     until: int
@@ -63,13 +63,13 @@ class Range(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """The matching records of one part."""
+    """The records that a page takes from one `Part`: a batch's records in one Raft entry."""
 
     part: Part
     records: list[StoredRecord]
-    """In the order of their offsets; empty if `body` has them."""
+    """The matching records in offset order; empty if they are returned undecoded in `body`."""
     body: Buffer | None = None
-    """The unpacked body of a batch that is read in full, for a reader that decodes it."""
+    """The decompressed body of a whole batch, for clients that decode records themselves."""
 
 
 @dataclass(slots=True)
@@ -87,7 +87,7 @@ class LogPage:
     within: GlobalPosition | None = None
     """The position at which the page ends, if that is in the middle of an entry."""
     has_more: bool = False
-    """True if the page ends before its range does, as far as that is applied."""
+    """Whether the requested range has more applied entries beyond this page."""
     gaps: list[LogGap] = field(default_factory=list)
     held_bytes: int = 0
     """Bytes of the node's response budget that the page holds."""
@@ -114,7 +114,7 @@ def streams_of(context: Context, caller: Caller, query: LogQuery) -> list[Stream
 
 
 async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
-    """Return the entries that the query means; without an end, up to INTEGER_MAX."""
+    """Resolve the query's indexes and times into a `Range`; no end means INTEGER_MAX."""
     after, until = query.after, query.until
     for name, moment in (("timestamp", query.timestamp), ("from_time", query.from_time)):
         if not isinstance(moment, UnsetType):
@@ -129,7 +129,10 @@ async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
 async def _last_before(
     context: Context, caller: Caller, query: LogQuery, name: str, moment: int | str
 ) -> int:
-    """Return the last entry before a record of that time or later, else the applied index."""
+    """Return the Raft index just before the first record whose timestamp is `moment` or later.
+
+    Returns the applied index if no matching stream has such a record.
+    """
     ms = time_of(name, moment)
     reads, share = context.live_replica().reads, Share()
     last = reads.order.applied_index
@@ -155,7 +158,9 @@ async def _entry_at(reads: Reads, stream: Stream, ms: int) -> int:
 async def read_log_page(
     context: Context, caller: Caller, query: LogQuery, wanted: Range, *, as_bodies: bool = False
 ) -> LogPage:
-    """Return the first page of `wanted`, without its gaps; `as_bodies` leaves whole batches packed.
+    """Read the first page of the range `wanted`; the page's `gaps` are left empty.
+
+    With `as_bodies`, whole batches are returned without decoding their records.
 
     The caller releases the page's `held_bytes`. Raises Problem, NotReady, Unreadable.
     """
@@ -175,7 +180,7 @@ async def read_log_page(
 
 
 async def gaps_of(context: Context, caller: Caller, query: LogQuery, wanted: Range) -> list[LogGap]:
-    """Return the gaps that reach into `wanted`, in the streams that the caller may read.
+    """Return the removed records (gaps) that overlap `wanted`, in streams the caller may read.
 
     Called after the page is read, so that nothing that was removed meanwhile is missed.
     """
@@ -241,7 +246,7 @@ class _Filling:
         page.held_bytes -= spare
 
     def _expected_bytes(self, streams: Sequence[Stream]) -> int:
-        """Estimate the bytes that fill the page, from the streams' average record."""
+        """Estimate the bytes to read for a full page, from the streams' average record size."""
         if self._passes is not None:
             return self._query.max_bytes
         size = sum([each.size_bytes for each in streams])
@@ -249,11 +254,11 @@ class _Filling:
         return min(self._query.max_bytes, self._query.limit * size // max(1, count))
 
     async def _fill(self, merge: Merge, last: int) -> int:
-        """Take parts until the page is full, and return the last entry that it has completely."""
+        """Fill the page from `merge`; return the Raft index of the last entry fully included."""
         page, limit, bytes_max = self._page, self._query.limit, self._query.max_bytes
         done = entry = None
         whole = 0, 0, 0
-        """Pieces, records and scanned bytes of the entries up to `done`."""
+        """The page's piece count, record count and scanned bytes at the end of entry `done`."""
         while (coming := merge.next_index) is not None:
             is_full = page.count >= limit or self._scanned_bytes >= bytes_max
             if is_full and entry not in (None, coming):
@@ -279,7 +284,10 @@ class _Filling:
         return last
 
     def _cut(self, part: Part) -> int:
-        """End the page before `part`, and return the entry that precedes that part's entry."""
+        """End the page in the middle of an entry, before `part`.
+
+        Returns the Raft index that precedes that entry in the direction of the read.
+        """
         if isinstance(self._query.within, UnsetType):
             detail = f"entry {part.index} has too many records for one page: add within= to the"
             raise invalid("within", f"{detail} request, and continue with each response's `within`")
@@ -334,7 +342,10 @@ class _Filling:
         return records[first : bisect_left(records, part.end, first, key=_offset_of)]
 
     async def _account(self, merge: Merge) -> None:
-        """Count memory against the budget, and yield to other requests. Raises `throttled`."""
+        """Charge the page's memory to the response budget, and yield if its time slice is used up.
+
+        Raises Problem `throttled`.
+        """
         page = self._page
         # Cap a page at the smallest budget, or the largest batch could never be read.
         held = min(self._taken_bytes + self._decoded_bytes + merge.held_bytes, BATCH_BYTES_MAX)

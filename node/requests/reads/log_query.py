@@ -21,7 +21,10 @@ from ..problems import invalid
 from ..queries import Count, LevelQuery
 
 _WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
-"""The Python client of 0.3.0 passes on the term that follows `within` in a newer one's cursor."""
+"""Format of `within`: four dot-separated numbers, and an optional term that is ignored.
+
+The 0.3.0 Python client sends that term when it is given a newer client's cursor.
+"""
 _VALUE: Final = re.compile(r",((?:\\[\\,]|[^,])*)", re.DOTALL)
 _ESCAPED: Final = re.compile(r"\\([\\,])")
 

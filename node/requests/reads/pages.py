@@ -44,12 +44,14 @@ from .freshness import before_refusing
 _RECORD_BYTES: Final = 200
 """Memory overhead of a decoded record."""
 _UNCOUNTED_BYTES: Final = 16 * KiB
-"""Bytes that a page may hold before they are counted: with batches of one record, counting each
-takes as long as reading it."""
+"""Bytes that a page may accumulate before they are charged to the response budget.
+
+Charging every single-record batch would take as long as reading it.
+"""
 _FEW: Final = 4
 """A read that wants at most 1/_FEW of a batch decodes only that part."""
 _CANDIDATES_MIN: Final = 1000
-"""Records of a key that one page tests against a range of time, even if its limit is lower."""
+"""Minimum number of records fetched from the key index per page if a time filter is set."""
 
 
 @dataclass(slots=True)
@@ -67,7 +69,7 @@ class Page:
     scanned_bytes: int = 0
     """Unpacked bytes of the batches that were scanned."""
     batches: list[Batch] = field(default_factory=list)
-    """Stored batches, instead of records, for a read that wants them unchanged."""
+    """The stored batches, filled instead of `records` if the client asked for raw batches."""
 
     @property
     def is_empty(self) -> bool:
@@ -117,7 +119,7 @@ async def checked_ms(context: Context, info: StreamInfo, timestamp: int | str, f
 
 
 async def with_times_in_ms(context: Context, info: StreamInfo, query: ReadQuery) -> ReadQuery:
-    """Return the query with `from_time` and `to_time` in ms, so that `-10m` stops advancing.
+    """Return the query with `from_time` and `to_time` resolved to absolute times in ms.
 
     Raises Problem `invalid_request`.
     """
@@ -130,7 +132,7 @@ async def with_times_in_ms(context: Context, info: StreamInfo, query: ReadQuery)
 
 
 async def skip_older(context: Context, info: StreamInfo, query: ReadQuery, start: int) -> int:
-    """Return `start`, advanced past the oldest records as far as all are before `from_time`."""
+    """Advance the offset `start` past the leading records that are older than `from_time`."""
     if not isinstance(query.from_time, int):
         return start
     reads = context.live_replica().reads
@@ -141,7 +143,7 @@ async def skip_older(context: Context, info: StreamInfo, query: ReadQuery, start
 
 
 def end_offset(query: ReadQuery) -> int:
-    """Return the offset before which the read ends."""
+    """Return the read's exclusive end offset; INTEGER_MAX if the query has no `until`."""
     return INTEGER_MAX if isinstance(query.until, UnsetType) else query.until
 
 
@@ -155,7 +157,7 @@ async def read_page(
     wait_ms: int = 0,
     as_batches: bool = False,
 ) -> Page:
-    """Return a page of about `bytes_max` bytes from `first` on; at the end wait up to `wait_ms`.
+    """Read about `bytes_max` bytes from offset `first`, waiting up to `wait_ms` for new records.
 
     Uncompressed bytes are counted, since compressed data can expand greatly. With `as_batches` only
     Kafka's batches are unpacked, and the others count as stored.
@@ -197,7 +199,7 @@ async def read_page(
 async def page_by_index(
     context: Context, stream: StreamInfo, query: ReadQuery, offsets: range, bytes_max: int
 ) -> Page | None:
-    """Return a page of the query's key from the index on keys; None if the stream must be read."""
+    """Read a page for the query's `key` from a key index; None if the stream must be scanned."""
     if (key := query.key_bytes) is None:
         return None
     is_down, times = query.order == "desc", query.times
@@ -227,7 +229,7 @@ def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int
 
 
 def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
-    """Return whether the estimate was too low, so that requested records follow the result."""
+    """Return whether `result` ends before the query's limit although more records exist."""
     batches = result.batches
     if not batches or batches[-1].next_offset >= min(result.high_watermark, end_offset(query)):
         return False
@@ -235,7 +237,7 @@ def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
 
 
 def hold(context: Context, page: Page, size: int) -> None:
-    """Count `size` bytes more that the page holds. Raises Problem `throttled`."""
+    """Charge `size` more bytes of the page to the response budget. Raises Problem `throttled`."""
     # Cap a page at the smallest budget, or the largest batch could never be read.
     size = min(size, BATCH_BYTES_MAX - page.held_bytes)
     context.responses.take(size, size)
@@ -243,7 +245,7 @@ def hold(context: Context, page: Page, size: int) -> None:
 
 
 async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max: int) -> None:
-    """Keep whole batches up to the one with the last record that the query wants.
+    """Add whole stored batches to the page, until the query's limit, end or `bytes_max`.
 
     Batches from Kafka's clients are repacked in our format, and count with their new size.
     """
@@ -306,7 +308,7 @@ async def take_batches(
 
 
 def _take_up(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Add the records that the query wants to the page; return False once it is full."""
+    """Add a batch's matching records to an ascending page; return False once the page is full."""
     if _is_whole(page, query, batch, body):
         page.records += batch.records(body)
         page.next_offset = batch.next_offset
@@ -324,7 +326,7 @@ def _take_up(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 
 
 def _is_whole(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Return whether the page takes the whole batch and has room left: the fast path."""
+    """Return whether the whole batch can be added unfiltered without filling the page."""
     return (
         query.key is query.from_time is query.to_time is UNSET
         and page.next_offset <= batch.base_offset
@@ -337,10 +339,11 @@ def _is_whole(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 def take_records(
     page: Page, query: ReadQuery, records: Iterable[StoredRecord], body_bytes: int, *, passed: int
 ) -> bool:
-    """Add the records of the query's key and times to the page; return False once it is full.
+    """Add the records that pass the key and time filters; return False once the page is full.
 
-    From a body larger than `max_bytes` it takes the records that fit, at least one. The page
-    continues at the last record's offset plus `passed`.
+    If the batch body exceeds `max_bytes`, only the records that fit are added, but a page gets at
+    least one. `page.next_offset` becomes the last consumed offset plus `passed`, which is 1 for
+    ascending reads and 0 for descending ones.
     """
     key, times = query.key_bytes, query.times
     bytes_left = query.max_bytes if BATCH_HEADER_SIZE + body_bytes > query.max_bytes else None
@@ -362,7 +365,7 @@ def take_records(
 
 
 def _is_few(query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Return whether so little of the batch is needed that decoding only that is cheaper."""
+    """Return whether the query needs so little of the batch that partial decoding is faster."""
     if not query.key is query.from_time is query.to_time is UNSET:
         return False
     return _FEW * query.limit <= batch.count or _FEW * query.max_bytes <= len(body)

@@ -1,4 +1,4 @@
-"""Positions in the global order of a cluster that this one was restored or recovered from."""
+"""Validation of global-order cursors from before a restore or a forced recovery."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .log_query import LogQuery
 
 
 async def check_shared(replica: Replica, query: LogQuery) -> int | None:
-    """Return the last Raft index shared with the query's `cluster`; None if that is this one.
+    """Return the last Raft index shared with `query.cluster`; None if that is this cluster.
 
     Raises Problem `session_lost` if the query names a later entry; NotReady.
     """
@@ -39,7 +39,7 @@ async def check_shared(replica: Replica, query: LogQuery) -> int | None:
 
 
 async def _recovery_from(replica: Replica, cluster_id: str) -> Recovery | None:
-    """Return the recovery that replaced `cluster_id` by this cluster or by a predecessor."""
+    """Return the record of the recovery that replaced the cluster `cluster_id`, or None."""
     try:
         stream = replica.reads.find(EVENTS)
     except UnknownStream:

@@ -51,7 +51,7 @@ from .contents import Contents, contents_of
 _PLAIN_INLINE_BYTES_MAX: Final = 1024 * KiB
 """Largest uncompressed body checked on the event loop; decoding holds the GIL on any thread."""
 _ITEMS_PER_US: Final = 2
-"""Records or headers checked in a microsecond."""
+"""Estimated number of records or headers validated per microsecond."""
 _ZEROS: Final = ("base_offset", "timestamp", "term", "index")
 
 
@@ -74,7 +74,10 @@ async def append_of(context: Context, sent: Sent) -> Append:
 
 
 def small_append_of(context: Context, sent: Sent) -> Append | None:
-    """Return the append without waiting; None if the batch needs a thread. Raises Problem."""
+    """Validate a batch synchronously and return its append; None if a thread is needed.
+
+    Raises Problem.
+    """
     batch = _checked(context, sent.raw)
     config = context.stream_config(sent.stream)
     try:
@@ -123,7 +126,7 @@ def _too_large(limit: int) -> Problem:
 
 
 def _inline_contents(context: Context, batch: Batch) -> Contents:
-    """Check a small batch on the event loop, and charge the turn if that was much work."""
+    """Validate a small batch on the event loop; charge a high cost to the current time slice."""
     contents = contents_of(batch, INLINE_BYTES_MAX if batch.codec else _PLAIN_INLINE_BYTES_MAX)
     if (cost_us := (batch.count + contents.headers) // _ITEMS_PER_US) > SLICE_US:
         context.time_slices.spend(cost_us)

@@ -20,9 +20,9 @@ INLINE_BYTES_MAX: Final = 256 * KiB
 
 
 async def compressed(config: StreamConfig, append: Append) -> Append:
-    """Return `append` with its body as the stream's settings say, if that is smaller.
+    """Return `append` compressed with the stream's codec, if that makes its body smaller.
 
-    What arrived compressed stays as it is: a stream may hold batches of several codecs.
+    An already compressed body is left unchanged, so a stream may hold batches of several codecs.
     """
     done = compressed_inline(config, append)
     if done is not None:
@@ -32,7 +32,7 @@ async def compressed(config: StreamConfig, append: Append) -> Append:
 
 
 def compressed_inline(config: StreamConfig, append: Append) -> Append | None:
-    """Return `append` compressed on this thread; None if that would take long."""
+    """Compress `append` on the calling thread; return None if its body is too large for that."""
     codec = _codec_for(config, append)
     if codec == CODEC_NONE:
         return append
@@ -49,7 +49,7 @@ def _with_body(append: Append, codec: int, packed: bytes) -> Append:
 
 
 def _codec_for(config: StreamConfig, append: Append) -> int:
-    """Return the codec to use; none if already compressed, or the setting is unknown.
+    """Return the stream's codec; CODEC_NONE if already compressed or the setting is unknown.
 
     A body too large for readers to unpack is not compressed either: the replica has to see its
     size.

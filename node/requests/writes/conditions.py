@@ -1,4 +1,4 @@
-"""Conditions of an append: what must not be in the stream yet, or the append is refused."""
+"""Conditional appends, which are refused if the stream already has a conflicting record."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def given_bytes(text: str | UnsetType | None, b64: str | UnsetType, field: str) 
 
 
 def conditions_of(text: str | UnsetType) -> tuple[NoRecord, ...]:
-    """Return the conditions in the parameter `if`; none without it. Raises Problem."""
+    """Parse the JSON conditions of the parameter `if`; empty if it is absent. Raises Problem."""
     return () if isinstance(text, UnsetType) else tuple(records_excluded(_condition_of(text)))
 
 
@@ -105,7 +105,7 @@ def _condition_of(text: str) -> Condition:
 
 
 def records_excluded(condition: Condition) -> Iterator[NoRecord]:
-    """Yield the records that must not exist. Raises Problem."""
+    """Convert a request's condition into `NoRecord` checks for the replica. Raises Problem."""
     given: list[Unchanged | NoMatch] = [*_listed(condition.unchanged), *_listed(condition.no_match)]
     if not given and condition.offset is condition.stream_id is UNSET:
         raise invalid("if", "expected offset, unchanged, no_match or stream_id")

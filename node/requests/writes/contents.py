@@ -33,7 +33,7 @@ _key, _value = itemgetter(0), itemgetter(1)
 
 
 class Contents(NamedTuple):
-    """The facts about a body's records that an append needs."""
+    """A summary of a batch's records: largest size, newest timestamp, digest and counts."""
 
     record_bytes_max: int
     max_timestamp: int | None
@@ -49,7 +49,7 @@ _Found: TypeAlias = tuple[list[int], int, int | None, int]
 
 
 def contents_of(batch: Batch, bytes_max: int) -> Contents:
-    """Check the body of a batch whose header is valid; return its facts.
+    """Validate the body of a batch whose header is valid; return a summary of its records.
 
     Raises Problem; UnpacksTooLarge if its records take more than `bytes_max`.
     """
@@ -69,7 +69,7 @@ def contents_of(batch: Batch, bytes_max: int) -> Contents:
 
 
 def _check_count(batch: Batch, body: Buffer) -> None:
-    """Check the array's length before decoding: a row of five bytes takes a hundred in memory."""
+    """Check the record count before decoding, since a 5-byte record takes 100 bytes in memory."""
     match bytes(body[:1]):
         case b"\xdc":
             count = int.from_bytes(body[1:3], "big")
@@ -107,14 +107,17 @@ def _of_bare_records(body: Buffer, count: int) -> _Found | None:
 
 
 def _packed_bytes(lengths: list[int]) -> int:
-    """Return how many bytes keys or values of these lengths take in msgpack, at least."""
+    """Return the size of the shortest msgpack encoding of byte strings with these lengths."""
     long = [length for length in lengths if length > 0xFF]
     longer = [length for length in long if length > 0xFFFF]
     return sum(lengths) + 2 * len(lengths) + len(long) + 2 * len(longer)
 
 
 def _of_any_records(body: Buffer) -> _Found:
-    """Check any records. Raises CorruptBatch; Problem if the body is not in its canonical form."""
+    """Validate records of any shape (slow path).
+
+    Raises CorruptBatch; Problem if the body is not canonically encoded.
+    """
     if len(body) > 2 * RECORD_HEADERS_MAX:
         check_header_counts(header_counts(body))
     rows = decode_rows(body)

@@ -20,7 +20,7 @@ _PAIR_BYTES_MIN: Final = len('["",""],')
 
 
 def check_header_counts(counts: Sequence[int]) -> int:
-    """Return the sum of the records' header counts. Raises Problem `invalid_request`."""
+    """Check the records' header counts against the limits; return their sum. Raises Problem."""
     total = sum(counts)
     if total > RECORD_HEADERS_MAX and (most := max(counts)) > RECORD_HEADERS_MAX:
         field = f"records[{counts.index(most)}].headers"
@@ -32,7 +32,7 @@ def check_header_counts(counts: Sequence[int]) -> int:
 
 
 def header_count(headers: Mapping[str, str]) -> int:
-    """Return the number of headers; that of a stored header list is estimated without parsing."""
+    """Return a record's number of headers, estimated if they are stored as an encoded list."""
     text = headers.get(HEADER_LIST)
     if text is None:
         return len(headers)

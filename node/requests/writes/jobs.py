@@ -1,4 +1,4 @@
-"""A worker's request on the leader: its reports, its new jobs, and dead letters.
+"""Job queue requests on the leader: workers' reports, handing out jobs, and dead letters.
 
 A record that has used up its attempts becomes a dead letter: one Raft entry appends it to another
 stream and marks it done. That happens when its worker reports a failure, or when it would be handed
@@ -46,20 +46,23 @@ from .compression import compressed
 logger = logging.getLogger(__name__)
 
 CONFIRM_S: Final = 1.0
-"""Maximum wait for a majority to confirm that a stream is missing."""
+"""Timeout of the read barrier that confirms that a stream does not exist."""
 BYTES_MAX: Final = 1 * MiB
-"""Limit on the records in one response to a worker."""
+"""Maximum size of the records in one response to a worker, in bytes."""
 MARKS: Final = ("cute-stream", "cute-offset", "cute-group", "cute-attempts", "cute-error")
-"""Headers of a dead letter: its record's stream and offset, the group, the attempts, the error."""
+"""Headers added to a dead letter: source stream and offset, group, attempt count and error."""
 STREAM_ID: Final = "cute-stream-id"
-"""Header of a notice: a dead letter that only points to its record, because its stream refused the
-record itself. The id distinguishes the record's stream from a later one of the same name."""
+"""Header with the source stream's id, present only in a *notice*.
+
+A notice is a dead letter that refers to the original record instead of copying it, because the
+dead-letter stream refused the copy. The id detects a recreated source stream.
+"""
 NOTICE_KEY_MAX: Final = 1_000
-"""Longest key that a notice takes over from its record, in bytes."""
+"""Longest record key, in bytes, that is copied into a notice (see STREAM_ID)."""
 AGAIN_MS: Final = 60_000
-"""Delay before the next try for a record that cannot become a dead letter."""
+"""Delay before a job is retried if its dead letter could not be written."""
 _MARKING: Final = 4
-"""Passes over a record's headers that it takes to add or remove its marks."""
+"""Number of passes over the headers to add or remove dead-letter headers, for cost estimates."""
 
 
 class Failed(NamedTuple):
@@ -78,7 +81,7 @@ class DeadLetters(NamedTuple):
 class Handed:
     taken: TakenJobs
     records: Sequence[StoredRecord]
-    """The records of the jobs, except those that are gone."""
+    """The jobs' records, except those that were removed from the stream."""
     held_bytes: int
     """Bytes of the response budget that the records hold; the caller releases them."""
 
@@ -149,7 +152,7 @@ class WorkerCall:
         ]
 
     async def _hand_out(self, taken: TakenJobs) -> Handed:
-        """Read the records, and make dead letters of those that had all their attempts."""
+        """Read the records of the taken jobs; jobs with no attempts left become dead letters."""
         lease, jobs, stuck = taken.lease or 0, taken.jobs, list[int]()
         if self._dead_letters is not None:
             limit = self._dead_letters.attempts
@@ -202,7 +205,11 @@ class WorkerCall:
     async def _report_jobs(
         self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]
     ) -> None:
-        """Resolve the jobs that the worker does not get: finish removed ones, return the others."""
+        """Report the taken jobs that will not be delivered to the worker.
+
+        Jobs in `gone` are marked done. Those in `surplus` are released immediately, and those in
+        `stuck` after `AGAIN_MS`.
+        """
         returned = [
             ReturnedJobs(lease, surplus, 0, is_tried=False),
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
@@ -212,13 +219,13 @@ class WorkerCall:
         await self._replica.jobs.work(work, wait_s=0.0, timeout_s=self._timeout_s)
 
     async def _make_dead_letters(self, to: DeadLetters, jobs: LeasedJobs, error: str) -> list[int]:
-        """Make dead letters of a worker's records; return the offsets for which that failed.
+        """Turn jobs into dead letters; return the offsets for which that failed.
 
-        If the stream of dead letters refuses a record, it gets a notice instead.
+        If the dead-letter stream refuses a record, a notice that refers to it is written instead.
         """
         stream, stuck, is_singly = self._work.stream, list[int](), False
         refused: str | None = None
-        """The refusal because of which the next record becomes a notice."""
+        """The error for which the next record is replaced by a notice; None to copy the record."""
         calls, decoder = self._replica.jobs, self._replica.reads.decoder
         while left := [
             offset
@@ -269,8 +276,10 @@ class WorkerCall:
         return dict(zip(MARKS, texts, strict=True))
 
     def _notice(self, record: StoredRecord, attempts: int, error: str, why: str) -> Record:
-        """Return a notice that points to the record. Its value is empty, so it is not a
-        tombstone."""
+        """Return a dead letter that refers to `record` instead of copying it.
+
+        Its value is empty rather than null, so that it is not a tombstone.
+        """
         stream = self._replica.reads.find(self._work.stream)
         error = f"{error[: ERROR_CHARS_MAX // 2]} (the record is not in here: {why})"
         marks = self._marks(record, attempts, error) | {STREAM_ID: stream.identity}
@@ -345,7 +354,7 @@ async def _append_of(context: Context, stream: str, records: Sequence[Record]) -
 
 
 def _inspect(records: Sequence[StoredRecord]) -> tuple[list[int], int]:
-    """Return the offsets of the records without a valid time, and the bytes of the others."""
+    """Return the offsets of records with an invalid `cute-not-before`, and the others' size."""
     timeless, size = [], 0
     for record in records:
         if _has_time(record):

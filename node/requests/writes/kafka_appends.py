@@ -23,7 +23,7 @@ from cute_logger.storage.batches.record import decode_rows
 def kafka_append(
     stream: str, batch: KafkaBatch, config: StreamConfig, *, is_indexed: bool = False
 ) -> Append:
-    """Return the append of a batch to a stream with these settings.
+    """Build the `Append` for a Kafka record batch, given the stream's settings.
 
     A compacted stream requires keys, so each of its records is decoded (2 µs each); for other
     streams none is. `max.message.bytes` limits the size of the batch, as in Kafka. The producer's
@@ -55,6 +55,6 @@ def kafka_append(
 
 
 def keyless_in(body: bytes) -> list[int]:
-    """Return the numbers of the records without a key in the body of a `kafka_append`."""
+    """Return the positions of the keyless records in a body built by `kafka_append`."""
     rows = decode_rows(unpack(CODEC_KAFKA, body, BODY_BYTES_MAX))
     return [number for number, row in enumerate(rows) if row[0] is None]
