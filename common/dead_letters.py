@@ -1,4 +1,4 @@
-"""Limits of dead letters that workers and nodes share."""
+"""Limits on dead-letter records, shared by workers and nodes."""
 
 from typing import Final
 

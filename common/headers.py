@@ -1,4 +1,4 @@
-"""Record headers that a mapping of names to text cannot hold.
+"""Record headers that do not fit a `dict[str, str]`: binary or null values, and repeated names.
 
 Kafka's header values may be bytes or null, and a name may repeat. Such headers are stored as a
 mapping all the same: bytes that are not UTF-8 show as `\\xff`, null as "", a repeated name with its
@@ -26,7 +26,7 @@ HEADER_LIST: Final = "cute-header-list"
 HeaderList: TypeAlias = Sequence[tuple[str, str | bytes | None]]
 """Header names and values in order; a value is text, bytes that are not UTF-8, or None."""
 _SLICE: Final = 4096
-"""Items converted by one call that holds the GIL."""
+"""The most header pairs or characters converted per call, to limit how long the GIL is held."""
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _ESCAPES: Final = {0xDC00 + byte: f"\\x{byte:02x}" for byte in range(0x80, 0x100)}
 
@@ -40,7 +40,7 @@ class ShownHeaders(dict[str, str]):
 
 
 def mapping_of(pairs: object) -> dict[str, str]:
-    """Return (name, value) pairs as a mapping: a `ShownHeaders` if a plain one would lose some.
+    """Return (name, value) pairs as a dict, or as `ShownHeaders` if a dict would be lossy.
 
     Bytes may be given in their JSON form, `{"b64": …}`. Raises TypeError, ValueError.
     """
@@ -52,7 +52,7 @@ def mapping_of(pairs: object) -> dict[str, str]:
 
 
 def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
-    """Return the headers of a record that may give them both as a mapping and as pairs.
+    """Return a record's headers from `pairs`, checking that `headers`, if given, agrees.
 
     Raises ValueError if the two differ, and what `mapping_of` raises.
     """
@@ -63,7 +63,7 @@ def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
 
 
 def pairs_of(headers: Mapping[str, str]) -> HeaderList:
-    """Return all headers as pairs; for a mapping changed since it was read, its own items."""
+    """Return headers as pairs: the original ones, or the mapping's items if it was modified."""
     if isinstance(headers, ShownHeaders) and headers == ShownHeaders(headers.pairs):
         return headers.pairs
     return list(headers.items())
@@ -77,7 +77,7 @@ def to_stored(headers: M) -> M | dict[str, str]:
 
 
 def list_items(pairs: HeaderList) -> str:
-    """Return pairs as the items of a HEADER_LIST, without the outer brackets."""
+    """Return header pairs as the JSON of a HEADER_LIST value, without the outer brackets."""
     slices = (pairs[at : at + _SLICE] for at in range(0, len(pairs), _SLICE))
     return ",".join([_to_json(in_json(some))[1:-1] for some in slices])
 

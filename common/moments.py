@@ -1,4 +1,4 @@
-"""Points in time as people and programs write them, in milliseconds since the Unix epoch.
+"""Parsing and formatting of points in time, represented as milliseconds since the Unix epoch.
 
     1769860800000, 2026-01-31T12:00:00Z     as records have them; ISO 8601
     @1769860800                             seconds since the epoch, as `date +%s` prints them
@@ -22,9 +22,9 @@ from .units import parse_span_ms, plain, shown
 END_MS: Final = 2**63 - 1
 """A timestamp later than any record's, in ms."""
 SECONDS_END: Final = 10**10
-"""The bound below which a number looks like seconds: 2286 as seconds, April 1970 as ms."""
+"""Timestamps below this may be seconds mistaken for ms: it is 2286 in seconds, April 1970 in ms."""
 NOT_BEFORE: Final = "cute-not-before"
-"""The header with the time before which no worker gets a record; `due_ms` parses it."""
+"""The header that delays a job: workers get the record only from this time on (see `due_ms`)."""
 _YEAR_10000_MS: Final = 253_402_300_800_000
 _YEAR_MS: Final = 365 * 86_400_000
 
@@ -36,11 +36,11 @@ _ON_DAY: Final = re.compile("(?:(yesterday|today) ?)?([0-9]{1,2}:.*)?", re.IGNOR
 
 
 class Local(IntEnum):
-    """The kinds of time that, given without a zone, are read in this process's zone."""
+    """Which time formats are interpreted in the local time zone when they specify no zone."""
 
     NONE = 0
     WORDS = 1
-    """Only `yesterday` and `09:00`: dates that programs make are often in UTC without saying so."""
+    """Only forms like `yesterday` and `09:00`; ISO dates without a zone are often meant as UTC."""
     ALL = 2
 
 
@@ -76,7 +76,10 @@ def _is_span(text: str) -> bool:
 
 
 def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = parse_moment) -> int:
-    """Return the ms since the epoch that argument `name` means. Raises TypeError, ValueError."""
+    """Convert `value` (ms, datetime or text) to ms since the epoch.
+
+    `name` is the argument's name in error messages. Raises TypeError, ValueError.
+    """
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise ValueError(
@@ -100,7 +103,7 @@ def is_not_before(name: str) -> bool:
 
 
 def due_header(headers: Mapping[str, object]) -> str | None:
-    """Return the spelling of NOT_BEFORE in `headers`, None if they lack it."""
+    """Return the key in `headers` that is a spelling of NOT_BEFORE, or None."""
     return NOT_BEFORE if NOT_BEFORE in headers else next(filter(is_not_before, headers), None)
 
 
@@ -157,7 +160,7 @@ def is_recent(ms: int) -> bool:
 
 
 def is_time_not_offset(end: int, start: int | None) -> bool:
-    """Return whether the offset `end` can only be a time in ms: a recent one, far from `start`."""
+    """Return whether `end`, given as an offset, is evidently a recent timestamp in ms."""
     return end > 10**12 and (start or 0) < end // 2 and is_recent(end)
 
 

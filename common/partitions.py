@@ -1,4 +1,4 @@
-"""Wording about a topic's partitions that clients and nodes share."""
+"""Error message text about a topic's partitions, shared by clients and nodes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ from collections.abc import Sequence
 
 
 def only_in_first(names: Sequence[str]) -> str:
-    """Return the end of an error about a look-up in the first of a topic's partitions, `names`."""
+    """Return an error suffix saying that only the first of the partitions `names` was searched."""
     others = names[1] if len(names) == 2 else f"{names[1]} to {names[-1]}"
     return f"in {names[0]}, the first of {len(names)} partitions; not searched: {others}"

@@ -1,4 +1,4 @@
-"""Text as people and their tools save it: with a byte-order mark, in UTF-16, gzipped.
+"""Conversion of input files to plain UTF-8: handles byte-order marks, UTF-16 and gzip.
 
 All text that `cute` and nodes read goes through `plain`: records' lines, settings, secrets.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 PIECE_BYTES: Final = 256 * 1024
-"""The most bytes decompressed at a time, whatever a file holds."""
+"""The most bytes read or decompressed at a time, regardless of the compression ratio."""
 
 PEM_BYTES_MAX: Final = 16 << 20
 """The size limit of a certificate file: some systems keep thousands in one."""
@@ -35,7 +35,7 @@ _BEGINNINGS: Final = (GZIP, codecs.BOM_UTF8, *_UTF16, *_PACKED)
 
 
 class NoPlainText(ValueError):
-    """The text cannot be read; the message says what it is instead, or what is wrong with it."""
+    """The input cannot be converted to UTF-8 text; the message names its format or the error."""
 
     def __init__(self, message: str, program: str | None = None) -> None:
         super().__init__(message)
@@ -81,7 +81,7 @@ def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = No
 
 @contextmanager
 def plain_file(path: str) -> Iterator[str]:
-    """Yield the path of a small file's plain text, for libraries: a temporary copy if need be.
+    """Yield a path to the file's contents as plain UTF-8, using a temporary copy if necessary.
 
     Raises OSError, NoPlainText.
     """

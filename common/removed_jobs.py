@@ -13,7 +13,7 @@ CAUSES: Final = {
     COMPACTED: "by compaction",
     BEFORE_FIRST_WORKER: "before the group's first worker started",
 }
-"""Each reason in words."""
+"""The message text for each value of `RemovedJobs.reason`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Sizes and durations as people and programs write them: `64MiB`, `1.5GB`, `7 days`, `1h30m`.
+"""Parsing and formatting of sizes and durations such as `64MiB`, `1.5GB`, `7 days` and `1h30m`.
 
 `Ki`, `Mi`, `Gi`, `Ti` are powers of 1024; `K`, `M`, `G`, `T` are powers of 1000; a `B` may follow.
 Case does not matter, except for `M` in durations: some take it for minutes, others for months.
@@ -48,7 +48,7 @@ def shown(text: str) -> str:
 
 
 def plain(text: str) -> str:
-    """Return `text` with lookalikes as ASCII and all white space as single spaces.
+    """Normalize `text`: full-width characters and minus signs to ASCII, whitespace to one space.
 
     Raises ValueError above 100 characters: no size, duration or time is that long.
     """
@@ -88,7 +88,7 @@ def parse_span_ms(text: str) -> int:
 
 
 def parse_period_ms(text: str) -> int:
-    """Like `parse_span_ms`, but a whole number of a minute or more needs no unit: it is ms."""
+    """Parse a positive duration into ms; a bare integer is accepted as ms from 60000 on."""
     if re.fullmatch("[0-9]{1,19}", plain(text)) and int(plain(text)) >= DURATIONS["min"]:
         return parse_duration_ms(text)
     return parse_span_ms(text)
@@ -164,5 +164,5 @@ def about_duration(duration_ms: int) -> str:
 
 
 def _about(number: float) -> str:
-    """Format a number with three digits, or with all those before its point if it has more."""
+    """Format a number with three significant digits, or as an integer if it has more digits."""
     return f"{number:.3g}" if abs(number) < 999.5 else f"{number:.0f}"

@@ -64,7 +64,7 @@ class DamagedBatch(Damaged):
         self.base_offset = base_offset
         self.offset = offset
         self.side: int | None = None
-        """The id of the damaged staging stream, if the read followed a link into one."""
+        """The id of the damaged staging stream, if the read followed a segment reference."""
 
 
 class BadCopy(StorageError):

@@ -98,7 +98,10 @@ class FileSystem(Protocol):
         ...
 
     def make_folder(self, path: str) -> None:
-        """Create a folder, if it is missing, and durably its parents; the caller syncs its name."""
+        """Create a folder and any missing parents.
+
+        The parents' directory entries are made durable; the caller must sync that of `path`.
+        """
         ...
 
     def rename(self, source: str, target: str) -> None:
@@ -112,7 +115,7 @@ class FileSystem(Protocol):
         ...
 
     def sync_folder(self, path: str) -> None:
-        """Make the names in a folder durable: what was created, renamed and removed there."""
+        """Sync a folder, making the creations, renames and removals in it durable."""
         ...
 
     def lock(self, path: str) -> Lock:
@@ -129,7 +132,7 @@ class FileSystem(Protocol):
 
 
 class FileSystemWrapper:
-    """A `FileSystem` that passes every call on to another; subclasses change some."""
+    """A `FileSystem` that delegates every call to another; subclasses override selected methods."""
 
     def __init__(self, files: FileSystem) -> None:
         self._files = files
@@ -300,7 +303,7 @@ def read_around_bad_blocks(
 
 
 def share_owner(path: str) -> None:
-    """Give a file or folder that root has just created to the owner of its parent folder.
+    """When running as root, give a newly created file or folder the owner of its parent folder.
 
     A node runs as a user of its own, and has to open what a command run as root left there.
     """
@@ -313,7 +316,10 @@ def share_owner(path: str) -> None:
 
 
 def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
-    """Create a folder and, durably, its parents, with `share_owner` for each."""
+    """Create a folder and its missing parents, each with the owner that `share_owner` sets.
+
+    The parents' directory entries are made durable; the caller must sync that of `path`.
+    """
     missing, above = list[str](), os.path.abspath(path)
     while not os.path.isdir(above):
         missing.append(above)

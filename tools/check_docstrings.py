@@ -19,7 +19,7 @@ RIDDLE: Final = re.compile(r"(What|Of|So|Who|As|It|By|Those)\b.*")
 
 
 def riddles(source: str) -> Iterator[tuple[int, str]]:
-    """Yield line number and first line of each such docstring, also of an attribute's."""
+    """Yield the line number and first line of each docstring that does not name its subject."""
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Expr(value=ast.Constant(value=str(text))):

@@ -1,4 +1,4 @@
-"""Build the packages of a release and try them as a user gets them: `make dist`.
+"""Build the release packages and test the installed wheel: `make dist`.
 
 Builds the source distribution, the wheel of that, and installs it in a new environment, in a folder
 that knows nothing of this checkout. It needs only the standard library.

@@ -33,7 +33,7 @@ _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
 _PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 _MISMATCHES: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
-"""OpenSSL's reasons for another certificate's key, of the same or of another algorithm."""
+"""OpenSSL's error reasons for a private key that does not match the certificate."""
 
 
 class BadCertificate(ValueError):
@@ -42,7 +42,7 @@ class BadCertificate(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Paths of PEM files."""
+    """The paths of a node's PEM files: certificate, private key and CA certificate."""
 
     cert: str
     """File with the node's certificate, then the intermediate ones up to the CA."""
@@ -59,11 +59,11 @@ class Contexts:
     from_nodes: ssl.SSLContext
     """Context that accepts other nodes, which must present a certificate from the CA."""
     to_nodes: ssl.SSLContext
-    """Context that connects to other nodes; its user has to compare `node_named_by`."""
+    """Context that connects to other nodes; callers must check the id with `node_named_by`."""
     to_http: ssl.SSLContext
     """Context that connects to other nodes as a client does, by host name."""
     ends: Mapping[str, float]
-    """Expiry of each file's certificate, seconds since the epoch, by setting."""
+    """Certificate expiry in seconds since the epoch, keyed by `tls_cert` and `tls_ca`."""
     fault: str = ""
     """A message if the certificate is expired or not yet valid, else empty."""
 
@@ -89,7 +89,11 @@ class Certificates:
         self._warn()
 
     def move(self, other: Certificates) -> None:
-        """Use the files of `other`. Raises BadCertificate if only ours have valid dates."""
+        """Switch to the certificate files of `other`.
+
+        Raises BadCertificate if its certificate is expired or not yet valid while the current one
+        is valid.
+        """
         if other.current.fault and not self._is_refused():
             raise BadCertificate(other.current.fault)
         self._files, self._seen, self.current = other._files, other._seen, other.current
@@ -119,7 +123,7 @@ class Certificates:
         self._warn()
 
     def _note_fault(self, fault: str) -> None:
-        """Log a fault of the files when it begins or changes, while it lasts, and at its end."""
+        """Log an error in the TLS files when it appears, changes or clears, and every REMIND_S."""
         event, now = "the old certificates stay in use", time.monotonic()
         extra = {"reason": fault or self.files_fault, "runbook": "docs/runbooks/certificates.md"}
         if fault and (fault != self.files_fault or now >= self._remind_at):
@@ -242,7 +246,7 @@ class Certificates:
         return context
 
     def _number_with_key(self) -> int:
-        """Return which certificate in the file belongs to the key, from 1; 0 if none does."""
+        """Return the 1-based position of the certificate that matches the key; 0 if none does."""
         from tempfile import NamedTemporaryFile  # here, to keep it out of every command's start
 
         chain = _PEM_CERTIFICATE.findall(_read("tls_cert", self._files.cert))
@@ -276,7 +280,7 @@ def node_named_by(certificate: Mapping[str, Any] | None) -> str | None:
 
 
 def reason_of(error: ssl.SSLError) -> str:
-    """Return OpenSSL's own words, without its codes and line numbers."""
+    """Return OpenSSL's error message without its codes and line numbers."""
     text = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
     return (text or str(error)).lower().replace("_", " ")
 

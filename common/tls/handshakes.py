@@ -21,7 +21,10 @@ from .protocol import TlsProtocol
 BACKLOG: Final = 1024
 """Size of the kernel's queue of connections that wait to be accepted."""
 ACCEPTED_MAX: Final = 16
-"""Connections accepted at a time. Out of descriptors, asyncio fails and sets a timer for each."""
+"""The most connections accepted per event loop iteration.
+
+When descriptors run out, asyncio fails and sets a timer for each attempt.
+"""
 HANDSHAKE_S: Final = 10.0
 CLOSING_S: Final = 5.0
 """Time that the other end has to confirm a TLS shutdown."""
@@ -74,7 +77,7 @@ class Handshakes:
         self.buffer = bytearray(_SOCKET_BYTES)
         self._in_flight: dict[asyncio.Transport, asyncio.TimerHandle] = {}
         self._responses: dict[asyncio.Transport, Callable[[], None]] = {}
-        """The first step of each handshake that waits for its turn."""
+        """Callbacks that respond to a ClientHello, queued to run one per event loop iteration."""
         self._is_responding = False
 
     def begin(self, transport: asyncio.Transport) -> None:
@@ -110,7 +113,7 @@ class Handshakes:
 
 
 class PendingConnection(asyncio.Protocol):
-    """An accepted connection; `inside` takes it over after the handshake."""
+    """An accepted connection before its TLS handshake; the protocol `inside` gets it afterwards."""
 
     def __init__(self, handshakes: Handshakes, inside: asyncio.BaseProtocol) -> None:
         self._handshakes = handshakes

@@ -15,7 +15,7 @@ UNREAD_S: Final = 30.0
 
 
 class TlsProtocol(SSLProtocol):
-    """asyncio's TLS protocol, with a fast path for a message in one piece.
+    """asyncio's TLS protocol, with a fast path for messages that are read or written whole.
 
     asyncio makes a dozen calls for each message received and seven for each one sent, which is most
     of what TLS costs small appends. Here it takes three, unless other messages wait.

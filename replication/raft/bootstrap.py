@@ -1,4 +1,4 @@
-"""The votes that a node needs to become leader, and the nodes that it still waits for.
+"""Election quorum rules, including the stricter ones for bootstrapping a new cluster.
 
 Once the log names the members, a majority of the voters elects. Bootstrapping a new cluster
 requires *all* configured nodes, each with an empty disk. A majority of empty disks is not enough:
@@ -21,7 +21,7 @@ from .members import Member, Members
 from .messages import Hello
 
 LEARNERS_S = 2.0
-"""Time after its start for which a node waits for silent learners before it campaigns."""
+"""How long a starting node waits for learners to connect before it campaigns, in seconds."""
 
 
 class Bootstrap:
@@ -50,7 +50,10 @@ class Bootstrap:
         return others >= voters - self._lost
 
     def may_vote(self, addressed: str | None) -> bool:
-        """Return `Members.may_vote`, but help no bootstrap while a connected peer has data."""
+        """Return whether this node may answer a vote request for the disk id `addressed`.
+
+        Like `Members.may_vote`, but refuses a bootstrap vote while a connected peer has data.
+        """
         return self._members.may_vote(addressed) and (addressed is not None or not self.with_data())
 
     def may_stand(self) -> bool:
@@ -66,11 +69,11 @@ class Bootstrap:
         )
 
     def has_leader(self) -> None:
-        """Record that a leader was heard from: it has already contacted the learners."""
+        """Stop waiting for learners: a leader was heard from, and it has contacted them."""
         self._learners_until = float("-inf")
 
     def with_data(self) -> list[str]:
-        """Return the connected peers that would not bootstrap a cluster."""
+        """Return the connected peers that have data or are waiting to join a cluster."""
         connected = filter(self._is_connected, self._hellos)
         return [node for node in connected if not self._hellos[node].is_empty]
 

@@ -44,7 +44,7 @@ from .upstream import CANDIDATE, COMMAND, FOLLOWER, MEMBERS
 logger = logging.getLogger(__name__)
 
 CAUGHT_UP_BYTES = 256 << 10
-"""Bytes of log that a node may lack and still be promoted to voter, or succeed the leader."""
+"""The most log bytes that a node may lag and still be promoted to voter or chosen as successor."""
 COMMIT_NOTICE_S = 0.001
 """Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index anyway."""
 
@@ -80,7 +80,7 @@ class RaftCore(Leading):
         self._notice_at: float | None = None
         self._transfer: LeadershipTransfer | None = None
         self._has_next_step = False
-        """True if a learner is to be promoted, or a member has another disk than the log names."""
+        """True if an automatic membership change is pending: a promotion or a new disk id."""
         super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
 
     def next_wake(self) -> float:
@@ -114,7 +114,10 @@ class RaftCore(Leading):
         return len(self._waiting) > 1
 
     def read_index(self, callback: Callable[[int | None], None]) -> None:
-        """Pass `callback` a Raft index covering all acknowledged writes; None if not leader."""
+        """Call `callback` with a Raft index that covers all acknowledged writes (ReadIndex).
+
+        The callback gets None if this node is not the leader, or stops being it.
+        """
         if not self.is_leader or self._noop_index is None:
             callback(None)
             return
@@ -142,7 +145,10 @@ class RaftCore(Leading):
         return True
 
     def successor(self) -> str | None:
-        """Return the best follower to lead at once: caught up, with disk space, not drained."""
+        """Return the id of the best follower to take over leadership now, or None.
+
+        The follower must be a connected voter that is caught up, has disk space and is not drained.
+        """
         fit = [
             (self._progress[node].acked, node.id)
             for node in self._counted & self._connected
@@ -159,14 +165,17 @@ class RaftCore(Leading):
     # ---- messages
 
     def receive(self, peer: str, message: Message) -> bool:
-        """Handle a message from a peer that has introduced itself. False: no tick is due for it."""
+        """Handle a message from an admitted peer; return whether a tick should follow."""
         if self.members.fenced_by is not None:
             return True
         handler = self._HANDLERS.get(type(message))
         return handler is not None and handler(self, self._node(peer), message) is not False
 
     def connected(self, peer: str) -> None:
-        """Resume after the last acknowledged entry: messages on the old connection are lost."""
+        """Record a new connection to `peer`; a leader resends the unacknowledged entries.
+
+        Messages in flight on the old connection are lost.
+        """
         super().connected(peer)
         node = self._node(peer)
         if self.is_leader and node in self._progress:
@@ -259,7 +268,7 @@ class RaftCore(Leading):
             self._lead_members()
 
     def _lead_members(self) -> None:
-        """Keep a Progress for exactly the other members."""
+        """Add and remove `Progress` records so that they match the current membership."""
         targets = self._others | self._learners
         for node in targets - set(self._progress):
             self._progress[node] = Progress()
@@ -284,12 +293,15 @@ class RaftCore(Leading):
         return missing <= CAUGHT_UP_BYTES
 
     def _is_needed(self, node: Node) -> bool:
-        """Return whether appends wait for `node`, as they also do for a transfer's target."""
+        """Return whether commits depend on `node`, or it is the leadership transfer's target."""
         is_target = self._transfer is not None and self._transfer.target == node
         return is_target or super()._is_needed(node)
 
     def _may_be_promoted(self, peer: str) -> bool:
-        """Return whether a learner has caught up, or keeps up: a remote one always lags."""
+        """Return whether a learner has caught up, or its catch-up rounds are short enough.
+
+        A remote learner always lags, so rounds below the minimum election timeout also qualify.
+        """
         if self._is_caught_up(peer):
             return True
         progress = self._progress.get(self._node(peer))
@@ -299,7 +311,7 @@ class RaftCore(Leading):
         return taken_s < self.timing.election_timeout_s_min
 
     def _change_automatically(self) -> None:
-        """Append the next automatic change: a new disk under a known id, or a promotion."""
+        """Append the next automatic membership change, if any: a new disk id or a promotion."""
         if self.may_change_members():
             step = next_step(self.members.newest, self._disk_ids, self._may_be_promoted)
             if step is not None:
@@ -341,7 +353,7 @@ class RaftCore(Leading):
     """Run the timers that are due, and act on the messages since the last tick."""
 
     def _retire(self) -> None:
-        """Stop leading, following and serving: the new cluster's records differ from ours."""
+        """Step down and stop serving, because a new cluster has replaced and fenced this one."""
         self._SyncObj__setState(FOLLOWER)
         self._leader, self.synced = None, False
 

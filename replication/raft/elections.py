@@ -34,15 +34,15 @@ from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteReques
 from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, UpstreamField
 
 RANKS = 4
-"""Slots between the shortest and the longest election timeout, one for each rank."""
+"""The number of slots that the election timeout range is divided into; see `Elections._rank`."""
 RANK_JITTER = 0.8
-"""Share of its slot within which a node's timer ends at random."""
+"""The fraction of its slot over which a node's election timeout is randomized."""
 HEAD_START_S = 0.01
 DRAINED_WAIT = 3
 """Time that a drained node gives the others to elect a leader, in longest election timeouts."""
 
 _NO_VOTER = ""
-"""A disk id that no folder has; vote requests name it for a voter whose disk id is unknown."""
+"""A placeholder disk id that matches no folder, sent to a voter whose disk id is unknown."""
 
 
 class Fatal(BaseException):
@@ -106,7 +106,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         self.nodes: dict[str, Node] = {}
         self._learners: set[Node] = set()
         self._counted: set[Node] = set()
-        """The other voters that have the disk which the config names: only they vote and count."""
+        """The other voters whose disk id matches the config; only they count towards commits."""
         self._disk_ids: dict[str, str] = {}
         """Disk id that each peer named in its `Hello`, by node id."""
         self._sequence = 0
@@ -148,7 +148,10 @@ class Elections(SyncObj):  # type: ignore[misc]
         return self._term
 
     def last_seen_s(self, peer: str) -> float | None:
-        """Return the seconds since `peer` replied to this leader or led this follower, if known."""
+        """Return the seconds since `peer` was last heard from, or None if that is not tracked.
+
+        A leader tracks its followers' replies; a follower tracks only its leader.
+        """
         node = self._node(peer)
         if self.is_leader:
             return clock.now() - self._responded[node] if node in self._responded else None
@@ -189,7 +192,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._expect_leader()
 
     def _voter_asked(self, peer: str) -> str | None:
-        """Return the disk id that has the vote of `peer`, according to this node's log."""
+        """Return the disk id to address in a vote request to `peer`; None during bootstrap."""
         if not self.members.is_known:
             return None
         return self.members.newest.voters().get(peer) or _NO_VOTER
@@ -222,7 +225,10 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._deadline = min(self._deadline, clock.now() + self._head_start())
 
     def still_receiving(self, peer: str) -> bool:
-        """Count part of a leader's long message as a heartbeat. Return False: no tick is due."""
+        """Treat a partly received message from the leader as a heartbeat.
+
+        Always returns False, meaning that no tick is needed.
+        """
         if self._state == FOLLOWER and self._leader == self._node(peer):
             self._deadline = max(self._deadline, clock.now() + self.timing.election_timeout_s_min)
         return False
@@ -237,14 +243,16 @@ class Elections(SyncObj):  # type: ignore[misc]
         return HEAD_START_S + (self._election_timeout() - self.timing.election_timeout_s_min) / 2
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        """Return a timeout within this node's slot, so that votes seldom split."""
+        """Return a random election timeout in this node's slot, to make split votes rare."""
         shortest, longest = self.timing.election_timeout_s_min, self.timing.election_timeout_s_max
         dice = (super()._SyncObj__generateRaftTimeout() - shortest) / (longest - shortest)
         share = (self._rank() + RANK_JITTER * dice) / RANKS
         return float(shortest + (longest - shortest) * min(1.0, share))
 
     def _rank(self) -> int:
-        """Return the number of voters whose slot comes first; the lost leader has none.
+        """Return this node's election timeout slot: the number of voters that campaign first.
+
+        The last known leader is not counted.
 
         The order rotates from the leader's id, so a node that has just died is the last to lead
         again: it may die again, and Kafka's clients avoid it for up to ten seconds.
@@ -258,7 +266,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return count > (len(self._others) + 1) / 2
 
     def _leader_is_fresh(self) -> bool:
-        """Return whether a vote for another node would only disturb a working leader."""
+        """Return whether a live leader is known, in which case vote requests are refused."""
         horizon = clock.now() - self.timing.election_timeout_s_min
         if self.is_leader:
             fresh = sum(self._responded[node] > horizon for node in self._others)
@@ -322,7 +330,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return False
 
     def _defers_to_others(self) -> bool:
-        """Return whether this node is drained and another one still has time to win."""
+        """Return whether this node is drained and still waits for another to win the election."""
         if not self.members.is_drained or self.gate.transfer_term == self._term + 1:
             return False
         return clock.now() < self._deadline + DRAINED_WAIT * self.timing.election_timeout_s_max
@@ -386,7 +394,7 @@ class Elections(SyncObj):  # type: ignore[misc]
 
 
 def _periods(timing: Timing) -> dict[str, float]:
-    """Return Raft's periods under pysyncobj's names."""
+    """Return the Raft timeouts in `timing`, keyed by pysyncobj's setting names."""
     return {
         "appendEntriesPeriod": timing.append_period_s,
         "raftMinTimeout": timing.election_timeout_s_min,
@@ -397,7 +405,7 @@ def _periods(timing: Timing) -> dict[str, float]:
 
 
 class _NoSockets:
-    """pysyncobj's poller has nothing to watch: the transport has its own sockets."""
+    """A no-op replacement for pysyncobj's poller; the transport handles all sockets."""
 
     def poll(self, timeout: float) -> None:
         """Return at once."""

@@ -24,13 +24,13 @@ logger = logging.getLogger(__name__)
 
 
 def succession_of(members: Members, cluster_id: str | None) -> Succession | None:
-    """Return the succession that ended the cluster `cluster_id`, if this node knows of one."""
+    """Return the record that the cluster `cluster_id` was replaced, if this node has one."""
     known = (members.fenced_by, *members.newest.successions)
     return next((each for each in known if each and each.old_cluster_id == cluster_id), None)
 
 
 def apply_succession(members: Members, peer: str, succession: Succession) -> bool:
-    """Fence this node if `succession` ends its cluster; return whether it is fenced by this call.
+    """Fence this node if `succession` replaces its cluster; return whether it is newly fenced.
 
     `peer` sent it in a refusal, at an address from the log or the settings.
     """

@@ -32,10 +32,13 @@ class Machine(Protocol):
         """Return False while too many applied bytes wait for the disk."""
 
     def apply(self, index: int, term: int, command: memoryview | None) -> Any:
-        """Apply one committed entry and return its result; `command` is None for Raft's own."""
+        """Apply a committed entry and return its result.
+
+        `command` is None for no-op and membership entries.
+        """
 
     def apply_membership(self, index: int, config: Config) -> None:
-        """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
+        """Apply the membership `config`; `apply` is called next for its entry at `index`."""
 
 
 class Following(Elections):
@@ -56,25 +59,34 @@ class Following(Elections):
     ) -> None:
         self.machine = machine
         self.backlog = False
-        """True if committed entries are ready to be applied in the next turn."""
+        """True if committed entries remain to be applied in the next event loop iteration."""
         self.synced = False
         """True once everything that was committed before this node started is applied."""
         self.disk_is_short = False
-        """True below the disk reserve. The leader accepts appends only if a majority has space."""
+        """True if free disk space is below the reserve.
+
+        The leader accepts appends only while a majority has space.
+        """
         self.disk_is_full = False
-        """True far below the reserve: the leader sends entries only if no majority has space."""
+        """True if free disk space is far below the reserve.
+
+        The leader then sends this node entries only if no majority has space.
+        """
         self.entry_room_bytes = 0.0
-        """Size of the entries that a full disk can still store."""
+        """The bytes of entries that this node still accepts while `disk_is_full`."""
         self.applied_bytes = 0
         """Size of the entries that were applied since the start."""
         self._agreed = (0, 0)
-        """A term, and the Raft index up to which this log is known to match that leader's."""
+        """(term, Raft index) up to which this log is known to match the leader's of that term."""
         self._patience_s = 0.0
         """Time for which the leader may be silent before this node starts an election."""
         self._led_at = clock.now()
-        """Time at which this node last heard a leader, or a majority as the leader, or started."""
+        """When this node last heard from a leader or, as leader, from a majority.
+
+        Until then, the time at which the node started.
+        """
         self._alive_at = float("-inf")
-        """Earliest time for the next `Alive`."""
+        """The earliest time at which the next `Alive` keepalive may be sent."""
         self.offered: tuple[str, SnapshotOffer] | None = None
         """The leader's id and its snapshot offer, until the engine takes them."""
         super().__init__(
@@ -122,7 +134,7 @@ class Following(Elections):
         return size <= self.entry_room_bytes
 
     def _on_commit_notice(self, node: Node, notice: CommitNotice) -> bool:
-        """Adopt the commit index if this log has exactly that entry; return whether it did."""
+        """Advance the commit index if this log has the notice's entry; return whether it did."""
         if notice.term != self._term or node != self._leader:
             return False
         index, journal = notice.commit_index, self.journal
@@ -139,7 +151,7 @@ class Following(Elections):
         return max(self._commit, index if term == self._term else 0)
 
     def _follow(self, node: Node, message: AppendEntries | SnapshotOffer) -> bool:
-        """Accept `node` as the leader of its term; return False if that term is over."""
+        """Accept the sender as leader; reject the message and return False if it is stale."""
         if message.term < self._term:
             # Our higher term makes it step down.
             self._reply(node, message, self._wal.last_index + 1, success=False)
@@ -193,7 +205,10 @@ class Following(Elections):
             self._adopt()
 
     def _note_synced(self, message: AppendEntries, verified: int) -> None:
-        """Set `synced` at a commit index of the leader's term: it covers all earlier commits."""
+        """Set `synced` once the leader's commit index is applied and is from its own term.
+
+        Such a commit index covers everything that earlier leaders committed.
+        """
         commit = message.commit_index
         if self.synced or commit > min(verified, self._applied) or commit < self.journal.base_index:
             return
@@ -216,7 +231,7 @@ class Following(Elections):
             self.gate.post(node.id, Alive(self._term))
 
     def _on_snapshot_offer(self, node: Node, offer: SnapshotOffer) -> None:
-        """Keep the leader's offer for the engine to fetch, unless this log has all it covers."""
+        """Store a snapshot offer for the engine to fetch, unless its index is committed here."""
         if not self._follow(node, offer):
             return
         if offer.index <= self._commit:
@@ -238,7 +253,7 @@ class Following(Elections):
         count: int | None = None,
         maxSizeBytes: int | None = None,  # noqa: N803
     ) -> list[tuple[bytes, int, int]]:
-        """Return only the entry's term: upstream code needs no more to count commits."""
+        """Return a stub entry that has only the term, which pysyncobj needs to count commits."""
         return [(b"", fromIDx, self.journal.term_at(fromIDx))]
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802

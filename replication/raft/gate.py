@@ -21,7 +21,7 @@ PROMISES = (AppendReply, Vote, VoteRequest)
 
 
 class Durability(Protocol):
-    """The log's progress: the number of its newest write, and of its newest durable one."""
+    """The WAL's progress: the log sequence numbers of its last write and last durable write."""
 
     @property
     def position(self) -> int: ...
@@ -30,7 +30,10 @@ class Durability(Protocol):
 
 
 class Gate(Transport):  # type: ignore[misc]
-    """pysyncobj's transport. `emit(peer, message)` puts a message on the wire, or drops it."""
+    """The transport given to pysyncobj; it delays votes and acknowledgements until the fsync.
+
+    `emit(peer, message)` sends a message, or drops it.
+    """
 
     def __init__(self, log: Durability, emit: Callable[[str, Message], None]) -> None:
         super().__init__(None, None, None)
@@ -38,12 +41,12 @@ class Gate(Transport):  # type: ignore[misc]
         self._emit = emit
         self._held: defaultdict[str, deque[tuple[int, Message]]] = defaultdict(deque)
         self.voter_of: Callable[[str], str | None] = lambda peer: None
-        """Returns, for a peer, the disk id whose vote a candidate asks for."""
+        """A function that returns the disk id to address in a vote request to a peer."""
         self.transfer_term: int | None = None
-        """The term of an election that the leader requested; its vote requests are flagged."""
+        """The term of an election started by a leadership transfer; sets `VoteRequest.transfer`."""
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Translate and post a vote or a vote request, the only messages of upstream code."""
+        """Convert and send a vote or vote request, the only messages that pysyncobj sends."""
         kind, term = message["type"], message["term"]
         if kind == "request_vote":
             transfer = term == self.transfer_term
@@ -62,7 +65,10 @@ class Gate(Transport):  # type: ignore[misc]
         return True
 
     def post(self, peer: str, message: Message) -> bool:
-        """Send `message` once its promise is durable; return False if it has to wait."""
+        """Send `message` and return True, or queue it and return False.
+
+        Votes, vote requests and append replies are queued until all earlier WAL writes are durable.
+        """
         if isinstance(message, PROMISES):
             position, held = self._log.position, self._held[peer]
             # `held`: a promise must not overtake an earlier one to the same peer.
@@ -73,7 +79,7 @@ class Gate(Transport):  # type: ignore[misc]
         return True
 
     def release(self) -> None:
-        """Send the messages whose promises an fsync has made durable."""
+        """Send the queued messages whose preceding WAL writes are now durable."""
         durable = self._log.durable_position
         for peer, held in self._held.items():
             while held and held[0][0] <= durable:

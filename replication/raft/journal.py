@@ -1,4 +1,4 @@
-"""The write-ahead log in the shape pysyncobj expects of a journal.
+"""An adapter from the write-ahead log to pysyncobj's journal interface.
 
 Upstream code reads only the ends of the log and writes term, vote and no-ops; `RaftCore` uses the
 named methods. Nothing here touches the disk: entries that are not in memory (*cold* ones) go into
@@ -12,7 +12,7 @@ from pysyncobj.journal import Journal
 from ...storage.wal.wal import Entry, Wal
 
 LOADED_CHUNKS_MAX = 16
-"""Chunks of cold entries kept until their reader, a follower or apply, takes them."""
+"""The most chunks of entries loaded from disk that are kept until replicated or applied."""
 
 
 class RaftJournal(Journal):  # type: ignore[misc]
@@ -25,9 +25,9 @@ class RaftJournal(Journal):  # type: ignore[misc]
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
         self.wanted: set[int] = set()
-        """First Raft index of each cold read that waits to be loaded."""
+        """The first Raft index of each range of entries that has to be loaded from disk."""
         self.generation = 0
-        """Number of truncations: entries whose load began before one may be outdated."""
+        """The number of truncations so far, used to discard loads that began before one."""
         self._loaded: dict[int, list[Entry]] = {}
 
     @property
@@ -45,7 +45,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
 
     @property
     def position(self) -> int:
-        """Number of the newest write; a promise about it waits for `durable_position`."""
+        """The log sequence number of the last WAL write, durable or not."""
         return self.wal.lsn
 
     @property

@@ -27,7 +27,7 @@ from .read_index import ReadGate
 logger = logging.getLogger(__name__)
 
 BATCH_BYTES = 1 << 20
-"""Size at which an AppendEntries is closed; a larger entry travels alone."""
+"""The most bytes of entries in one AppendEntries; a larger entry is sent alone."""
 WINDOW_BYTES = 8 << 20
 """Maximum unacknowledged bytes in flight to one follower."""
 GATHER_S = 0.02
@@ -51,14 +51,14 @@ class Leading(Following):
         machine: Machine,
     ) -> None:
         self.snapshot: SnapshotMark | None = None
-        """The snapshot for followers that the log cannot serve; set by `SnapshotExchange`."""
+        """The snapshot offered to followers that lag past the log; set by `SnapshotExchange`."""
         self.needs_snapshot = False
         """True if a follower needs entries from before the log's start."""
         self.catchup_bytes_per_s = Limits().log_catchup_bytes_per_s
         """Rate at which a follower that is not needed for commits may catch up."""
         self._progress: dict[Node, Progress] = {}
         self._resume_at = float("inf")
-        """Time at which entries that are held back may be sent."""
+        """The earliest time at which throttled or batched entries are due to be sent."""
         self._kick = False
         """True if the next tick has something to send."""
         self._packed: tuple[int, int, int, list[Entry]] | None = None
@@ -153,7 +153,7 @@ class Leading(Following):
         self._next[node] = max(progress.acked + 1, min(reply.next_index, self._next[node]))
 
     def on_durable(self) -> None:
-        """Count again after an fsync: acknowledgements of entries that it covers count from now."""
+        """Recompute the match indexes, which are capped by the durable index, after an fsync."""
         for node, progress in self._progress.items():
             self._count(node, progress)
 
@@ -163,7 +163,7 @@ class Leading(Following):
         self._match[node] = min(progress.acked, self._wal.durable_index) if counts else 0
 
     def entries_loaded(self) -> None:
-        """Make the next tick send the cold entries that were loaded."""
+        """Make the next tick send the entries that were just loaded from disk."""
         self._kick = True
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
@@ -230,16 +230,17 @@ class Leading(Following):
     def _feeds_full(self, progress: Progress) -> bool:
         """Return whether a follower with a full disk gets entries now.
 
-        It does while no appends are taken, so that trims and deletions commit; once per heartbeat,
-        because it may drop them.
+        Entries are sent only while no majority has disk space, so that trims and deletions can
+        commit, and at most once per heartbeat period, because the follower may drop them.
         """
         is_due = clock.now() >= progress.sent_at + self.timing.append_period_s
         return is_due and not self.majority_has_room()
 
     def _is_needed(self, node: Node) -> bool:
-        """Return whether appends wait for `node`: too few other voters keep up.
+        """Return whether commits depend on `node` because too few other voters keep up.
 
-        One whose disk is full or hangs still replies, and has all committed entries.
+        A voter whose disk is full or hangs does not keep up, although it still replies and may
+        have all committed entries.
         """
         if node not in self._counted:
             return False
@@ -252,7 +253,7 @@ class Leading(Following):
         return not self._quorum(1 + able)
 
     def _paced_at(self, pace: Pace, now: float) -> float:
-        """Fill the follower's bucket, and return the time from which it has credit."""
+        """Refill a follower's catch-up token bucket; return when it may next be sent entries."""
         last_index, rate = self._wal.last_index, self.catchup_bytes_per_s
         earned = rate * (now - pace.at) + self.journal.bytes_between(pace.last_index, last_index)
         pace.credit_bytes = min(pace.credit_bytes + earned, WINDOW_BYTES)

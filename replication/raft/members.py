@@ -27,7 +27,7 @@ FORMER_MAX = 1000
 SUCCESSIONS_MAX = 16
 """Number of replaced clusters that a config remembers, at most."""
 _NAMING_FIELDS = 6
-"""Leading fields of a member that go into a cluster's id: every build has these."""
+"""The number of leading `Member` fields hashed into the cluster id; every version has them."""
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -37,7 +37,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """Port on which the node listens for its peers."""
     is_voter: bool = True
     disk_id: str | None = msgspec.field(default=None, name="incarnation")  # as dumps name it
-    """Id of the data folder that counts; None until the leader has heard from the node."""
+    """The id of the member's data folder; None until the leader has heard from the node."""
     becomes_voter: bool = False
     """True for a learner that the leader promotes once it has caught up."""
     is_drained: bool = False
@@ -110,7 +110,11 @@ def is_one_step(old: Config, new: Config) -> bool:
 
 
 def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool) -> Config:
-    """Return the next config toward `node` with this address and role; MembershipConflict."""
+    """Return `config` with `node` added, or its address or role changed.
+
+    A new voter is added as a learner to be promoted. Raises MembershipConflict if the address is
+    taken, or another learner awaits promotion.
+    """
     for member in config.members:
         if member.address == address and member.id != node:
             raise MembershipConflict(f"{member.id} already has this address", node=member.id)
@@ -169,13 +173,19 @@ def rebootstrapped(
 
 
 def succeeding(config: Config, succession: Succession | None) -> Config:
-    """Return `config` with one more succession; None clears them, so that no cluster is fenced."""
+    """Return `config` with the cluster replacement `succession` appended to its history.
+
+    None clears the history, so that no earlier cluster is fenced.
+    """
     successions = (*config.successions, succession)[-SUCCESSIONS_MAX:] if succession else ()
     return msgspec.structs.replace(config, successions=successions)
 
 
 def drained(config: Config, node: str, *, is_drained: bool) -> Config:
-    """Return `config` with `node` drained or not; MembershipConflict if all voters would be."""
+    """Return `config` with the drained flag of `node` set to `is_drained`.
+
+    Raises MembershipConflict if that would drain the last undrained voter.
+    """
     member = config.get(node)
     if member is None:
         return config
@@ -187,13 +197,13 @@ def drained(config: Config, node: str, *, is_drained: bool) -> Config:
 
 
 def name_cluster(initial_members: Config) -> str:
-    """Return the id of the cluster that these disks bootstrap, whatever its leader or build."""
+    """Derive the cluster id from the initial members, independent of leader and version."""
     rows = [msgspec.structs.astuple(member)[:_NAMING_FIELDS] for member in initial_members.members]
     return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode([rows]))
 
 
 class Members:
-    """One node's view of the members: the configs in its log that may matter, oldest first.
+    """One node's view of cluster membership: the applied config and all later ones in its log.
 
     The newest config is in force, committed or not. Earlier ones are kept until a later one is
     applied, because a truncation can restore them.
@@ -215,15 +225,15 @@ class Members:
         they voted for the leader that wrote it, so no other leader can have written another one.
         """
         self.feature_level = FIRST_LEVEL
-        """The cluster's level as of the applied index; a build without it cannot take part."""
+        """The cluster's feature level at the applied index; builds without it are refused."""
         self.changes = 0
-        """Counter that rises with every change of the actual or possible members."""
+        """A counter that is incremented whenever a config is added or dropped."""
         self._reported: dict[str, tuple[int, tuple[str, ...]]] = {}
         """Raft index and member ids of each peer's newest config, by peer."""
         self.is_leaderless = False
         """True if this node has not heard from a leader for a long time."""
         self.fenced_by: Succession | None = None
-        """The succession that has ended this cluster, see `fence.py`."""
+        """The record that this cluster was replaced, or None; see `fence.py`."""
         self.overruled: tuple[str, ...] = ()
         """Ids of the clusters that may not fence this node."""
 
@@ -309,7 +319,7 @@ class Members:
         )
 
     def hear(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
-        """Record the member `ids` in an admitted `peer`'s config at Raft index `index`."""
+        """Record that the newest config of `peer`, at Raft index `index`, has the members `ids`."""
         self._reported[peer] = index, ids
 
     def add(self, index: int, config: Config) -> None:
@@ -318,7 +328,7 @@ class Members:
         self.changes += 1
 
     def truncate(self, from_index: int) -> bool:
-        """Drop the configs from that Raft index on; return whether there were any."""
+        """Drop the configs at `from_index` and above; return whether there were any."""
         if not self._history or self._history[-1][0] < from_index:
             return False
         self._history = [each for each in self._history if each[0] < from_index]

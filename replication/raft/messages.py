@@ -73,10 +73,12 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
     is_stranger: bool
     """True if the dialler is not a member, or not any more."""
     succession: Succession | None = None
-    """The succession that has ended the dialler's cluster, if one has; older builds skip it."""
+    """The record that the dialler's cluster was replaced, if so; older builds ignore it."""
     has_leader: bool | None = None
-    """For a stranger: whether the node is in the dialler's cluster, and had a leader in the last
-    seconds or has just started. None from builds before 0.4.0.
+    """Whether the refusing node belongs to a cluster that has a leader; set for non-members.
+
+    A node that had a leader in the last seconds, or has just started, reports True. None from
+    builds before 0.4.0.
     """
 
 
@@ -89,7 +91,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
     prev_index: Number
     prev_term: Number
     entries: list[Entry]
-    """The entries; on the way out a `msgspec.Raw`, see `pack_entries`."""
+    """The entries; when sending, a pre-encoded `msgspec.Raw` from `pack_entries`."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -124,18 +126,16 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
 
 class Behind(msgspec.Struct, frozen=True, array_like=True):
-    """The committed entries that a follower lacks: all after the Raft index `has_index`."""
+    """A follower's replication lag: the committed entries after the Raft index `has_index`."""
 
     has_index: Number
     ms: Number
-    """Age of the oldest of them; 0 if there is none."""
+    """The age in ms of the oldest entry that the follower lacks; 0 if it lacks none."""
     bytes: Number
 
 
 class Reach(msgspec.Struct, frozen=True, array_like=True):
     """A node's replication progress and, from a leader, the lag of its followers."""
-
-    """A node's report on its copy of the data, and a leader's on those of its followers."""
 
     has_index: Number
     """Raft index up to which the sender's log is committed and durable."""
@@ -167,7 +167,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     last_index: Number
     last_term: Number
     transfer: bool
-    """True if the leader asked for this election: a fresh leader is then no reason to refuse."""
+    """True for a leadership transfer: voters then vote even if they have a live leader."""
     voter: str | None
     """The disk id whose vote is asked for; None if the candidate's log names no members."""
 
@@ -212,7 +212,7 @@ class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Replaces AppendEntries for a follower whose next entry has left the leader's log.
+    """The leader's offer of a snapshot, sent when a follower's next entry is no longer in the log.
 
     It counts as a heartbeat. `index` and `index_term` name the newest entry the snapshot covers,
     `size` is that of its checkpoint in bytes.
@@ -256,7 +256,7 @@ class RepairRead(msgspec.Struct, frozen=True, array_like=True, tag=14):
     offset: Number
     bytes_max: Number
     generation: Number = 0
-    """The segment's generation: batches of another one are of no use."""
+    """The segment's compaction generation; batches of another generation would not fit."""
 
 
 class RepairData(msgspec.Struct, frozen=True, array_like=True, tag=15):

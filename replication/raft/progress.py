@@ -17,17 +17,20 @@ class Pace:
     credit_bytes: float = 0.0
     at: float = float("-inf")
     last_index: int = 0
-    """The log's last Raft index at the time `at`."""
+    """The leader's last log index when the bucket was last refilled."""
 
 
 @dataclass(slots=True)
 class Round:
-    """A learner's attempt to reach the log's end as of the round's start (thesis, 4.2.1)."""
+    """A learner's catch-up round, which ends at the leader's last index as of its start.
+
+    See Ongaro's thesis, section 4.2.1.
+    """
 
     end_index: int = 0
     began_at: float = float("-inf")
     previous_s: float = float("inf")
-    """Duration of the round before."""
+    """The duration of the previous round, in seconds."""
 
 
 @dataclass(slots=True)
@@ -39,7 +42,10 @@ class Progress:
     sequence: int = 0
     """Number of the newest message that the follower has replied to."""
     rewound_at: int = -1
-    """Newest message number at the last rewind; rejections up to it are already handled."""
+    """The last message sequence number when the next index was last moved back.
+
+    Rejections of messages up to this number are already handled.
+    """
     notified_commit: int = 0
     """Newest commit index sent to the follower."""
     is_short: bool = False

@@ -36,7 +36,7 @@ class ReadBarrier:
 
     @property
     def is_asked(self) -> bool:
-        """True if a read waits."""
+        """True if any read is waiting for a read index."""
         return bool(self._asking or self._next)
 
     def ask(self, callback: OnReadIndex) -> None:
@@ -45,7 +45,7 @@ class ReadBarrier:
         self.poll()
 
     def poll(self) -> None:
-        """Send a request for the waiters, or again after silence or a change of leader."""
+        """Request a read index for waiting reads; retry after a timeout or a leader change."""
         if self._asking and (
             self._core.leader_id() != self._asked or clock.now() - self._asked_at > ASK_AGAIN_S
         ):

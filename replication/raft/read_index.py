@@ -19,14 +19,14 @@ class ReadGate:
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int, OnReadIndex]] = []
         self._round: int | None = None
-        """Number of the newest round's first message; reads added since need another round."""
+        """The sequence number of the first message of the latest heartbeat round, or None."""
 
     def add(self, index: int, sequence: int, callback: OnReadIndex) -> None:
         """Wait for replies to messages newer than `sequence`, then call `callback` with `index`."""
         self.waiting.append((index, sequence, callback))
 
     def start_round(self, sequence: int) -> bool:
-        """Return True if no round in flight covers all waiting reads; the caller then sends one."""
+        """Return whether the waiting reads need a new heartbeat round; the caller must send it."""
         newest = self.waiting[-1][1]
         if self._round is not None and newest < self._round:
             return False
@@ -34,7 +34,10 @@ class ReadGate:
         return True
 
     def check(self, echoed: Callable[[int], int], quorum: Callable[[int], bool]) -> None:
-        """Answer the reads that a majority confirmed; `echoed(s)` counts nodes past message `s`."""
+        """Complete the reads for which a majority has confirmed this node's leadership.
+
+        `echoed(s)` is the number of nodes that replied to a message after sequence number `s`.
+        """
         done = 0
         for _, sequence, _ in self.waiting:
             if not quorum(echoed(sequence)):

@@ -70,7 +70,7 @@ class Peer(Node):  # type: ignore[misc]
 
 
 class UpstreamField(property, Generic[T]):
-    """A private field of SyncObj under a name of ours.
+    """A property that exposes a name-mangled private field of SyncObj.
 
     A property over `attrgetter` runs no Python code when it is read, a hundred times a tick.
     """
@@ -94,7 +94,7 @@ class UpstreamField(property, Generic[T]):
 
 
 syncobj.monotonicTime = clock.now
-"""The clock in C, in place of pysyncobj's Python function."""
+"""pysyncobj's clock, replaced by `clock.now`, which is implemented in C and so is faster."""
 
 
 def is_released(method: str) -> bool:

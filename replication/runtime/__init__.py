@@ -1,1 +1,1 @@
-"""Clock, event loop and worker threads: the seam that a simulator replaces."""
+"""Clock, event loop and worker threads, behind an interface that the simulator can replace."""

@@ -3,7 +3,7 @@
 import time
 
 now = time.monotonic
-"""Returns seconds on the event loop's clock; the system's function, so that no Python code runs."""
+"""The monotonic clock in seconds, as the event loop uses it; bound directly to avoid overhead."""
 
 sleep = time.sleep
-"""Sleeps for seconds; with 0 it releases the GIL to another thread."""
+"""Sleep for the given seconds; `sleep(0)` releases the GIL to another thread."""

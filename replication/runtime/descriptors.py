@@ -1,4 +1,4 @@
-"""How a node divides its limit of open files, so that no kind of use can starve another."""
+"""Division of a node's open file limit among its uses, so that none can starve another."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from typing import Final, NamedTuple
 
 STORES_MAX = 512
-"""Descriptors for the segments of all streams, however high the limit is."""
+"""The most descriptors used for the segments of all streams, however high the file limit is."""
 OWN_FILES: Final = 128
 """Descriptors for the write-ahead log, checkpoints, snapshots, members and listening sockets."""
 FILES_PER_TREE: Final = 3
@@ -27,7 +27,7 @@ class DescriptorShares(NamedTuple):
     strangers: int
     """Connections per port that are in their TLS handshake, or have not named their node yet."""
     connections: int
-    """Clients' connections that are served."""
+    """The most client connections served at a time."""
     refused: int
     """Extra connections, open only long enough to send a too-many-connections error."""
     forwards: int
@@ -55,7 +55,7 @@ def descriptor_shares(limit: int | None = None) -> DescriptorShares:
 
 
 def limit_for(connections: int) -> int:
-    """Return a limit of open files, a multiple of 1,024, that allows this many connections."""
+    """Return the lowest file limit, in steps of 1,024, that allows `connections` clients."""
     limit = 1024
     while descriptor_shares(limit).connections < connections:
         limit += 1024

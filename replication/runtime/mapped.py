@@ -17,12 +17,12 @@ from . import clock
 T = TypeVar("T")
 
 COLD_S: Final = 10.0
-"""Time for which the loop runs no reads after one that had to wait for the disk."""
+"""How long mapped reads stay off the event loop after a major page fault, in seconds."""
 _THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 
 def page_faults() -> int:
-    """Return how often this thread has waited for a page from the disk."""
+    """Return the number of major page faults of this thread (of the process, if unsupported)."""
     return resource.getrusage(_THREAD).ru_majflt
 
 

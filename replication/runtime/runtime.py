@@ -20,7 +20,10 @@ from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
 QUICK_S = 0.002
-"""Usual length of a job below which the loop waits for it; it waits twice as long at most."""
+"""The event loop blocks on jobs that usually take less than this many seconds.
+
+It blocks for at most twice this time.
+"""
 _UNSET: Any = object()
 
 
@@ -43,7 +46,7 @@ class Runtime(Protocol):
 
     def call_soon(self, callback: Callable[[], None], /) -> object: ...
     def call_at(self, when: float, callback: Callable[[], None], /) -> object:
-        """Call back at `when` by `clock.now`, or a little later."""
+        """Call `callback` at the `clock.now` time `when`, or slightly later."""
 
     def run(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
@@ -51,7 +54,7 @@ class Runtime(Protocol):
         """Run `job` on the worker thread, then `done` on the loop with the job's future."""
 
     def may_wait(self, seconds: float) -> bool:
-        """Return whether the loop may wait for a job that takes about this long."""
+        """Return whether the event loop may block on a job expected to take `seconds`."""
 
     def run_quickly(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
@@ -65,7 +68,7 @@ class Runtime(Protocol):
 
 
 class Done(Future[Any]):
-    """The future of a finished job, without locks: those cost as much as a small append."""
+    """A lock-free future for a finished job; `Future`'s locks cost as much as a small append."""
 
     def __init__(self) -> None:
         self._result = _UNSET
@@ -98,7 +101,7 @@ class Done(Future[Any]):
 
 
 class Wait:
-    """The loop's timed wait for a job. If the job ends later, its thread calls `late`."""
+    """A timed, blocking wait for a job; after a timeout, the worker passes the result to `late`."""
 
     def __init__(self, late: Callable[[Future[Any]], None]) -> None:
         self._late = late
@@ -144,7 +147,10 @@ class SerialExecutor:
     def finish(
         self, job: Callable[[], Any], done: Callable[[Future[Any]], None], timeout_s: float
     ) -> Future[Any] | None:
-        """Submit a job and wait for it; if it takes longer, return None and have `done` called."""
+        """Submit a job and block for up to `timeout_s`; return its future.
+
+        After a timeout, returns None and calls `done` on the event loop when the job ends.
+        """
         wait = Wait(partial(self._deliver, done))
         self._jobs.put((job, wait.ended))
         return wait.result(timeout_s)
@@ -207,7 +213,7 @@ class Jobs:
     """Jobs and timers of one engine: an exception in their callbacks ends the node."""
 
     def __init__(self, runtime: Runtime, guard: Callable[..., None]) -> None:
-        """`guard(step, *args)` calls a step, unless the engine has stopped."""
+        """Run callbacks through `guard(step, *args)`, which skips them once the engine stops."""
         self._runtime = runtime
         self._guard = guard
 
@@ -218,5 +224,5 @@ class Jobs:
         self._runtime.run(thread, job, partial(self._guard, done))
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
-        """Call `step` on the loop at `when` by `clock.now`, or a little later."""
+        """Call `step` on the event loop at the `clock.now` time `when`, or slightly later."""
         self._runtime.call_at(when, partial(self._guard, step))

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Together:
-    """The jobs of one iteration of the event loop, for one worker thread."""
+    """Batches the jobs submitted in one event loop iteration into one worker thread job."""
 
     def __init__(self, runtime: Runtime, thread: WorkerThread) -> None:
         self._runtime = runtime

@@ -54,7 +54,7 @@ class OtherClusters:
         self._met: dict[str, tuple[str, float]] = {}
 
     def note(self, hello: Hello, members: Members) -> None:
-        """Record a refused node whose id no admitted node has."""
+        """Record a refused node if it is a known member that now belongs to another cluster."""
         if members.cluster_id is None or hello.cluster_id in (None, members.cluster_id):
             self.forget(hello.node)  # it has rejoined, or has an empty disk now
             return
@@ -67,6 +67,6 @@ class OtherClusters:
         self._met.pop(node, None)
 
     def by_node(self, within_s: float = MET_S) -> dict[str, str]:
-        """Return the cluster id of each such node that has connected within that time."""
+        """Return {node id: cluster id} for the nodes recorded in the last `within_s` seconds."""
         since = clock.now() - within_s
         return {node: cluster for node, (cluster, at) in sorted(self._met.items()) if at > since}

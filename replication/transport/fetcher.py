@@ -1,6 +1,6 @@
-"""The fetcher: drives work that needs bytes from other nodes.
+"""The fetcher: runs generator-based tasks that read snapshot or repair data from other nodes.
 
-The work is a generator: it yields what it waits for, and is sent the result.
+A task is a generator: it yields what it waits for, and is sent the result.
 
     answer = yield fetcher.ask(peer, RepairRead, …)     the node's response, None on timeout
     result = yield job                                  what the job returns, on the streams thread
@@ -20,14 +20,14 @@ from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
 
 PIECE_BYTES = 256 << 10
-"""Bytes requested at a time: other work on either node's disk waits for no more than that."""
+"""The bytes requested at a time; this bounds the delay to other disk work on both nodes."""
 RESPONSE_S = 1.0
 """Response timeout: the response or the request may be lost with a connection."""
 
 
 @dataclass(slots=True)
 class Asked:
-    """A step that waits for the response to a request that was sent."""
+    """A request sent to a peer; a task yields it to wait for the response."""
 
     peer: str
     question: RepairRead | SnapshotRead
@@ -36,7 +36,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A step that waits until a time by `clock.now`."""
+    """A delay; a task yields it to sleep until the `clock.now` time `until`."""
 
     until: float
 
@@ -46,7 +46,7 @@ Steps: TypeAlias = Generator[Asked | Pause | DiskJob, Any, None]
 
 
 class GiveUp(Exception):
-    """The work cannot continue; raised by the work itself."""
+    """Raised by a fetcher task to end itself when it cannot continue."""
 
 
 class Fetcher:
@@ -63,7 +63,7 @@ class Fetcher:
         self._post = post
         self._steps: Steps | None = None
         self._asked: dict[int, Asked] = {}
-        """Requests whose responses the work has not consumed yet, by number."""
+        """Requests whose responses the task has not consumed yet, by request number."""
         self._awaited: Asked | None = None
         self._asked_at = 0.0
         self._request = first_request
@@ -77,20 +77,20 @@ class Fetcher:
         return self._awaited.peer if self._awaited is not None else None
 
     def begin(self, steps: Steps) -> None:
-        """Start this work, abandoning any that is in progress."""
+        """Start the generator `steps` as the current task, abandoning any previous one."""
         self.give_up()
         self._steps = steps
         self._go(None)
 
     def give_up(self) -> None:
-        """Abandon the work; late responses are ignored."""
+        """Abandon the current task; late responses are ignored."""
         self._steps = self._awaited = None
         self._asked.clear()
 
     def ask(
         self, peer: str, question: Callable[..., RepairRead | SnapshotRead], *what: int | None
     ) -> Asked:
-        """Send a request for `what`; the response can be awaited later."""
+        """Send `question(request number, *what)` to `peer`; yield the result to await the reply."""
         self._request += 1
         asked = self._asked[self._request] = Asked(peer, question(self._request, *what))
         self._send(asked)
@@ -101,7 +101,7 @@ class Fetcher:
         self._post(asked.peer, asked.question)
 
     def on_response(self, peer: str, response: RepairData | SnapshotData) -> bool:
-        """Accept a node's response; return False if the work no longer waits for it."""
+        """Accept a peer's response; return False if it matches no outstanding request."""
         asked = self._asked.get(response.request)
         if asked is None or asked.peer != peer or asked.response is not None:
             return False
@@ -111,7 +111,7 @@ class Fetcher:
         return True
 
     def stop_waiting(self, now: float) -> None:
-        """If the awaited response has timed out, continue without it."""
+        """If the awaited response has timed out, resume the task with None."""
         if self._awaited is not None and now - self._asked_at > RESPONSE_S:
             self._go(self._take(self._awaited))
 
@@ -128,7 +128,7 @@ class Fetcher:
         return asked.response
 
     def _go(self, result: Any) -> None:
-        """Take the next step."""
+        """Resume the task with `result`, and run it until it has to wait or ends."""
         while (steps := self._steps) is not None:
             try:
                 step = steps.send(result)
@@ -147,7 +147,10 @@ class Fetcher:
             result = self._take(step)
 
     def _done(self, steps: Steps, done: Future[Any]) -> None:
-        """Continue with a job's result; its exception is raised even if the work was abandoned."""
+        """Resume the task with a disk job's result.
+
+        The job's exception, if any, is raised even if the task was abandoned.
+        """
         self._resume(steps, done.result())
 
     def _resume(self, steps: Steps, result: Any) -> None:

@@ -39,7 +39,7 @@ BUFFER_BYTES_MIN = 64 << 10
 BUFFER_BYTES_KEPT = 2 << 20
 """Largest receive buffer that is kept; a larger frame's buffer is freed."""
 HELLO_BYTES_MAX = 4096
-"""Size of a stranger's first frame: it is kept in memory, and there may be many strangers."""
+"""The size limit of a connection's first frame; it bounds the memory of unidentified peers."""
 REFUSAL_BYTES_MAX = 4096
 REFUSAL_LINGER_S = 0.25
 """Time that a refused node has to read the reason before its connection is aborted."""
@@ -79,11 +79,11 @@ class Hub(Protocol):
         """Return why the other end's certificate does not prove it is `node` (None: any node)."""
 
     def introduced(self, link: Inbound, hello: Hello) -> None:
-        """Admit a stranger that has sent its `Hello`, or raise Refused."""
+        """Admit the connection `link`, which has sent `hello`, or raise Refused."""
 
     def lost(self, link: Outbound) -> None: ...
     def refuse(self, peer: str, reason: str) -> None:
-        """Record that the node dialled is not `peer`."""
+        """Record that the node reached by dialling `peer` could not prove that it is `peer`."""
 
     def was_refused(self, peer: str, refusal: Refusal) -> None: ...
     def replaced(self, peer: str, succession: Succession) -> None:
@@ -220,7 +220,7 @@ class Outbound(asyncio.Protocol):
     """A connection that this node dialled; it only sends."""
 
     def __init__(self, peers: Hub, peer: str, *, is_listed: bool = False) -> None:
-        """`is_listed`: the log or the settings give this address, not just a caller's `Hello`."""
+        """Set `is_listed` if the address comes from the log or settings, not from a `Hello`."""
         self.peer = peer
         self._is_listed = is_listed
         self.transport: asyncio.Transport

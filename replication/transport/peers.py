@@ -37,7 +37,7 @@ DIAL_TIMEOUT_S = 1.0
 REDIAL_S = (0.05, 0.25)
 REFUSED_REDIAL_S = (0.4, 0.8)
 STRANGER_S = 3.0
-"""Time for which this node considers itself a non-member after a member refused it as one."""
+"""How long this node considers itself a non-member after a peer said so, in seconds."""
 GUESTS_MAX = 16
 
 
@@ -56,14 +56,14 @@ class Peers:
         http_url: str | None,
         certificates: Certificates | None = None,
     ) -> None:
-        """Set up the links; without `certificates` they are plain, and ids are not proven."""
+        """Initialize; without `certificates`, connections are unencrypted and unauthenticated."""
         self.node_id = node_id
         self.addresses: dict[str, Address] = {}
-        """Addresses of the other members and of guests (`_receive_guest`), by node id."""
+        """Addresses by node id: the other members, and admitted nodes not yet in this config."""
         self.hellos: dict[str, Hello] = {}
         """Each peer's newest `Hello`, by node id."""
         self._machines: dict[str, str] = {}
-        """The IP address that each of these came from."""
+        """The IP address from which each peer's newest `Hello` came, by node id."""
         self.strangers_max = descriptor_shares().strangers
         self.strangers: dict[Inbound, None] = {}
         self.inbound: dict[str, Inbound] = {}
@@ -141,7 +141,7 @@ class Peers:
                 link.transport.abort()
 
     def listen_for(self, inbox: Inbox) -> None:
-        """Report to `inbox` from now on, beginning with the open connections."""
+        """Deliver events to `inbox` from now on, first announcing the open connections to it."""
         self._inbox = inbox
         for peer, link in self.inbound.items():
             inbox.introduced(peer, link.hello)
@@ -177,7 +177,7 @@ class Peers:
         )
 
     def emit(self, peer: str, message: Message) -> None:
-        """Send, or drop if there is no connection: Raft sends again."""
+        """Send `message` to `peer`, or drop it if there is no connection; Raft retries."""
         link = self.outbound.get(peer)
         if link is not None:
             link.send(message)
@@ -212,7 +212,10 @@ class Peers:
             delay_s = random.uniform(*REDIAL_S)
 
     async def _dial_once(self, peer: str) -> None:
-        """Dial `peer` back at once: it is up. `_dial` may be pausing, or stuck on a dead host."""
+        """Dial `peer` once, immediately, because it has just connected to this node.
+
+        The regular `_dial` loop may be sleeping, or stuck on a dead address.
+        """
         address = self._address_to_dial(peer, 0)
         with contextlib.suppress(OSError):
             if address is not None:
@@ -234,7 +237,7 @@ class Peers:
             raise OSError(f"invalid address {address}") from error
 
     def _address_to_dial(self, peer: str, attempt: int) -> Address | None:
-        """Return the address to dial: in turn the log's, the settings' and the peer's own.
+        """Return the next address to try: those from the log, settings and `Hello`, in rotation.
 
         If the log has a different address for this node, the cluster has moved, or this is a copy
         of its data, which must not disturb the original: then the log's addresses are not dialled.
@@ -260,7 +263,7 @@ class Peers:
         return f"its certificate is for {named or 'no node'}"
 
     def introduced(self, link: Inbound, hello: Hello) -> None:
-        """Admit a stranger that has sent its `Hello`, or raise Refused."""
+        """Admit the connection `link`, which has sent `hello`, or raise Refused."""
         unproven = self.why_unproven(link.transport, hello.node)
         refusal = Refusal(unproven, is_stranger=False) if unproven is not None else None
         refusal = refusal or why_refused(hello, self.members)
@@ -292,7 +295,7 @@ class Peers:
         self.inbox.introduced(hello.node, hello)
 
     def _is_taken(self, hello: Hello, old: Inbound | None) -> bool:
-        """Return whether another running node has this id."""
+        """Return whether another running node already uses the node id in `hello`."""
         if hello.node == self.node_id:
             return True
         return old is not None and old.hello.disk_id != hello.disk_id
@@ -310,7 +313,11 @@ class Peers:
         return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
 
     def _receive_guest(self, hello: Hello) -> Refusal | None:
-        """Admit a *guest*: a member in a config that this node lacks so far; see `why_refused`."""
+        """Admit a node that this node's config does not list yet, and dial it back.
+
+        Returns a refusal if there are too many such nodes. See `why_refused` for which ones
+        qualify.
+        """
         if len(self.addresses) - len(self.members.newest.members) >= GUESTS_MAX:
             return Refusal("too many connected nodes that are not known members", is_stranger=False)
         self.addresses[hello.node] = hello.raft
@@ -318,7 +325,7 @@ class Peers:
         return None
 
     def refuse(self, peer: str, reason: str) -> None:
-        """Record that the node dialled is not `peer`, which may be at another address."""
+        """Record that dialling `peer` reached another node, so that the next address is tried."""
         self._refusals[peer] += 1
         self._note(peer, reason)
 
@@ -343,7 +350,10 @@ class Peers:
             logger.warning("another node refuses this one", extra=reason)
 
     def replaced(self, peer: str, succession: Succession) -> None:
-        """Fence this node if `succession` ends its cluster; peers learn of it when they redial."""
+        """Fence this node if `succession` replaces its cluster, and drop inbound connections.
+
+        Peers learn of the fence when they redial.
+        """
         if apply_succession(self.members, peer, succession):
             for link in self.inbound.values():
                 link.transport.abort()

@@ -62,14 +62,14 @@ MAGIC: Final = int.from_bytes(b"CL", "little")
 VERSION: Final = 1
 
 _MANY: Final = 4
-"""Decoding a whole batch is cheaper once more than one record in this many is needed."""
+"""Decode the whole batch if more than 1/_MANY of its records are needed: that is cheaper."""
 
 _CRC = struct.Struct("<I")
 _REST = struct.Struct("<HBBIIIQqqQQQIQ16s")
 _HEADER = struct.Struct("<IHBBIIIQqqI4xQQIQ16s")
 _NUMBER = struct.Struct("<48xI")
 EXTENT: Final = struct.Struct("<8xI4xIQ")
-"""A header's size, span and base offset, for passing over a batch without checking it."""
+"""A header's size, span and base offset, for skipping a batch without validating it."""
 assert _HEADER.size == BATCH_HEADER_SIZE == _CRC.size + _REST.size
 
 
@@ -114,7 +114,10 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         return number
 
     def places(self) -> Sequence[PositionRun]:
-        """Return the runs of offsets that were appended together. Raises CorruptBatch."""
+        """Return the offset ranges appended together, each with its global-order position.
+
+        Raises CorruptBatch.
+        """
         if self.codec & CODEC_POSITIONS:
             return decode_positions(self.body, self.base_offset, self.span)
         return ((self.base_offset + self.span, self.index, _NUMBER.unpack_from(self.data)[0]),)
@@ -332,7 +335,7 @@ def parse_batch(buffer: Buffer, position: int = 0) -> Batch:
 
 
 def without_rest(batches: list[Batch]) -> list[Batch]:
-    """Return batches of one read, as copies if their views would pin a much larger buffer."""
+    """Return `batches`, copied if their views would keep a much larger read buffer in memory."""
     views = [batch.data for batch in batches if isinstance(batch.data, memoryview)]
     if not views or memoryview(views[0].obj).nbytes <= 1.25 * sum(map(len, views)):
         return batches

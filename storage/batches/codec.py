@@ -23,7 +23,10 @@ CODEC_ZSTD: Final = 1
 CODEC_LZ4: Final = 2
 CODEC_KAFKA: Final = 8
 CODEC_REFERENCE: Final = 9
-"""A body that says where the records are, and does not unpack (`segment_reference.py`)."""
+"""The codec of a segment reference, whose body points to records in a staging stream.
+
+Such a body cannot be decompressed; see `segment_reference.py`.
+"""
 CODECS: Final = MappingProxyType({"none": CODEC_NONE, "zstd": CODEC_ZSTD, "lz4": CODEC_LZ4})
 """The codecs of native bodies, by the names that settings use."""
 
@@ -31,7 +34,7 @@ ZSTD_LEVEL: Final = 3
 ZSTD_WINDOW_LOG_MAX: Final = 23
 _TINY_BYTES: Final = 64
 _GAIN: Final = 16
-"""Compression is kept only if it saves one part in this many: less is not worth decompressing."""
+"""A body is stored compressed only if that saves at least 1/_GAIN of its size."""
 
 
 def codec_name(codec: int) -> str:

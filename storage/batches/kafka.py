@@ -64,13 +64,19 @@ _TRANSACTIONAL: Final = 0b10000
 _CONTROL: Final = 0b100000
 _RECORD_BYTES_MIN: Final = 7
 _GROWTH_MAX: Final = 16
-"""Upper bound of a native body's size over that of the same records in Kafka's format. Header names
-that are not UTF-8 grow most: ninefold."""
+"""Upper bound on the factor by which records grow from Kafka's format to the native one.
+
+Header names that are not UTF-8 grow most: ninefold.
+"""
 _DELTA_BYTES_MAX: Final = 5
-"""Bytes that a native row grows by once compaction has left a hole in its batch."""
+"""The most bytes that an offset delta adds to a native row in a batch with offset gaps."""
 _HEADERS_AT_A_TIME: Final = 4096
 _HEADER_BYTES_MIN: Final = 5
-"""Native size of a header: its name is repeated or, with _SHORT_NAMES exceptions, has 3 bytes."""
+"""The minimum size in bytes of a record header in the native format.
+
+A header's name is either a duplicate or, except for at most _SHORT_NAMES names, at least 3 bytes
+long.
+"""
 _SHORT_NAMES: Final = 20_000
 _TIMESTAMPS: Final = 2**63
 _WINDOW_LOG_MAX: Final = 27
@@ -240,7 +246,7 @@ def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
 
 
 def is_small(batch: KafkaBatch, bytes_max: int) -> bool:
-    """Return whether the records take at most `bytes_max` decompressed; none of them is decoded."""
+    """Return whether the decompressed records fit in `bytes_max`, without decoding them."""
     if not batch.compression:
         return len(batch.data) <= bytes_max
     try:

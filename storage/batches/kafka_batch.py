@@ -1,4 +1,4 @@
-"""Batches as Kafka's clients read them.
+"""Conversion of stored batches to Kafka's wire format.
 
 A batch from a Kafka client is returned as received, except for its offset and leader epoch. Any
 other is built from its records, at 1 to 3 µs each. Compaction leaves holes between offsets and
@@ -38,7 +38,7 @@ def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, 
 def kafka_slice(
     batch: Batch, leader_epoch: int, start: int, bytes_max: float, unpacked: Buffer | None = None
 ) -> tuple[tuple[Buffer, Buffer], int]:
-    """Return `kafka_parts` for the records from offset `start` on, and their end offset.
+    """Return the records from offset `start` on as a Kafka batch in two parts, and its end offset.
 
     They take at most `bytes_max`, unless that is too little for one record. A batch from a Kafka
     client is always whole. `unpacked` is the decompressed body, if the caller has it.

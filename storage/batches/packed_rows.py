@@ -29,7 +29,7 @@ _sparse_row_decoder = msgspec.msgpack.Decoder(SparseRow)
 _second_decoder = msgspec.msgpack.Decoder(_Second)
 _ARRAY_16, _ARRAY_32 = 0xDC, 0xDD
 _HEAD_BYTES = {_ARRAY_16: 3, _ARRAY_32: 5}
-"""The size of a msgpack array's head by its first byte; 1 for all others."""
+"""The size of a msgpack array header, keyed by its first byte; 1 for bytes not listed."""
 _TWO_HEADS = struct.Struct(">BIBI")
 
 
@@ -47,7 +47,7 @@ def one_row(body: Buffer, number: int, count: int) -> Row:
 
 
 class PackedRows:
-    """The rows of a batch that covers `span` offsets, numbered from 0."""
+    """The undecoded rows of one batch, accessed by row number from 0 and decoded on demand."""
 
     def __init__(self, body: Buffer, *, count: int, span: int) -> None:
         """Locate the rows. Raises CorruptBatch unless `body` is one array of `count` items."""

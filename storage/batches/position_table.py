@@ -23,7 +23,7 @@ CODEC_POSITIONS: Final = 16
 _SIZE_BYTES: Final = 4
 
 PositionRun: TypeAlias = tuple[int, int, int]
-"""The offset before which a run of records ends, their Raft index, and their batch's number."""
+"""A range of records appended together: (end offset, Raft index, batch number in the entry)."""
 
 _decoder = msgspec.msgpack.Decoder(list[int])
 

@@ -1,4 +1,4 @@
-"""A segment reference: a batch that stands for one segment of a staging stream.
+"""A segment reference: a placeholder batch that points to one segment of a staging stream.
 
 It has no records, a `span` of as many offsets as that segment has, and codec 9. Its body is two
 little-endian u64: the staging stream's id, and the segment's base offset there. A reference is
@@ -33,7 +33,7 @@ def source_of(reference: Batch) -> tuple[int, int]:
 
 
 def rebased_to(reference: Batch, batch: Batch, chain: bytes) -> Batch:
-    """Return a staged batch as if the reference's entry had appended it."""
+    """Return a staged batch with the offsets, timestamp, term and Raft index of `reference`."""
     return build_batch(
         batch.body,
         count=batch.count,

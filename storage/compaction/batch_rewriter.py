@@ -49,21 +49,25 @@ class BatchRewriter:
         self.chain = chain
         """The digest of the last batch yielded, which the next one carries."""
         self._base_offset = self._end_offset = base_offset
-        """The range of offsets that were taken in, but that no yielded batch covers yet."""
+        """The offset range of the output batch under construction."""
         self._rows: list[tuple[int, int, Row]] = []
-        """The kept records of that range: offset, timestamp of the old batch, row."""
+        """The kept records of the batch under construction: (offset, old batch's timestamp, row).
+        """
         self._size = 0
         self._last: Batch | None = None
-        """The newest input batch that reaches into that range."""
+        """The last input batch that overlaps the batch under construction."""
         self._timestamp = 0
         self._keeps_positions = keeps_positions
         self._runs: list[PositionRun] = []
-        """The global-order positions of the kept records of that range."""
+        """The global-order positions of the records in the batch under construction."""
         self._position = 0, 0
-        """Raft index and number at the end of that range."""
+        """The (Raft index, batch number) at the end of the batch under construction."""
 
     def add(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
-        """Take the next batch; `bitmap` has a byte for each of its records."""
+        """Consume an input batch and yield the output batches that it completes.
+
+        `bitmap` has one byte for each of the input's records: 1 to keep it.
+        """
         assert batch.base_offset == self._end_offset
         assert len(bitmap) == batch.count
         if batch.codec == CODEC_KAFKA and 1 in bitmap:
@@ -102,7 +106,7 @@ class BatchRewriter:
         self._last = None
 
     def finish(self) -> Iterator[Batch]:
-        """Yield the last batch, if any offsets are still uncovered."""
+        """Yield the final output batch, unless the output already covers all input offsets."""
         yield from self._close(self._end_offset)
 
     def _take(
@@ -132,7 +136,7 @@ class BatchRewriter:
         self._last, self._position = batch, position
 
     def _reach(self, end_offset: int) -> None:
-        """Assign the current position to the offsets below `end_offset` that no run covers."""
+        """Extend the position table to `end_offset`, using the current global-order position."""
         runs = self._runs
         if runs and runs[-1][1:] == self._position:
             runs.pop()

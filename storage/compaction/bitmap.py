@@ -1,4 +1,4 @@
-"""The bitmap of kept records of a run of segments: a byte per record in log order, 1 to keep it."""
+"""The compaction bitmap: one byte per record of consecutive segments, 1 if the record is kept."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ..errors import StorageError
 from ..filesystem import Buffer
 
 BITMAP_RECORDS_MAX = 4_000_000
-"""The most records in one run; such a bitmap compresses to less than 700 KB."""
+"""The most records that one merge may read; their bitmap compresses to less than 700 KB."""
 
 
 class BitmapReader:
@@ -30,7 +30,7 @@ class BitmapReader:
 
 
 class WrongBitmap(StorageError):
-    """A bitmap was made for other batches."""
+    """A compaction bitmap does not match the batches that it is applied to."""
 
 
 def pack_bitmap(bitmap: Buffer) -> bytes:
@@ -38,7 +38,7 @@ def pack_bitmap(bitmap: Buffer) -> bytes:
 
 
 def unpack_bitmap(packed: bytes) -> bytes:
-    """Undo `pack_bitmap`; raises ValueError for anything else."""
+    """Decompress a bitmap packed by `pack_bitmap`. Raises ValueError for invalid input."""
     decompressor = zlib.decompressobj()
     try:
         bitmap = decompressor.decompress(packed, BITMAP_RECORDS_MAX + 1)

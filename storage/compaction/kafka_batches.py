@@ -1,4 +1,4 @@
-"""Kafka batches without the records that compaction removes.
+"""Removal of compacted records from batches stored in Kafka's format.
 
 Kept records stay byte for byte, as in Kafka: native rows cannot hold a header that is not text or
 that repeats. A compressed batch is compressed again.

@@ -33,7 +33,7 @@ class Run(NamedTuple):
     base_offset: int
     end_offset: int
     generation: int
-    """The generation of the segment that replaces them."""
+    """The generation of the compacted segment that replaces these segments."""
 
     @classmethod
     def of(cls, segments: list[SealedSegment]) -> Run:
@@ -45,14 +45,14 @@ class Made(NamedTuple):
     """The result of a merge: the new segment."""
 
     size: int
-    """The size of the new store, in bytes."""
+    """The size of the new segment's data file, in bytes."""
     records: int
     digest: bytes
     bridge: bytes
 
 
 class Merge:
-    """The merge of one run into a new segment. Only one may be in progress per log."""
+    """The merge of consecutive sealed segments into a new one; at most one at a time per log."""
 
     def __init__(self, log: Log, run: Run, *, keeps_positions: bool = False) -> None:
         """Create the new segment's temporary files. Raises OSError."""
@@ -97,7 +97,7 @@ class Merge:
         return sum(batch.size for batch in batches)
 
     def _bridge(self) -> bytes:
-        """Return the `chain` of the batch after the run, for when the cursor does not know it."""
+        """Return the chain digest that the first batch after the merged segments must carry."""
         if self.run.end_offset == self._log.log_end_offset:
             return self._log.last_digest
         return self._log.read(self.run.end_offset, 0, below_start=True)[0].chain
@@ -108,12 +108,15 @@ class Merge:
         return self._rewriter.first_offset if self._rewriter is not None else None
 
     def abandon(self) -> None:
-        """Remove the temporary files; the run stays as it is."""
+        """Remove the temporary files, leaving the input segments unchanged."""
         self._writer.abandon()
 
 
 def swap(log: Log, run: Run, made: Made, *, materializes: bool = False) -> None:
-    """Replace the run by its new segment; `materializes` is `Log.swap`'s `settles`."""
+    """Replace the segments of `run` with the merged segment `made`.
+
+    Set `materializes` if the new segment replaces a segment reference; see `Log.swap`.
+    """
     seam = Compacted(run.base_offset, run.generation, made.digest, made.bridge)
     new = SealedSegment(run.base_offset, run.end_offset, made.size, run.generation, seam)
     log.swap(new, settles=materializes)

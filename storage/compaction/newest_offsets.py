@@ -18,7 +18,7 @@ class NewestOffsets:
 
     def __init__(self, start_offset: int, keys_max: int) -> None:
         self.stopped_at: int | None = None
-        """The offset of the first record whose key exceeded `keys_max`; the scan ended there."""
+        """The offset at which the scan stopped because it found over `keys_max` keys, or None."""
         self._start_offset = start_offset
         self._keys_max = keys_max
         self._offsets: dict[bytes, int] = {}
@@ -27,7 +27,7 @@ class NewestOffsets:
         return len(self._offsets)
 
     def add(self, batch: Batch) -> bool:
-        """Note the keys of a batch; return False once there are more than `keys_max`."""
+        """Record the offset of each key in `batch`; return False once `keys_max` is exceeded."""
         if self.stopped_at is not None:
             return False
         known, keys_max, start_offset = self._offsets, self._keys_max, self._start_offset

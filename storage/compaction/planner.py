@@ -145,7 +145,7 @@ class Planner:
         return False
 
     def _add(self, evaluated: EvaluatedSegment) -> PlannedMerge | None:
-        """Add a segment to the open run; if it does not belong there, close and return that run."""
+        """Add a segment to the pending merge; return the previous merge if the segment ends it."""
         # A segment that loses nothing and is over half full is not worth rewriting.
         is_fine = not evaluated.loses and evaluated.size_bytes > self._segment_bytes_max // 2
         planned = None
@@ -167,7 +167,7 @@ class Planner:
         )
 
     def _close(self) -> PlannedMerge | None:
-        """End the open run, and return it if merging it is worth the writes."""
+        """End the pending merge, and return it unless it gains too little to be worthwhile."""
         together, self._open = self._open, []
         sizes = [each.size_bytes for each in together]
         # Without this bound a large segment would be rewritten for each small one after it.

@@ -25,21 +25,24 @@ T = TypeVar("T")
 
 STEP_BYTES: Final = 256 * 1024
 BYTES_MIN: Final = 2 * 1024 * 1024
-"""The size while the disk is far from full, without the room for a checkpoint."""
+"""The ballast's size while the disk is far from full, excluding space for a checkpoint."""
 BYTES_MAX: Final = 16 * 1024 * 1024
 RESERVE_SHARE: Final = 16
-"""Divisor of the disk's reserve that gives the full size."""
+"""The ballast's full size is the disk reserve divided by this number, up to BYTES_MAX."""
 NEAR_BYTES: Final = 2 * 1024 * 1024 * 1024
-"""Free space above the reserve below which the ballast grows to its full size."""
+"""The ballast grows to full size once free space is within this many bytes of the reserve."""
 
 
 class BallastFiles(FileSystemWrapper):
-    """The real disk of one data folder, with its ballast. Thread-safe."""
+    """A `FileSystem` that shrinks a data folder's ballast file when the disk is full.
+
+    Thread-safe.
+    """
 
     def __init__(self, folder: str) -> None:
         super().__init__(OS_FILES)
         self.left_bytes: int | None = None
-        """The ballast's size after a write last found the disk full; the reader resets it."""
+        """The ballast's size after the last disk-full error; None once the owner has reset it."""
         self._folder = folder
         self._path = f"{folder}/{BALLAST_NAME}"
         self._lock = threading.Lock()
@@ -54,7 +57,9 @@ class BallastFiles(FileSystemWrapper):
         self._with_name(partial(self._files.rename, source, target))
 
     def refill(self, reserve_bytes: int, deferred_bytes: int) -> int:
-        """Grow the ballast, as far as that leaves as much space free; return its size.
+        """Grow the ballast towards its target size, and return its actual size.
+
+        Growth stops where it would leave less free space than the target size.
 
         It also holds room for `deferred_bytes`, which the next checkpoint has to write before it
         can free anything. The folder must be locked.
@@ -86,7 +91,10 @@ class BallastFiles(FileSystemWrapper):
             os.truncate(self._path, left)
 
     def _with_name(self, call: Callable[[], T]) -> T:
-        """Run a call that creates a name. One retry is enough, unless the disk is out of inodes."""
+        """Run a call that creates a directory entry; on a full disk, shrink the ballast and retry.
+
+        One retry is enough, unless the disk is out of inodes.
+        """
         try:
             return call()
         except OSError as error:
@@ -95,7 +103,7 @@ class BallastFiles(FileSystemWrapper):
 
 
 class _BallastFile:
-    """A `File` whose writes take room from the ballast."""
+    """A `File` that shrinks the ballast and retries when a write finds the disk full."""
 
     def __init__(self, files: BallastFiles, file: File) -> None:
         self._files = files
@@ -112,7 +120,7 @@ class _BallastFile:
 
 
 def _allocate(path: str, size: int, added: int) -> None:
-    """Add allocated bytes to a file of `size` bytes; without writing them, where that works."""
+    """Extend a file of `size` bytes by `added` allocated bytes, with fallocate if available."""
     with open(path, "r+b") as file:
         if sys.platform == "darwin":
             file.seek(size)

@@ -77,7 +77,7 @@ def load(files: FileSystem, folder: str) -> list[bytes] | None:
 
 
 def remove_unfinished(files: FileSystem, folder: str) -> None:
-    """Remove what a crash or an error in `save` has left."""
+    """Remove the temporary file left by an interrupted or failed `save`, if any."""
     path = path_in(folder) + TEMPORARY_SUFFIX
     if files.exists(path):
         files.remove(path)

@@ -49,7 +49,7 @@ _DATA_FOLDERS = ("wal", "streams")
 _DATA_NAMES = ("checkpoint", "checkpoint.fetching", "checkpoint.fetched", *_DATA_FOLDERS)
 ASIDE_SUFFIX = ".damaged"
 _HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, BALLAST_NAME, "lost+found"})
-"""Names allowed in an unclaimed folder; the root of every ext4 disk has `lost+found`."""
+"""Names allowed in a folder that is not initialized yet; ext4 has `lost+found` in its root."""
 
 
 class DataFolder:
@@ -70,7 +70,7 @@ class DataFolder:
 
     @classmethod
     def open(cls, path: str, node_id: str, files: FileSystem = OS_FILES) -> DataFolder:
-        """Lock the folder `path` for node `node_id`; a new or empty one is claimed permanently.
+        """Lock the folder `path` for node `node_id`; an empty one is permanently assigned to it.
 
         Raises FolderLocked if it is in use, WrongFormat if it is another version's, another node's
         or not a data folder, Damaged if its owner cannot be read, OSError.

@@ -24,13 +24,13 @@ _Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class Succession(msgspec.Struct, frozen=True):
-    """The replacement of a cluster by a new one that was created from one node's data."""
+    """A record that a cluster was replaced by a new one, created from one node's data."""
 
     old_cluster_id: _Name
     new_cluster_id: _Name
     node: _Name
     disk_id: _Name
-    """Id of that node's data folder."""
+    """The disk id of the data folder from which the new cluster was created."""
     last_index: Number
     """Raft index of the last entry that both clusters have."""
     last_term: Number
@@ -51,7 +51,8 @@ class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     is_repairing: bool = False
     """True from when damaged data is set aside until the folder is complete again."""
     is_incomplete: bool = False
-    """True if the data being set aside was itself fetched only in part: it is removed instead."""
+    """True if the damaged data is a partial copy from an earlier repair: it is deleted, not kept.
+    """
     format: int = FORMAT
     fence: Succession | msgspec.UnsetType = msgspec.UNSET
     """The record that this node's cluster was replaced, once the node has learned of it."""

@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 OPAQUE: Final = object()
-"""An item that was skipped, or that has no value for an index."""
+"""The sentinel for a document item that was skipped or cannot be indexed."""
 
 _BOM: Final = b"\xef\xbb\xbf"
 _STRING: Final = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
@@ -34,7 +34,10 @@ _plain_run = re.compile(
     rb'((?:%s"[^"\\]*+"%s,){1,4096})' % (_SPACE, _SPACE)
     + rb"|(?:%s-?(?:0|[1-9][0-9]{0,17})(?:\.[0-9]{1,20})?%s,){1,4096}" % (_SPACE, _SPACE)
 ).match
-"""Elements, each with its comma, that are decoded together: unescaped strings, or short numbers."""
+"""Matches consecutive array elements that can be decoded in bulk.
+
+These are strings without escapes or short numbers, each followed by a comma.
+"""
 _ESCAPES: Final = re.compile(rb'(?:\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})++')
 _WORDS: Final = {
     b"null": None,
@@ -45,11 +48,11 @@ _WORDS: Final = {
     b"-Infinity": float("-inf"),
 }
 _INT_DIGITS_MAX: Final = 640
-"""Digits up to which `int` parses a text however Python is configured; `Decimal` has no limit."""
+"""The most digits that `int` parses under any Python configuration; `Decimal` has no limit."""
 
 
 def scan(data: bytes, parts: Sequence[str]) -> Any:
-    """Return a document, with at least what the parts of a JSON pointer can reach in it.
+    """Decode `data` partially: at least the members that the JSON pointer `parts` can reach.
 
     Raises ValueError unless all of `data` is one JSON text or one msgpack object.
     """
@@ -58,7 +61,7 @@ def scan(data: bytes, parts: Sequence[str]) -> Any:
 
 
 def spelled_elements(data: bytes) -> list[bytes]:
-    """Return a JSON array's strings, and its other scalars as they are spelled.
+    """Return a JSON array's scalars as bytes: strings unescaped, others as their source text.
 
     Raises ValueError.
     """
@@ -195,7 +198,8 @@ _FORMATS: Final[dict[int, tuple[int, int, int]]] = {
     **{0xDC + n: (_ARRAY, 2 << n, 0) for n in range(2)},
     **{0xDE + n: (_MAP, 2 << n, 0) for n in range(2)},
 }
-"""Kind, width of the length field, and a length to add to that, by an item's first byte."""
+"""Msgpack formats by first byte: (kind, width of the length field, constant added to the length).
+"""
 
 
 class _Msgpack(_Scanner):

@@ -1,4 +1,4 @@
-"""The offsets that match a query, found from index entries alone.
+"""Leapfrog join: finds the offsets that match a query from index entries alone.
 
 A query is *items* joined by OR; an item is *terms* joined by AND; a term is one secondary index and
 values joined by OR. The entries of one value are in order of offset, so an item's terms alternate:
@@ -6,7 +6,7 @@ each seeks the furthest offset that another has reached, until all are at the sa
 of seeks depends on the rarest term, however common the others are (Veldhuizen, "Leapfrog Triejoin",
 ICDT 2014).
 
-A *place* is an offset, negated in a search downward: so places always ascend.
+A *rank* is an offset, negated in a reverse search so that ranks always ascend.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 
 class Run(NamedTuple):
-    """Entries that are not in the tree yet, of the records from the previous run's end on."""
+    """A chunk of index entries still in memory, for the records after the previous chunk's end."""
 
     end: int
     """Offset after the last record covered."""
     entries: Sequence[bytes]
-    """Sorted."""
+    """The index entries, sorted."""
 
 
 class TreeView(NamedTuple):
@@ -47,14 +47,14 @@ class TreeView(NamedTuple):
 
 
 Items: TypeAlias = Sequence[Sequence[tuple[TreeView, Sequence[bytes]]]]
-"""A query: for each term of each item, its index and its encoded values. No item is empty."""
+"""A query as an OR of ANDs of (index, encoded values) terms. No AND group is empty."""
 
 
 class Matched(NamedTuple):
     """The result of one look-up."""
 
     offsets: list[int]
-    """The matches, in the order asked for."""
+    """The matching offsets, in search order."""
     rest: range
     """The offsets that were not searched."""
 
@@ -68,7 +68,7 @@ def find_matches(
     is_reverse: bool = False,
     waits: bool = True,
 ) -> Matched:
-    """Return the first matches among `offsets`, which all indexes have to cover.
+    """Return the first matches among `offsets`, a range that every queried index must cover.
 
     Stops after `count_max` matches, or soon after `seeks_max` seeks. Blocks, unless all of
     `offsets` lies above the trees. Raises BadIndex; unless it `waits`, also if a tree is in use.
@@ -88,7 +88,10 @@ def find_matches(
 
 
 class _Search:
-    """One look-up's range of places, and its cursors: one for each tree that it needs."""
+    """The state of one look-up: its range of ranks, and a cursor for each tree that it reads.
+
+    A rank is an offset, negated in a reverse search so that ranks always ascend.
+    """
 
     def __init__(self, stack: ExitStack, offsets: range, is_reverse: bool, waits: bool) -> None:
         self.first = 1 - offsets.stop if is_reverse else offsets.start
@@ -101,7 +104,7 @@ class _Search:
         self._cursors: dict[ValueIndex, lmdb.Cursor] = {}
 
     def seek(self, view: TreeView, value: bytes, first: int) -> int:
-        """Return the first place of a value's entries from `first` on, else the end."""
+        """Return the lowest rank at or above `first` that has `value`, or `self.end` if none."""
         self.seeks += 1
         if not self._is_reverse and first < view.through:
             # The usual case, in a third of the time that the generators of `ranks` take.
@@ -114,7 +117,10 @@ class _Search:
         return next(self.ranks(view, value, first), self.end)
 
     def ranks(self, view: TreeView, value: bytes, first: int) -> Iterator[int]:
-        """Yield the places of a value's entries from `first` on, until the next call."""
+        """Yield the ranks at or above `first` that have `value`, ascending.
+
+        The iterator shares the tree's cursor, so the next call invalidates it.
+        """
         start, end = self._offsets.start, self._offsets.stop
         start, end = (start, 1 - first) if self._is_reverse else (first, end)
         parts = (
@@ -156,16 +162,16 @@ class _Search:
 
 
 class _Term:
-    """A term's position among its entries; it only moves forward."""
+    """A forward-only cursor over the index entries that match one query term."""
 
     def __init__(self, search: _Search, view: TreeView, values: Sequence[bytes]) -> None:
         self._search = search
         self._view = view
         self._heap = [(search.first - 1, value) for value in sorted(values)]
-        """The current place of each value."""
+        """A min-heap of (current rank, value), with one item for each of the term's values."""
 
     def seek(self, first: int) -> int:
-        """Return the first place from `first` on that has one of the values, else the end."""
+        """Return the lowest rank at or above `first` that matches the term, or the search's end."""
         heap, search = self._heap, self._search
         while heap[0][0] < first:
             value = heap[0][1]
@@ -176,13 +182,13 @@ class _Term:
 def _leapfrog(
     search: _Search, items: Sequence[Sequence[_Term]], count_max: int, seeks_max: int
 ) -> tuple[list[int], int]:
-    """Return the first matching places, and the place below which there are no others."""
+    """Return the first matching ranks, and the rank below which the search is complete."""
     found: list[int] = []
     heap = [(search.first, number) for number in range(len(items))]
-    """For each item, the place below which it matches nothing more."""
+    """A min-heap of (lowest rank that may still match, number of the AND group)."""
     reach = search.first
     while (reach := max(reach, heap[0][0])) < search.end:
-        # Never stop before the first place is decided: every call must make progress.
+        # Never stop before the first rank is decided: every call must make progress.
         if len(found) == count_max or (search.seeks >= seeks_max and reach > search.first):
             return found, reach
         number, furthest = heap[0][1], reach

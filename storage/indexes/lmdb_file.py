@@ -15,7 +15,10 @@ _PAGE_BYTES: Final = min(mmap.PAGESIZE, 32768)
 
 
 def why_torn(path: str) -> str | None:
-    """Return why mapping the file would crash the process, if it would: LMDB trusts its files."""
+    """Return why the LMDB file is unsafe to map, or None.
+
+    LMDB trusts its files, so mapping a truncated or foreign one would crash the process.
+    """
     size = os.path.getsize(path)
     with open(path, "rb") as file:
         head = file.read(2 * _PAGE_BYTES)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 class Suspendable(Protocol):
     def suspend(self, *, may_sync: bool) -> bool:
-        """Close the files until their next use, without waiting; False if that is not possible."""
+        """Close the files until their next use; return False if that cannot be done right now."""
         ...
 
 
@@ -25,7 +25,7 @@ class OpenTrees:
         self._lock = threading.Lock()
 
     def use(self, tree: Suspendable) -> None:
-        """Note that the caller holds `tree`, and that it is open."""
+        """Mark the open `tree` as most recently used. The caller must hold one of its locks."""
         with self._lock:
             self._trees[tree] = None
             self._trees.move_to_end(tree)

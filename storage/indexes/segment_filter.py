@@ -1,4 +1,4 @@
-"""A Bloom filter of one sealed segment: which values its records certainly do not have.
+"""A Bloom filter of one sealed segment's indexed values, which lets a search skip the segment.
 
     head    magic "CUTEBLM2" │ crc u32, of everything after it │ base_offset u64 │ end_offset u64 │
             length u16, identity (names the index)                           little-endian
@@ -29,11 +29,12 @@ if TYPE_CHECKING:
 FALSE_POSITIVES: Final = 0.005
 FILE_BYTES_MAX: Final = 64 << 20
 CAPACITY_MAX: Final = 32_000_000
-"""Values that all layers together have room for, in under FILE_BYTES_MAX; more of them only raise
-the rate of false positives.
+"""The total capacity of a filter's layers, in values, chosen to stay under FILE_BYTES_MAX.
+
+Further values only raise the false positive rate.
 """
 _LATER_FALSE_POSITIVES: Final = 0.001
-"""Rate of each layer after the first: the layers' rates add up."""
+"""The false positive rate of each layer after the first; the layers' rates add up."""
 _GROWTH: Final = 4
 _MAGIC: Final = b"CUTEBLM2"
 _CRC = _LENGTH = struct.Struct("<I")
@@ -47,7 +48,7 @@ class SegmentFilter:
     def __init__(
         self, base_offset: int, end_offset: int, records: int, layers: Iterable[Bloom] = ()
     ) -> None:
-        """Make an empty filter for this many `records`, or one of saved `layers`."""
+        """Create an empty filter sized for `records` records, or restore one from `layers`."""
         self.base_offset = base_offset
         self.end_offset = end_offset
         self._layers = list(layers)
@@ -78,11 +79,11 @@ class SegmentFilter:
         self._capacity, self._room = self._capacity + capacity, capacity
 
     def __contains__(self, value: bytes) -> bool:
-        """Return whether a record may have the value; False is certain."""
+        """Return whether a record may have the value; there are no false negatives."""
         return any(value in layer for layer in self._layers)
 
     def save(self, path: str, identity: bytes) -> None:
-        """Replace the file, unsynced: a crash leaves the old one, the new one, or a bad one."""
+        """Write the filter to `path` without syncing; a crash may leave the file corrupt."""
         head = _HEAD.pack(self.base_offset, self.end_offset, len(identity))
         layers = (layer.save_bytes() for layer in self._layers)
         rest = b"".join([head, identity, *(_LENGTH.pack(len(each)) + each for each in layers)])

@@ -29,7 +29,7 @@ class TreeSum(NamedTuple):
 
     entries: int = 0
     digest: int = 0
-    """Sum of their XXH3-64, modulo 2**64."""
+    """The sum of the entries' XXH3-64 hashes, modulo 2**64."""
 
     @classmethod
     def of(cls, entries: Iterable[bytes]) -> Self:
@@ -41,10 +41,10 @@ class TreeSum(NamedTuple):
 
 
 class TreeCheck:
-    """One walk over all entries, in steps; between steps entries may be added, but not removed."""
+    """An incremental check of all entries; between steps, entries may be added but not removed."""
 
     def __init__(self, through: int, wanted: TreeSum) -> None:
-        """Begin a walk; `wanted` is the sum of the entries of records below `through`."""
+        """Begin a check; `wanted` is the expected checksum of the entries below `through`."""
         self.fault: str | None = None
         """The reason why the tree is damaged, once one is found."""
         self._through = through

@@ -21,7 +21,7 @@ OFFSET_SIZE: Final = 8
 
 
 class Hit(NamedTuple):
-    """One entry: the record at `offset` has the value, or had it."""
+    """An index entry: the record at `offset` has `value`, unless it was removed since."""
 
     value: bytes
     """The value as the tree encodes it."""
@@ -48,7 +48,7 @@ def find_entries(
     through: int,
     is_reverse: bool,
 ) -> Found:
-    """Return the entries in `[start, end)` as `ValueIndex.find` says."""
+    """Return the entries with keys in `[start, end)`; see `ValueIndex.find` for the limits."""
     hits: list[Hit] = []
     last: Hit | None = None
     for number, key in enumerate(keys_between(cursor, start, end, is_reverse)):

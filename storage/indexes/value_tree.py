@@ -49,14 +49,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SLICE_ENTRIES: Final = 1000
-"""The number of entries put at a time while holding the GIL: about a millisecond's work."""
+"""The number of entries inserted before the GIL is released: about a millisecond's work."""
 _VERSION: Final = 3
-"""The format, and the values that `values.py` extracts: a tree of another version is rebuilt."""
+"""The version of the tree format and of value extraction; a tree of another version is rebuilt."""
 _MAP_BYTES_MIN: Final = 1 << 26
 _MARK: Final = "backfilling"
 
 Witness: TypeAlias = tuple[int, int]
-"""The Raft term and Raft index of the batch that holds the newest record covered."""
+"""The Raft term and index of the batch that holds the newest indexed record."""
 
 
 class BadIndex(StorageError):
@@ -71,7 +71,7 @@ class Origin(NamedTuple):
     """The state of the stream before the tree's first record was read."""
 
     removed: int = 0
-    """Number of records that compaction or the removal of segments had taken."""
+    """The number of records that compaction or segment deletion had removed."""
     log_start_offset: int = 0
     log_time: int = 0
 
@@ -116,7 +116,7 @@ class ValueIndex:
         self._durable = durable
         self._env: lmdb.Environment
         self._snapshot: _Snapshot | None = None
-        """The last commit, for readers; None while the tree is closed."""
+        """A read transaction on the last commit; None while the tree is closed or suspended."""
         self._reading = threading.Lock()
         """Lock held to use or replace `_snapshot`, or to replace the map."""
         self._writing = threading.Lock()
@@ -268,7 +268,7 @@ class ValueIndex:
 
     @contextmanager
     def _without_readers(self) -> Iterator[None]:
-        """Keep readers out during the block; then they see the last commit. Raises BadIndex."""
+        """Block readers during the `with` block, then renew their snapshot. Raises BadIndex."""
         with self._reading, _translating_errors():
             self._end_snapshot()
             yield
@@ -317,7 +317,7 @@ class ValueIndex:
         witness: Witness | None,
         passed: TreeSum | None = None,
     ) -> None:
-        """Put sorted `entries` and set `through`, atomically. Raises BadIndex, NoRoom.
+        """Insert sorted `entries` and set `through`, atomically. Raises BadIndex, NoRoom.
 
         Entries at or above `through` stay invisible until it passes them. `passed` is the sum of
         the entries that it passes with this call, by default of `entries`.
@@ -354,7 +354,7 @@ class ValueIndex:
             transaction.put(META_KEY, meta)
 
     def end_backfill(self) -> None:
-        """Make the tree durable, and every commit from now on. Raises BadIndex, NoRoom."""
+        """Sync the tree and switch to synchronous commits. Raises BadIndex, NoRoom."""
         if not self.is_backfilling:
             return
         with self._held_open(), _translating_errors():
@@ -418,7 +418,7 @@ class ValueIndex:
             self._reading.release()
 
     def replace_with(self, other: ValueIndex) -> None:
-        """Take over the file of `other`, which is closed; a crash leaves either file in place.
+        """Close `other` and replace this tree's file with its file, atomically.
 
         Raises BadIndex, NoRoom, OSError; this tree may be closed then.
         """
@@ -438,7 +438,7 @@ class ValueIndex:
             OS_FILES.sync_folder(self._folder)
 
     def begin_check(self) -> TreeCheck:
-        """Begin a walk over all entries, to be ended before `replace_with`. Raises BadIndex."""
+        """Begin a check of all entries, which must end before `replace_with`. Raises BadIndex."""
         with self._held_open(), _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
         if self.through and packed != self._meta(self.through, self.witness, self._sum):

@@ -45,7 +45,10 @@ from ..batches.record import StoredRecord
 from .documents import scan, spelled_elements
 
 DECODED_BYTES_MAX: Final = 1 << 20
-"""Size above which a document is scanned, not decoded whole: that can take 25 times its size."""
+"""The size above which a document is scanned instead of fully decoded.
+
+Full decoding can take 25 times the document's size in memory.
+"""
 TEXT_BYTES_MAX: Final = 480
 POINTER_PARTS_MAX: Final = 32
 
@@ -53,7 +56,7 @@ NULL, FALSE, TRUE, NUMBER, TEXT = 1, 2, 3, 4, 5
 
 _ARRAY_INDEX = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
 _ODD_LITERAL = re.compile(rb'-?[1-9][0-9]*+|"(?:[^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*+"')
-"""An integer or a string in JSON, however long it is and whatever surrogates it spells."""
+"""Matches any JSON integer or string, including huge integers and lone surrogates."""
 _FLOAT = struct.Struct(">d")
 _BITS = struct.Struct(">Q")
 _OFFSET = _BITS.pack
@@ -64,7 +67,7 @@ _END = b"\0\0"
 _BAD_DOCUMENT = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _EACH = "*"
 _LISTED_MAX = 10_000
-"""Elements of one record beyond which its values are a `_LargeArray`."""
+"""The most values of one record that are returned as a list; more become a `_LargeArray`."""
 _texts_decoder = msgspec.json.Decoder(list[str])
 _array_decoder = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -86,7 +89,7 @@ class Value(NamedTuple):
 
 UNKNOWN: Final = Value(TEXT + 1, 0)
 UNKNOWN_NEEDLE: Final = UNREADABLE.encode()
-"""Bytes found in every unpacked batch that has a placeholder."""
+"""A byte string that occurs in every decompressed batch containing a placeholder record."""
 
 Find: TypeAlias = Callable[[StoredRecord], Collection[Value]]
 
@@ -113,21 +116,25 @@ class _LargeArray(Collection[Value]):
 
 
 class Source(NamedTuple):
-    """The location of a record's indexed values, as functions that extract such values."""
+    """An indexed field (key, header or JSON pointer), with the functions that extract it."""
 
     values: Find
     """A function that returns a record's values: one at most, unless `is_array`."""
     entries: Callable[[Iterable[StoredRecord]], list[bytes]]
     """A function that returns the distinct tree keys (encoded value, offset) of records."""
     needle: Callable[[bytes], bytes] = bytes
-    """A function that returns bytes found in every batch with a given text, unless escaped."""
+    """A function that maps a text value to a byte string for pre-filtering batches.
+
+    Every decompressed batch with that value contains the byte string, unless the value is stored
+    escaped; see `escapes`.
+    """
     is_json: bool = False
     """True if the values have JSON's types; else all are texts."""
     is_array: bool = False
 
     @property
     def escapes(self) -> tuple[bytes, ...]:
-        """Byte strings, one of which occurs in any batch that encodes a text unlike its needle."""
+        """Byte strings showing that a batch may hold escaped text, which `needle` would miss."""
         if self.is_json:
             return (b"\\",)
         return (b"\\", b'"b64"') if self.is_array else ()  # a header list may use base64
@@ -138,7 +145,10 @@ class Source(NamedTuple):
 
 
 def source_of(on: str) -> Source:
-    """Parse `key`, `header:NAME`, `header:NAME[]`, `value:` or `value:/pointer`. ValueError."""
+    """Parse `key`, `header:NAME`, `header:NAME[]`, `value:` or `value:/pointer`.
+
+    Raises ValueError for any other string.
+    """
     kind, colon, rest = on.partition(":")
     if kind == "key" and not colon:
         return Source(_key, _key_entries, needle=_counted)
@@ -182,7 +192,7 @@ def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
 
 
 def _missing(record: StoredRecord) -> Sequence[Value]:
-    """Return the values of a record that has nothing in a source: UNKNOWN for a placeholder."""
+    """Return the values of a record that lacks the indexed field: UNKNOWN if a placeholder."""
     return (UNKNOWN,) if is_placeholder(record) else ()
 
 
@@ -215,9 +225,9 @@ def _header_elements(name: str, record: StoredRecord) -> Collection[Value]:
 
 
 def _elements(header: str) -> list[bytes]:
-    """Return a JSON array's texts, and its other scalars as they are spelled; else `header`.
+    """Return the scalars of a header that is a JSON array, else the whole header, as bytes.
 
-    An array that is not strictly JSON gives both.
+    An array that is not strictly valid JSON gives its scalars and the whole header.
     """
     if "[" not in header:
         return [header.encode()]
@@ -265,7 +275,7 @@ def _inside(parts: list[str], record: StoredRecord) -> Collection[Value]:
 
 
 def _children(item: Any, part: str) -> Sequence[Any]:
-    """Return what one part of a JSON pointer names in a decoded item."""
+    """Return the children of a decoded item that one JSON pointer segment selects."""
     if isinstance(item, dict) and part in item:
         return (item[part],)
     if part == _EACH:
@@ -315,7 +325,7 @@ def text(asked: bytes) -> Value:
 
 
 def parse_literal(asked: bytes) -> Value:
-    """Return the string, finite number, boolean or null that `asked` is in JSON; else its text."""
+    """Parse a search term as a JSON scalar; if it is not one, return it as a text value."""
     try:
         found = value_of(msgspec.json.decode(asked))
     except _BAD_DOCUMENT:
@@ -324,7 +334,7 @@ def parse_literal(asked: bytes) -> Value:
 
 
 def encode(value: Value) -> bytes:
-    """Return the value's bytes in an index."""
+    """Return the order-preserving encoding of `value` that index keys use."""
     rank = value.rank
     if rank == TEXT:
         return _TEXT_TAG + escaped(value.exact) + _END
@@ -334,7 +344,7 @@ def encode(value: Value) -> bytes:
 
 
 def is_cut(value: Value) -> bool:
-    """Return whether a value is so large that others may have the same bytes in an index."""
+    """Return whether a value's index encoding may be truncated, and so shared with other values."""
     if value.rank == NUMBER:
         return math.isinf(_nearest(value.exact))
     # A text is cut one byte earlier if an escaped zero byte follows.
@@ -342,7 +352,7 @@ def is_cut(value: Value) -> bool:
 
 
 def escaped(data: bytes) -> bytes:
-    """Return `data` cut and escaped as in an index, without the terminator."""
+    """Return `data` truncated and with zero bytes escaped for an index key, without terminator."""
     cut = data[:TEXT_BYTES_MAX]
     if 0 not in cut:
         return cut

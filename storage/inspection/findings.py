@@ -13,14 +13,14 @@ class Finding:
 
     path: str
     position: int
-    """The first byte concerned."""
+    """The byte position in the file at which the problem begins."""
     reason: str
     is_damage: bool = True
     """True if known-durable bytes are bad or gone; False for a crash's harmless remains."""
     offset: int | None = None
-    """The offset of the record expected there, in a stream's file."""
+    """The offset of the record expected at `position`, if the file belongs to a stream."""
     index: int | None = None
-    """The Raft index of the entry expected there, in the write-ahead log."""
+    """The Raft index of the entry expected at `position`, if the file belongs to the WAL."""
 
     @classmethod
     def of(cls, error: Damaged | CorruptBatch, path: str, *, index: int | None = None) -> Finding:

@@ -21,7 +21,7 @@ _CHUNK_BYTES = 1024 * 1024
 
 
 class FilePart(NamedTuple):
-    """The first `end - start` bytes of a file, which are a segment's bytes [start, end)."""
+    """A file whose first `end - start` bytes hold the byte range [start, end) of a segment."""
 
     path: str
     start: int
@@ -132,7 +132,7 @@ class IndexCheck:
         self.fault: str | None = None
         """The reason why the index does not fit the batches, once one is found."""
         self.position = 0
-        """The position of that error in the index file."""
+        """The byte position of `fault` in the index file."""
         self._base_offset = base_offset
         self._number = 0
         try:
@@ -154,7 +154,7 @@ class IndexCheck:
         self.position = 8 * self._number
 
     def end(self) -> None:
-        """Report entries that are left over after all batches were shown."""
+        """Set `fault` if index entries remain after all batches were passed to `show`."""
         if self._number < len(self._entries) and self.fault is None:
             self.fault = "an entry points past the end of the segment"
             self.position = 8 * self._number

@@ -19,7 +19,7 @@ from ..filesystem import (
 
 
 class ReadOnlyFile(OsFile):
-    """A file of which the disk may have lost blocks."""
+    """A read-only file that tolerates unreadable disk blocks."""
 
     def read_at(self, position: int, length: int) -> bytes:
         """Read with zeros for the blocks that the disk cannot read, so that a scan can continue."""
@@ -54,7 +54,7 @@ class ReadOnlyFileSystem(OsFileSystem):
         _refuse(path)
 
     def lock(self, path: str) -> Lock:
-        """Take the existing lock file shared, which keeps writers out. Raises FolderLocked."""
+        """Take a shared lock on the existing lock file, excluding writers. Raises FolderLocked."""
         return take_lock(path, os.O_RDONLY, fcntl.LOCK_SH)
 
 

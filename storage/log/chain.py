@@ -13,13 +13,13 @@ from .segment_list import SegmentList
 
 
 class Chain:
-    """The expected `chain` of a log's batches, across segments and seams."""
+    """The hash chain of a log: gives the digest that each batch must carry in its `chain` field."""
 
     def __init__(self, segments: SegmentList) -> None:
         self._segments = segments
 
     def at_segment(self, base_offset: int) -> bytes | None:
-        """Return the `chain` of the first batch of the segment at `base_offset`, if it is known."""
+        """Return the chain digest of the first batch of the segment at `base_offset`, if known."""
         if base_offset == 0:
             return CHAIN_START
         sealed = self._segments.sealed
@@ -30,7 +30,7 @@ class Chain:
         return before.last_digest if before is not None and before.last is not None else None
 
     def after(self, batch: Batch) -> bytes | None:
-        """Return the `chain` of the batch after `batch`; None if it is unknown.
+        """Return the chain digest that the batch after `batch` must carry; None if unknown.
 
         Raises DamagedBatch if `batch` ends a compacted segment and has the wrong digest.
         """
@@ -46,7 +46,7 @@ class Chain:
         return known.seam.bridge
 
     def after_newest(self, segment: Segment) -> bytes:
-        """Return the `chain` of the next batch to be appended; `segment` has the newest one."""
+        """Return the chain digest for the next append; `segment` holds the log's newest batch."""
         # If an empty segment is active, the one before it may have been compacted.
         is_active = segment is self._segments.active
         chain = None if is_active else self.at_segment(segment.next_offset)

@@ -1,4 +1,4 @@
-"""Idle segments: sealed ones that stay open after a read, for one log or all logs of a node.
+"""An LRU cache of open sealed segments, for one log or shared by all logs of a node.
 
 Opening one costs more than a read: two files, and a walk over its end. An open one has its indexes
 in memory. The least recently used is closed first.
@@ -25,14 +25,14 @@ class IdleSegments:
         return len(self._segments)
 
     def get(self, folder: str, base_offset: int) -> Segment | None:
-        """Return the segment if it is open; it counts as used."""
+        """Return the segment if it is open, and mark it as most recently used."""
         segment = self._segments.get((folder, base_offset))
         if segment is not None:
             self._segments.move_to_end((folder, base_offset))
         return segment
 
     def add(self, folder: str, segment: Segment) -> None:
-        """Take over an open segment, all of it synced."""
+        """Take ownership of an open, fully synced segment, evicting the oldest one if necessary."""
         self._segments[folder, segment.base_offset] = segment
         if len(self._segments) > self._open_max:
             _, oldest = self._segments.popitem(last=False)

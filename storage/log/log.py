@@ -166,7 +166,7 @@ class Log:
         return batch
 
     def roll(self, *, begins: bool = False) -> None:
-        """Seal the active segment; the next batch begins a new one, or with `begins` this call.
+        """Seal the active segment; create the next one now if `begins`, else on append.
 
         Without `begins` nothing on disk records the roll: a log reopened before the next batch
         continues in its last segment.
@@ -178,7 +178,7 @@ class Log:
                 self._segments.begin(self.log_end_offset)
 
     def trim(self, before: int, *, keeps_newest: bool = True) -> None:
-        """Move the log start offset up to `before`, at once; a lower `before` changes nothing.
+        """Advance the log start offset to `before`; do nothing if it is already at or above that.
 
         Segments wholly below it leave the log, now or once they are sealed. The newest does so only
         without `keeps_newest`, and then only a checkpoint can open the log. Files stay until
@@ -353,7 +353,7 @@ class Log:
         return SegmentWriter(segments.files, segments.folder, name, segments.interval_bytes)
 
     def swap(self, new: SealedSegment, *, settles: bool = False) -> None:
-        """Replace segments by their compacted one; the old files stay until `remove_trimmed`.
+        """Replace segments with their compacted version `new`; `remove_trimmed` deletes the files.
 
         With `settles` it materializes a reference, and cursors stay valid: a reference is one
         batch, so none lies inside.
@@ -387,7 +387,7 @@ class Log:
         return LogState(self.log_start_offset, self.log_end_offset, extents, tuple(seams))
 
     def set_segment_bytes_max(self, segment_bytes_max: int) -> None:
-        """Change when a segment is sealed, from the next append on; raises ValueError."""
+        """Set the segment size limit, effective from the next append. Raises ValueError."""
         check_segment_bytes_max(segment_bytes_max)
         self._segments.bytes_max = segment_bytes_max
 

@@ -20,7 +20,7 @@ from .state import LogState
 OnDamage: TypeAlias = Callable[[DamagedBatch], None]
 
 _CHECKPOINTED_UNSYNCED_MAX = 8
-"""The sealed segments of a checkpointed log that may stay unsynced, and so open."""
+"""The most sealed segments of a checkpointed log that may stay unsynced, and therefore open."""
 
 
 def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
@@ -35,7 +35,10 @@ def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
 
 
 def find(segments: SegmentList) -> tuple[int, int]:
-    """List the segments in the files; return the log start and end offset. Raises Damaged."""
+    """Load `segments` from the folder's files, without a checkpoint.
+
+    Returns the log start and end offsets. Raises Damaged.
+    """
     files, folder, interval = segments.files, segments.folder, segments.interval_bytes
     there = segment_names(files.listdir(folder))
     names = without_replaced(files, folder, there, interval)

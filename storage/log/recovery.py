@@ -36,7 +36,7 @@ _MARK_POSITION = 4
 def stored_sizes(
     files: FileSystem, folder: str, names: Sequence[SegmentName]
 ) -> list[tuple[int, int]]:
-    """Return (base offset, file size in bytes) of each segment's store."""
+    """Return (base offset, size in bytes) of each segment's data file."""
     return [(name.base_offset, file_size(files, store_path(folder, *name))) for name in names]
 
 
@@ -62,7 +62,7 @@ def without_replaced(
 
 
 def _end_offset(files: FileSystem, folder: str, name: SegmentName, interval: int) -> int:
-    """Return the offset where a sealed segment ends, by a walk from its last index entry."""
+    """Return a sealed segment's end offset, by scanning from its last offset index entry."""
     path, hints = store_path(folder, *name), index_path(folder, *name)
     store = Store.open(files, path, is_durable=True)
     try:
@@ -90,7 +90,7 @@ def cut_to_known_durable(
     *,
     fills: bool,
 ) -> list[int]:
-    """Truncate each store to its known-durable length; return the base offsets of those filled.
+    """Truncate each segment to its known-durable length; return the base offsets of padded ones.
 
     If a store is missing or too short, raises Damaged before anything is truncated, or, with
     `fills`, pads it with zeros, which are damage like any other. Nothing is synced: after a power
@@ -148,7 +148,11 @@ def _cut_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
 
 
 def _find_good(store: Store, position: int, due_offset: int) -> int | None:
-    """Return the first position from `position` on with a good batch that could follow here."""
+    """Return the position of the first valid batch from `position` on that fits this log.
+
+    A batch fits if its base offset is plausible after `due_offset`; see `_follows`. Returns None if
+    there is no such batch.
+    """
     start = position
     while start + BATCH_HEADER_SIZE <= store.size:
         chunk = store.read_at(start, _SEARCH_CHUNK_BYTES)
@@ -164,7 +168,7 @@ def _find_good(store: Store, position: int, due_offset: int) -> int | None:
 
 
 def _follows(store: Store, position: int, due_offset: int, distance: int) -> bool:
-    """Return whether a good batch at `position` could follow `distance` unreadable bytes.
+    """Return whether `position` holds a valid batch whose offset fits `distance` corrupt bytes.
 
     A record takes more than a byte, so those bytes held fewer than `distance` offsets.
     """

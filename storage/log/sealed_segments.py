@@ -1,4 +1,4 @@
-"""The sealed segments of a log: known by three numbers each, opened when they are read.
+"""The sealed segments of a log: tracked by offset range and size, and opened on demand.
 
 Opening a log of thousands of segments touches none of them. A few stay open: those read last
 (`idle_segments.py`), and those with unsynced bytes. A segment is synced through the descriptor that
@@ -22,7 +22,7 @@ class SealedSegment(NamedTuple):
     base_offset: int
     next_offset: int
     size: int
-    """The size of its store, in bytes."""
+    """The size of the segment's data file, in bytes."""
     generation: int = 0
     seam: Compacted | None = None
     """Hash chain digests; None if the segment is not compacted, or no checkpoint stored them."""
@@ -64,12 +64,12 @@ class SealedSegments:
         return self._known.copy()
 
     def note(self, segment: SealedSegment) -> None:
-        """Record a durable segment found at open; ascending calls only."""
+        """Register a segment without opening it. Segments must be added in offset order."""
         self._known.append(segment)
         self.size_bytes += segment.size
 
     def seal(self, segment: Segment) -> None:
-        """Take over the segment that was written last."""
+        """Seal the segment that was active, and keep it open until it is synced."""
         segment.seal()
         self.note(SealedSegment(segment.base_offset, segment.next_offset, segment.size))
         self._unsynced[segment.base_offset] = segment
@@ -87,7 +87,7 @@ class SealedSegments:
         return count > 0
 
     def replace(self, new: SealedSegment) -> list[SealedSegment]:
-        """Put a durable segment in place of those that cover the same offsets; return these."""
+        """Replace the segments that cover the offsets of `new` with `new`; return the old ones."""
         first = bisect_left(self._known, new.base_offset, key=lambda known: known.base_offset)
         last = bisect_left(self._known, new.next_offset, key=lambda known: known.next_offset)
         replaced = self._known[first : last + 1]

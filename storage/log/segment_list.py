@@ -40,7 +40,7 @@ class SegmentList:
         self.unsynced_max = 0
         """The number of sealed segments that may stay unsynced."""
         self.unsynced_folders: list[str] = []
-        """Folders with names that are not durable."""
+        """Folders that need an fsync because their directory entries changed."""
         self._has_trimmed = False
         self._replaced: set[SegmentName] = set()
         """Segments that compaction has replaced, and whose files may still exist."""
@@ -135,14 +135,14 @@ class SegmentList:
         end_offset: int,
         seams: dict[int, Compacted],
     ) -> None:
-        """List durable segments found at open, the last of which ends at `end_offset`."""
+        """Register the durable segments found at open; the last one ends at `end_offset`."""
         next_offsets = [base for base, _ in extents[1:]] + [end_offset]
         for name, (base, size), next_offset in zip(names, extents, next_offsets, strict=False):
             segment = SealedSegment(base, next_offset, size, name.generation, seams.get(base))
             self.sealed.note(segment)
 
     def drop_below(self, offset: int, *, keeps_newest: bool) -> None:
-        """Forget the segments that end at or below `offset`, but the newest if `keeps_newest`."""
+        """Drop the segments that end at or below `offset`, except the newest if `keeps_newest`."""
         if not keeps_newest and self.active is not None and self.active.next_offset <= offset:
             self.seal_active()
         keeps_last = keeps_newest and self._is_last_sealed
@@ -183,7 +183,7 @@ class SegmentList:
             self.unsynced_folders.append(self.folder)
 
     def sync(self) -> None:
-        """Make everything durable, files and their names."""
+        """Sync all segment files and their directory entries."""
         self.sealed.sync()
         if self.active is not None:
             self.active.sync()

@@ -30,7 +30,7 @@ class LogConfig:
     A log opened without a checkpoint walks its last segment, so this bounds the time that takes.
     """
     index_interval_bytes: int = 4096
-    """The bytes of store per offset index entry; a read checks up to this many extra bytes."""
+    """The bytes of batches per offset index entry; a read scans up to this many extra bytes."""
 
     def __post_init__(self) -> None:
         check_segment_bytes_max(self.segment_bytes_max)
@@ -59,7 +59,7 @@ class Compacted(NamedTuple):
     digest: bytes
     """The digest of the segment's last batch."""
     bridge: bytes
-    """The digest of the last batch of the run that it was made of."""
+    """The digest of the last batch of the segments that compaction replaced with this one."""
 
 
 class _PackedState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -108,7 +108,7 @@ class LogState:
 
     @classmethod
     def from_list(cls, packed: Sequence[object]) -> LogState:
-        """Undo `to_list`; raises ValueError for anything else."""
+        """Parse the output of `to_list`. Raises ValueError for invalid input."""
         try:
             state = msgspec.convert(packed, _PackedState)
         except msgspec.ValidationError as error:

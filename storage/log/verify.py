@@ -13,7 +13,10 @@ class VerifyCursor(NamedTuple):
 
     offset: int = 0
     last_offset: int | None = None
-    """The base offset of the previous batch; None if a broken link is not to be blamed on it."""
+    """The previous batch's base offset, where a broken hash chain is reported.
+
+    None if that batch is unknown or has already been verified against a compaction digest.
+    """
     digest: bytes | None = None
     """The `chain` that the next batch has to carry; None if unknown."""
     swaps: int = 0
@@ -21,7 +24,7 @@ class VerifyCursor(NamedTuple):
 
 
 def verify(log: Log, at: VerifyCursor, bytes_max: int) -> tuple[VerifyCursor, int]:
-    """Check the next batches, up to `bytes_max` but at least one; return the cursor and bytes.
+    """Verify up to `bytes_max` of batches, at least one; return the new cursor and bytes read.
 
     Raises DamagedBatch. If two good batches do not belong together, the first is blamed when the
     cursor knows it, so that it is compared with another node's copy before the second.

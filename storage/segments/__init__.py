@@ -1,1 +1,1 @@
-"""One segment: its store, and the indexes that find offsets and times in it."""
+"""One segment: its data file (the "store"), offset index and time index."""

@@ -1,4 +1,4 @@
-"""The batch finder finds batches in a segment's store by the hints of its offset index.
+"""Look-up of batches in a segment's data file, using offset index entries as hints.
 
 A hint is an index entry. It is right if the batch at its position begins at its offset. Otherwise
 either the hint is wrong or the store is damaged right there. A walk from the previous hint decides:
@@ -37,18 +37,23 @@ class BatchFinder:
         self._interval_bytes = interval
 
     def from_offset(self, offset: int, step: Callable[[IndexEntry], T]) -> T:
-        """Run `step` from the nearest hint for `offset`, and again if that hint was wrong.
+        """Call `step` with the last index entry at or before `offset`, and return its result.
+
+        If the entry proves wrong, the index is corrected and `step` is retried.
 
         Raises the DamagedBatch that the step raised, or one before it.
         """
         return self._guided(lambda: self._index.find(offset - self._base_offset), step)
 
     def from_position(self, position: int, step: Callable[[IndexEntry], T]) -> T:
-        """Run `step` from the nearest hint for `position`, like `from_offset`."""
+        """Call `step` with the last index entry at or before byte `position`; see `from_offset`."""
         return self._guided(lambda: self._index.find_position(position), step)
 
     def hop_to(self, offset: int) -> Batch | None:
-        """Return the batch that holds `offset`, and check no other; None on any inconsistency."""
+        """Return the batch that holds `offset`, skipping earlier batches without validating them.
+
+        Returns None on any inconsistency.
+        """
         relative_offset, start, end = self._index.around(offset - self._base_offset)
         length = (self._store.size if end is None else end) - start
         if length > self._interval_bytes + BATCH_BYTES_MAX:  # hints are missing
@@ -83,7 +88,7 @@ class BatchFinder:
         return walk.position, walk.last.digest()
 
     def stride(self, hint: IndexEntry) -> int:
-        """Return the bytes from `hint` to the next hint; one interval if there is none."""
+        """Return the bytes from index entry `hint` to the next; by default one index interval."""
         following = self._index.after(hint)
         if (
             following is None
@@ -105,7 +110,7 @@ class BatchFinder:
         return walk
 
     def walk_all(self) -> Walk:
-        """Walk over the whole store. Raises DamagedBatch."""
+        """Scan all batches of the segment. Raises DamagedBatch."""
         walk = Walk(self._base_offset, START, self._interval_bytes)
         try:
             walk.run(self._store)
@@ -124,7 +129,7 @@ class BatchFinder:
         )
 
     def check_index(self, walk: Walk) -> None:
-        """Compare the index with what a walk over the whole store found."""
+        """Replace the offset index if it differs from the entries that a full scan collected."""
         found = self._index.entries()
         if found == walk.entries:
             return
@@ -152,7 +157,7 @@ class BatchFinder:
         return (walk.next_offset - self._base_offset, walk.position) == hint
 
     def _approach(self, goal: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
-        """Walk from the nearest correct hint before `goal`."""
+        """Scan batches from the last valid index entry before `goal` until `is_reached` is true."""
         entries = [
             entry
             for entry in self._index.entries()

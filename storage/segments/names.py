@@ -49,7 +49,7 @@ def segment_paths(folder: str, name: SegmentName) -> list[str]:
 
 
 def parse_stem(text: str) -> SegmentName | None:
-    """Undo `stem`; None for anything else."""
+    """Parse a file name stem made by `stem`; return None if it is not one."""
     match = _STEM.fullmatch(text)
     return SegmentName(int(match[1]), int(match[2] or 0)) if match is not None else None
 
@@ -61,7 +61,7 @@ def generation_of(path: str) -> int:
 
 
 def segment_names(names: Sequence[str], suffix: str = STORE_SUFFIX) -> list[SegmentName]:
-    """Return the segments that have a store among the names of a folder, ascending."""
+    """Return the segments that have a file ending in `suffix` among `names`, in offset order."""
     stems = [name.removesuffix(suffix) for name in names if name.endswith(suffix)]
     return sorted(name for name in map(parse_stem, stems) if name is not None)
 

@@ -1,4 +1,4 @@
-"""The offset index of a segment: where in the store to begin looking for an offset.
+"""The offset index of a segment: maps an offset to the file position at which to start scanning.
 
 A file of little-endian u64 entries, ascending:
 
@@ -66,15 +66,18 @@ class OffsetIndex:
         self._interval_bytes = interval_bytes
         self._entries = array("Q")
         self._saved = 0
-        """The number of leading entries that the file has."""
+        """The number of entries already written to the file."""
         self._has_excess = False
-        """True if the file may hold anything after those entries."""
+        """True if the file may contain stale bytes after the saved entries."""
 
     @classmethod
     def open(
         cls, files: FileSystem, path: str, interval_bytes: int, *, store_size: int
     ) -> OffsetIndex:
-        """Load the entries below `store_size`; none, and a `doubt`, if the file is invalid."""
+        """Load the entries with positions below `store_size`.
+
+        If the file is invalid, the index starts empty and `doubt` gives the reason.
+        """
         index = cls(files, path, interval_bytes)
         if files.exists(path):
             index.doubt = index._load(store_size)
@@ -97,7 +100,10 @@ class OffsetIndex:
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def around(self, relative_offset: int) -> tuple[int, int, int | None]:
-        """Return the fields of what `find` does, and the position of the next entry, if any."""
+        """Return the relative offset and position that `find` gives, and the next position.
+
+        The next position is that of the following entry, or None if there is none.
+        """
         entries = self._entries
         number = bisect_right(entries, relative_offset << 32 | _LOW)
         entry = entries[number - 1] if number else 0
@@ -114,7 +120,10 @@ class OffsetIndex:
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def add(self, relative_offset: int, position: int) -> None:
-        """Record a batch, if the last entry is an interval away; ascending calls only."""
+        """Add an entry for a batch if it is at least one index interval past the last entry.
+
+        Batches must be added in file order.
+        """
         if position - self.last().position >= self._interval_bytes:
             self._entries.append(pack_entry(relative_offset, position))
 
@@ -177,7 +186,7 @@ def count_entries(entries: list[int]) -> int:
 
 
 def why_invalid(entries: list[int]) -> str | None:
-    """Return why these cannot be the entries of an index, if so."""
+    """Return why `entries` are not a valid offset index, or None if they are."""
     count = count_entries(entries)
     if any(entries[count:]):
         return "unexpected entry after the end of the index"

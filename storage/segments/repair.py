@@ -1,4 +1,4 @@
-"""Repair of a store: checks that copies of damaged batches belong there, and finds what to write.
+"""Segment repair: validates replacement copies of damaged batches, and finds the bytes to write.
 
 Other nodes have the same batches, byte for byte. A copy is written in place: the bytes it
 overwrites are unreadable already, and a torn write leaves them so, which the checksum shows.
@@ -17,7 +17,7 @@ from .store import Store
 
 @dataclass(frozen=True, slots=True)
 class DamagedRange:
-    """The part of a store from its first damaged batch on."""
+    """The part of a segment's data file from its first damaged batch on."""
 
     position: int
     end_offset: int
@@ -25,10 +25,10 @@ class DamagedRange:
     chain: bytes | None
     """The digest of the batch before the damage; None if there is no readable one."""
     last_digest: bytes | None = None
-    """The digest of the store's last batch, if known: no later batch here confirms that one."""
+    """The digest of the segment's last batch, if known; no later batch in the file confirms it."""
 
     def check(self, batches: Sequence[Batch], store: Store) -> None:
-        """Raise BadCopy unless `batches` fit here.
+        """Raise BadCopy unless `batches` are a valid replacement for the start of this range.
 
         They must have no gap, be chained to the batches before and after them, and end where the
         store does if they are its last.

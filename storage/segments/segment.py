@@ -105,7 +105,7 @@ class Segment:
         store: Store,
         walk: Walk,
     ) -> Segment:
-        """Open a segment whose `store` was walked from its beginning to its end."""
+        """Open a segment from its data file `store` and a completed scan of it, `walk`."""
         segment = cls._with_index(files, folder, name, interval, store)
         try:
             segment._finder.check_index(walk)
@@ -133,7 +133,7 @@ class Segment:
 
     @property
     def size(self) -> int:
-        """The size of the store, in bytes."""
+        """The size of the segment's data file, in bytes."""
         return self._store.size
 
     def append(self, batches: Sequence[Batch]) -> None:
@@ -183,7 +183,7 @@ class Segment:
         self._finder.from_position(position, check)
 
     def distrust(self, offset: int, reason: str) -> DamagedBatch:
-        """Return the DamagedBatch for a batch at `offset`, readable or not, that is wrong.
+        """Return a DamagedBatch error for the batch at `offset`, even if its checksum is valid.
 
         Raises DamagedBatch if there is damage before it.
         """
@@ -274,7 +274,10 @@ class Segment:
         raise self._damaged(position, f"segment ends before offset {due_offset}", due_offset)
 
     def _find_end(self, next_offset: int) -> None:
-        """Walk to the end from the newest index entry, or from the beginning if that is wrong."""
+        """Find the segment's last batch by scanning from the last index entry.
+
+        If that entry is wrong, the whole segment is scanned and the index rebuilt.
+        """
         if self._index.last() != START:
             walk = Walk(self.base_offset, self._index.last(), self._interval_bytes)
             try:

@@ -1,4 +1,4 @@
-"""The store of a segment: batches end to end in one file, nothing between or around them.
+"""A segment's data file, called its store: consecutive batches without padding or framing.
 
 A store grows at its end, is truncated only by recovery, and overwritten only where it is damaged.
 Every batch read is verified: a `Batch` from here had the right checksum at that moment. The segment
@@ -14,9 +14,9 @@ from ..errors import CorruptBatch, IncompleteBatch
 from ..filesystem import Buffer, File, FileSystem, read_around_bad_blocks, write_again
 
 SYNC_BYTES = 4 * 1024 * 1024
-"""The most unsynced bytes before an append syncs by itself.
+"""The number of unsynced bytes at which an append triggers an fsync.
 
-An fsync writes all of them in one go, and the write-ahead log's fsync on that disk waits for it.
+A larger fsync would delay the write-ahead log's fsync on the same disk.
 """
 
 
@@ -32,7 +32,7 @@ class Store:
         self._is_dirty = is_dirty
         self._synced_size = size
         self._doubtful_size = 0 if is_known_durable else size
-        """The length of the prefix that can be read, but whose fsync may have failed."""
+        """The length of the file prefix whose earlier fsync may have failed; `sync` rewrites it."""
         self._is_known_durable = is_known_durable
         """True if all bytes are known durable: unreadable ones are damage, not a torn tail."""
 
@@ -121,7 +121,7 @@ class Store:
 
 
 def parse_all(chunk: bytes) -> tuple[list[Batch], int, CorruptBatch | None]:
-    """Return the good batches at the front of `chunk`, where they end, and the error there."""
+    """Parse batches up to the first invalid one; return them, their end position and any error."""
     batches: list[Batch] = []
     position = 0
     while position < len(chunk):

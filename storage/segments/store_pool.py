@@ -1,4 +1,4 @@
-"""A bounded pool of descriptors for the stores of all logs of one thread.
+"""A bounded pool of file descriptors for the segment data files (stores) of one thread's logs.
 
 A store has a descriptor only while it is among the most recently used. One with unsynced writes
 keeps its descriptor until it is synced through it: the kernel may report a write-back error to no
@@ -18,11 +18,14 @@ from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper
 from .names import STORE_SUFFIX
 
 DEFERRED_BYTES_MAX = 32 * 1024 * 1024
-"""Deferred appends of all stores. Beyond it, an append syncs another store to take its place."""
+"""The most bytes of appends buffered in memory for all segment files together.
+
+Beyond this limit, an append syncs another file to free a descriptor for writing.
+"""
 STORE_DEFERRED_BYTES_MAX = 256 * 1024
-"""Deferred appends of one store."""
+"""The most bytes of appends buffered in memory for one segment file."""
 _BLOCK_SLACK_BYTES = 2 * 4096
-"""Room that a store's deferred appends may take beyond their size, with its index."""
+"""The extra disk space allowed per file with buffered appends, for whole blocks and its index."""
 
 
 class StorePool(FileSystemWrapper):
@@ -37,7 +40,7 @@ class StorePool(FileSystemWrapper):
         self.deferred_bytes = 0
         """The size of all appends that are only in memory."""
         self.deferred_stores = 0
-        """The number of stores that have such appends."""
+        """The number of segment files with appends that are only in memory."""
         self._open_max = open_max
         self._synced: OrderedDict[_PooledFile, File] = OrderedDict()
         """Descriptors that may be closed, least recently used first."""
@@ -46,7 +49,7 @@ class StorePool(FileSystemWrapper):
 
     @property
     def deferred_room_bytes(self) -> int:
-        """The room that the deferred appends will take on the disk."""
+        """The estimated disk space that the buffered appends will need, in bytes."""
         return self.deferred_bytes + self.deferred_stores * _BLOCK_SLACK_BYTES
 
     def open(self, path: str, *, create: bool = False) -> File:
@@ -69,7 +72,7 @@ class StorePool(FileSystemWrapper):
         return file
 
     def can_write(self, store: _PooledFile) -> bool:
-        """Return whether `writable` needs no fsync for this store."""
+        """Return whether `store` can be written without first syncing another file."""
         return store in self._unsynced or len(self._unsynced) < self._open_max // 2
 
     def writable(self, store: _PooledFile) -> File:
@@ -101,11 +104,12 @@ class _PooledFile:
     def __init__(self, pool: StorePool, path: str) -> None:
         self.path = path
         self.disk_size = 0
-        """The size of the file without the deferred appends, which follow there."""
+        """The size of the file on disk, excluding the appends buffered in memory."""
         self._pool = pool
         self._deferred = bytearray()
         self._failure: OSError | None = None
-        """The error of a failed sync, which another store's write may have asked for."""
+        """The error of a failed sync, kept because a write to another file may have triggered it.
+        """
 
     def size(self) -> int:
         return self.disk_size + len(self._deferred)

@@ -1,4 +1,4 @@
-"""The time index of a segment: where in the store to begin looking for a timestamp.
+"""The time index of a segment: maps a timestamp to the file position at which to start scanning.
 
 An entry holds the largest timestamp of all batches before its own. These ascend even where clients'
 timestamps do not, so a bisection finds the last entry after which the first record at or after a
@@ -90,7 +90,11 @@ class TimeIndex:
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def find_end(self, timestamp: int) -> float:
-        """Return a position before which a record is at or after `timestamp`, for exact entries."""
+        """Return a file position by which a scan must have found a record at or after `timestamp`.
+
+        Returns infinity if no entry gives such a bound. The bound holds only if the entries'
+        timestamps are exact.
+        """
         number = bisect_left(self._before, timestamp)
         return unpack_entry(self._entries[number]).position if number < len(self) else inf
 

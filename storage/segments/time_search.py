@@ -18,7 +18,7 @@ from .walk import Walk
 
 
 class _WrongIndex(Exception):
-    """There is no record at or after the time where the index says so."""
+    """The time index led to a range without a record at or after the requested timestamp."""
 
 
 class TimeSearch:

@@ -1,4 +1,4 @@
-"""A walk over a store, batch by batch, for recovery and for building an index."""
+"""A sequential scan of a segment's batches, for recovery and for building an index."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Walk:
         self._noted_position = start.position
 
     def run(self, store: Store) -> None:
-        """Go to the end of the store, or stop at a bad batch and raise CorruptBatch."""
+        """Scan to the end of the file. Raises CorruptBatch at the first invalid batch."""
         for batches in store.scan(self.position, _CHUNK_BYTES):
             for batch in batches:
                 self._step(store, batch)

@@ -40,7 +40,10 @@ class SegmentWriter:
         self._store.append([batch.data for batch in batches])
 
     def finish(self, digest: bytes) -> None:
-        """Make the contents durable, not yet the names; `digest` is that of the last batch."""
+        """Sync the data file and write the indexes; `digest` is that of the segment's last batch.
+
+        The files keep their temporary names, and the folder is not synced.
+        """
         self._store.sync()
         self._store.close()
         index = OffsetIndex(self._files, self._paths[1], self._interval_bytes)

@@ -1,4 +1,4 @@
-"""A cold read gets entries that are not in memory: for a lagging follower, or at a start."""
+"""Cold reads: WAL entries read from disk, for a lagging follower or at startup."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .segment import segment_path
 
 @dataclass(frozen=True, slots=True)
 class ColdRead:
-    """A read planned by the Wal's loop, to be called on any thread, even during flushes and reads.
+    """A disk read planned on the WAL's event loop. It may run on any thread, at any time.
 
     All it reads was durable when it was planned, and segments only grow; so it returns the entries
     as they were then, even if they have been truncated or rewritten since.
@@ -60,7 +60,7 @@ class ColdRead:
     def _read_file(
         self, file: File, path: str, piece: ExtentSlice, entries: list[Entry], bytes_left: int
     ) -> int:
-        """Add the entries of `piece` to `entries`; return the bytes left, ≤ 0 when it is enough."""
+        """Add the entries of `piece` to `entries`; return the byte budget left, ≤ 0 if spent."""
         expected, position = piece.nearest
         reader = WalFrameReader(file, read_seed(file), position=position)
         while expected < piece.end:
@@ -81,7 +81,7 @@ class ColdRead:
     def _next(
         self, reader: WalFrameReader, path: str, expected: int
     ) -> tuple[list[Entry], list[Location]]:
-        """Return one entry by the slow path, for a frame outside of the reader's window."""
+        """Read entry `expected` frame by frame, when it is not in the reader's buffered window."""
         while True:
             position = reader.position
             frame = reader.next()

@@ -1,4 +1,4 @@
-"""The write-ahead log's newest entries in memory, by Raft index, with running sums of sizes."""
+"""A cache of the newest WAL entries by Raft index, with cumulative sizes for range queries."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from .frame import Entry, frame_size
 
 
 class EntryCache:
-    """A cache of entries `first` … `end - 1`, sized as frames so that empty ones count too."""
+    """A cache of entries `first` to `end - 1`.
+
+    Sizes include framing, so empty entries count too.
+    """
 
     def __init__(self, first: int) -> None:
         self.first = first
-        """The Raft index of the oldest entry held; of the next to come if none is held."""
+        """The Raft index of the oldest cached entry, or of the next entry if the cache is empty."""
         self._entries: list[Entry] = []
         self._ends = array("Q")
         self._start = 0
@@ -42,7 +45,7 @@ class EntryCache:
             self.append(entry)
 
     def truncate(self, from_index: int) -> None:
-        """Drop the entries from `from_index` on; if that lies below `first`, restart from there."""
+        """Drop the entries from `from_index` on; an emptied cache restarts at `from_index`."""
         keep = from_index - self.first
         if keep <= 0:
             self.reset(from_index)
@@ -57,7 +60,7 @@ class EntryCache:
         self._start = self._end = 0
 
     def evict(self, bytes_max: int, below: int) -> None:
-        """Drop the oldest entries, none with an index ≥ `below`, until `bytes_max` are left."""
+        """Evict the oldest entries down to `bytes_max` bytes, but only those before `below`."""
         surplus = self.size_bytes - bytes_max
         if surplus <= 0:
             return
@@ -69,13 +72,13 @@ class EntryCache:
             self.first += count
 
     def read(self, start: int, bytes_max: int, end: int) -> list[Entry]:
-        """Return entries from `start` on: at least one, no more than `bytes_max`, none ≥ `end`."""
+        """Return entries of `[start, end)`, up to `bytes_max` bytes but at least one entry."""
         low = start - self.first
         stop = bisect_right(self._ends, self._end_of(low - 1) + bytes_max, low)
         return self._entries[low : min(max(stop, low + 1), end - self.first)]
 
     def bytes_between(self, low: int, high: int) -> int:
-        """Return the size of the entries in (low, high]; `low` may be the one before the first."""
+        """Return the size in bytes of the entries in (low, high]; `low` may be `first - 1`."""
         return self._end_of(high - self.first) - self._end_of(low - self.first)
 
     def _end_of(self, nth: int) -> int:

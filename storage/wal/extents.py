@@ -1,4 +1,4 @@
-"""Extents locate the live entries: each is a stretch of consecutive entries in one file.
+"""Extents map live WAL entries to files: an extent is a range of consecutive entries in one file.
 
 Entries 1 … 100 in file 1, 101 … 199 in file 2, then there TRUNCATE 90, then 90 … 150 in file 3:
 
@@ -26,7 +26,7 @@ class Extent:
     sequence: int
     position: int
     end_position: int
-    """The position where the last entry's frame ends; beyond that if the extent was truncated."""
+    """The file position where the extent's frames end, including any truncated entries."""
 
     @property
     def key(self) -> tuple[int, int]:
@@ -51,7 +51,7 @@ _first_of = attrgetter("first")
 
 
 class Extents:
-    """The extents of a log in order of their entries, dense up to `end` (exclusive)."""
+    """A WAL's extents in Raft index order; they cover the entries before `end` without gaps."""
 
     def __init__(self, end: int, extents: Iterable[Extent] = ()) -> None:
         self.end = end
@@ -89,7 +89,7 @@ class Extents:
         self._growing = False
 
     def sequence_holding(self, index: int) -> int | None:
-        """Return the oldest file with an entry ≥ `index`; None if no file has one."""
+        """Return the sequence number of the oldest file with an entry ≥ `index`, or None."""
         if index >= self.end or not self._extents:
             return None
         nth = bisect_right(self._extents, index, key=_first_of) - 1
@@ -130,7 +130,7 @@ class Extents:
         )
 
     def _between(self, start: int, end: int) -> Iterator[tuple[Extent, int]]:
-        """Yield the extents that hold any of [start, end), each with its own end."""
+        """Yield the extents that overlap entries [start, end), each with its end index."""
         extents = self._extents
         nth = max(bisect_right(extents, start, key=_first_of) - 1, 0)
         while nth < len(extents) and extents[nth].first < end:

@@ -28,7 +28,7 @@ class Flush:
     _changes: list[Change]
     _header: SegmentHeader | None
     write_s: float = 0.0
-    """The seconds that the write and its fdatasync took, without beginning a new segment."""
+    """The duration of the write and its fdatasync in seconds, excluding any segment roll."""
     _header_end: int = 0
     _written: list[_Written] = field(default_factory=list)
     _done: bool = False
@@ -56,7 +56,7 @@ class Flush:
         self._done = True
 
     def show(self, image: Image) -> None:
-        """Bring the image of the files up to date."""
+        """Apply this completed flush to `image`, the in-memory description of the WAL files."""
         assert self._done, "end_flush was called before run returned"
         if self._header is not None:
             image.begin_segment(self._header.sequence, self._header_end)

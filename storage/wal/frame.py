@@ -35,10 +35,10 @@ from ..numbers import Number
 
 FRAME_HEADER_SIZE = 40
 PAYLOAD_BYTES_MAX = 64 * 1024 * 1024
-"""The size limit of a payload; a frame that claims more is garbage, and nothing is allocated."""
+"""The size limit of a payload; a frame that claims more is rejected before any allocation."""
 
 LOCATION_BYTES = 32 * 1024
-"""The least distance in bytes between two remembered positions of entries."""
+"""The minimum distance in bytes between two cached file positions of entries."""
 
 _WINDOW_BYTES = 256 * 1024
 _COPY_BYTES_MAX = 4096
@@ -87,7 +87,7 @@ class Location(NamedTuple):
 
 
 def frame_size(payload_bytes: int) -> int:
-    """Return the length in the file of a frame with that much payload."""
+    """Return the size on disk of a frame with `payload_bytes` of payload, including padding."""
     return (payload_bytes + FRAME_HEADER_SIZE + 7) & ~7
 
 
@@ -109,7 +109,7 @@ class WalFrameEncoder:
         self.position += frame_size(size)
 
     def add_entries(self, entries: Sequence[Entry]) -> list[Location]:
-        """Add ENTRY frames; return where the first one begins and then one per LOCATION_BYTES.
+        """Add ENTRY frames; return the location of the first, and of one per LOCATION_BYTES.
 
         Inlines `add`, to save a call per entry.
         """
@@ -134,7 +134,7 @@ class WalFrameEncoder:
         return locations
 
     def buffers(self) -> list[bytes]:
-        """Return the frames, joined into one buffer where copying is cheaper than a long vector."""
+        """Return the frames as write buffers, joined into one if they are small on average."""
         size = self.position - self._start
         if size <= _COPY_BYTES_MAX * max(1, len(self._parts)):
             return [b"".join(self._parts)]
@@ -219,7 +219,10 @@ class WalFrameReader:
         return entries, locations
 
     def _reserve(self, length: int) -> int | None:
-        """Load `length` bytes at `position` into the window; return their start, or None."""
+        """Buffer `length` bytes from `position`; return their index in the read window.
+
+        Returns None if the file is too short.
+        """
         start = self.position - self._window_position
         if start + length <= len(self._window):
             return start

@@ -1,4 +1,4 @@
-"""The image of the write-ahead log: the state in its segment files, up to a given position.
+"""The WAL image: an in-memory description of what the segment files hold, up to a position.
 
 The Wal keeps one for what it has flushed, recovery builds one frame by frame, and the header of
 each new segment carries one: so the newest header and the frames after it describe the whole log.
@@ -44,7 +44,10 @@ Change = Entries | Truncate | Reset | HardState
 
 
 class Image:
-    """The log's shape on disk: bounds, terms, extents, hard state. Used by one thread at a time."""
+    """A description of the WAL on disk: index range, terms, extents and Raft's hard state.
+
+    Not thread-safe.
+    """
 
     def __init__(self, header: SegmentHeader, locations: Locations) -> None:
         self.oldest = header.sequence
@@ -116,7 +119,7 @@ class Image:
         self.position = end_position
 
     def forget_before(self, sequence: int) -> None:
-        """Record that the files older than `sequence` are gone, or about to go."""
+        """Record that the segment files before `sequence` were removed, or are about to be."""
         self.oldest = sequence
         self.extents.forget_before(sequence)
         if self.base_index < self.extents.first - 1:

@@ -15,7 +15,7 @@ LOCATIONS_MAX = 128 * 1024
 
 
 class Locations:
-    """Known positions inside each extent, by the (sequence, position) where it begins.
+    """Cached file positions of entries, keyed by their extent's (file sequence, start position).
 
     A miss costs a longer walk through the file, which fills the cache. Safe on any thread.
     """
@@ -30,7 +30,7 @@ class Locations:
         return self._count
 
     def add(self, extent: tuple[int, int], locations: Iterable[Location]) -> None:
-        """Remember the `locations` that are at least LOCATION_BYTES from all known ones."""
+        """Cache those of `locations` that are at least LOCATION_BYTES from any cached one."""
         with self._lock:
             indexes, positions = self._known.setdefault(extent, (array("Q"), array("Q")))
             self._known.move_to_end(extent)

@@ -98,7 +98,7 @@ class Recovery:
         return WalWriter(self._files, self._folder, file, sequence, segment.seed, position)
 
     def _take(self, replay: Replay) -> int:
-        """Put a segment's entries into the cache; return how many bytes after them are torn."""
+        """Replay a segment into the entry cache; return the size of its torn tail in bytes."""
         for taken in replay.frames():
             if isinstance(taken, list):
                 self._remember(taken)
@@ -115,7 +115,7 @@ class Recovery:
 
 
 def _split_at_gap(sequences: list[int]) -> tuple[list[int], list[int]]:
-    """Return the numbers below the last gap and those above it."""
+    """Split ascending segment sequence numbers into those before and after the last gap."""
     start = len(sequences) - 1
     while start > 0 and sequences[start - 1] == sequences[start] - 1:
         start -= 1

@@ -70,7 +70,7 @@ class Replay:
         self._end = file.size() if following is None else following.header.previous_bytes
         self._reader = WalFrameReader(file, segment.seed, position=segment.header_end)
         self._stray: WalFrame | None = None
-        """A valid frame that cannot follow its predecessor."""
+        """A frame with a valid checksum that is inconsistent with the log before it, if any."""
         image.begin_segment(segment.header.sequence, segment.header_end)
 
     @property
@@ -97,7 +97,7 @@ class Replay:
             yield [Entry(frame.payload, frame.index, frame.term)] if is_entry else frame
 
     def _take(self, frame: WalFrame) -> bool:
-        """Change the image as the frame says; False if it cannot follow the one before it."""
+        """Apply `frame` to the image; return False if it is inconsistent with the log so far."""
         image, end_position = self._image, self._reader.position
         index, term = frame.index, frame.term
         match frame.kind:

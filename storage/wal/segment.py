@@ -28,16 +28,16 @@ _SUFFIX = ".wal"
 _NEW_SUFFIX = ".wal.new"
 _SPARE_SUFFIX = ".wal.spare"
 SPARES_MAX = 2
-"""The most spare files: a checkpoint drops about as many segments as were filled, one or two."""
+"""The most dropped segment files kept for reuse; a checkpoint usually drops one or two."""
 _ROOM_BYTES = 256 * 1024
-"""The step in which small writes grow a file, by writing zeros ahead."""
+"""Small writes extend the file with zeros to a multiple of this size, to preallocate space."""
 _ZEROS = bytes(_ROOM_BYTES)
 _DIGITS = 20
 _SEED_MAX = 2**32 - 1
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The state of the whole log when the segment was begun."""
+    """The header of a WAL segment: the state of the whole log when the segment was created."""
 
     version: int
     sequence: Number
@@ -49,12 +49,16 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     term: Number
     vote: str | None
     runs: tuple[tuple[Number, Number], ...]
-    """(first index, term) of each run of one term, the first at or below `base_index`."""
+    """(first index, term) for each term in the log; the first starts at or below `base_index`."""
     extents: tuple[tuple[Number, Number, Number, Number], ...]
     """(first index, sequence, position, end position) of each extent."""
 
     def is_sound(self) -> bool:
-        """Return whether runs and extents cover the entries, in order, and in earlier files."""
+        """Return whether the header is consistent.
+
+        The term runs and the extents must be in order and cover all entries, and the extents must
+        lie in earlier files.
+        """
         firsts = [first for first, *_ in self.extents]
         return (
             _ascend([first for first, _ in self.runs])
@@ -99,7 +103,7 @@ def list_segments(files: FileSystem, folder: str) -> list[int]:
 
 
 def remove_unfinished(files: FileSystem, folder: str) -> None:
-    """Remove what a crash left of a segment that was not yet renamed."""
+    """Remove the temporary files of segments whose creation a crash interrupted."""
     for name in files.listdir(folder):
         if name.endswith(_NEW_SUFFIX):
             files.remove(f"{folder}/{name}")
@@ -129,7 +133,7 @@ def give_up(
 
 
 def _take_spare(files: FileSystem, folder: str, path: str) -> bool:
-    """Give a spare file the name `path`; False if there is none."""
+    """Rename a spare segment file to `path` for reuse; return False if there is none."""
     spares = _spares(files, folder)
     if not spares:
         return False
@@ -144,7 +148,10 @@ def _spares(files: FileSystem, folder: str) -> list[str]:
 
 
 def _next_seed(seed: int) -> int:
-    """Return a seed that no earlier use of a file had; `seed` is its last one, 0 for a new file."""
+    """Return a frame seed that differs from the file's earlier ones.
+
+    `seed` is the file's last seed, or 0 for a new file.
+    """
     return seed % _SEED_MAX + 1 if seed else secrets.randbelow(_SEED_MAX) + 1
 
 
@@ -209,7 +216,7 @@ class WalWriter:
         return cls(files, folder, file, header.sequence, seed, encoder.position)
 
     def roll(self, header: SegmentHeader) -> None:
-        """Continue in a new file; the old one is durable already."""
+        """Switch to a new segment file that starts with `header`, and close the current one."""
         new = self.create(self._files, self._folder, header)
         self._file.truncate(self.position)
         self._file.close()
@@ -220,7 +227,7 @@ class WalWriter:
         return WalFrameEncoder(self._seed, position=self.position, known_durable=self.position)
 
     def write(self, encoder: WalFrameEncoder) -> None:
-        """Append what was encoded and make it durable."""
+        """Append the frames in `encoder` to the file, and sync it."""
         buffers, end = encoder.buffers(), encoder.position
         if end > self._size:
             # Zeros ahead of a small write spare the next fdatasyncs an update of the file's size

@@ -1,4 +1,4 @@
-"""The terms of a log's entries as runs of (first index, term): terms change with leaders only."""
+"""The terms of a log's entries, run-length encoded as (first index, term) pairs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 
 class TermRuns:
-    """The term at every Raft index from a first one on; never empty.
+    """A map from Raft index to term, from some first index on; it has at least one run.
 
     The caller guards the upper end: an index past the last entry gets the last entry's term.
     """

@@ -68,9 +68,9 @@ class Wal:
         self.durable_lsn = 0
         """The `lsn` up to which changes are durable."""
         self.durable_index = image.last_index
-        """The newest entry that a finished flush wrote and that was not truncated since."""
+        """The Raft index of the newest entry that is flushed and has not been truncated since."""
         self.pending_bytes = 0
-        """The bytes that wait for a flush or are in one."""
+        """The size in bytes of the changes that are buffered or being flushed."""
         self._files = files
         self._folder = folder
         self._image = image
@@ -227,7 +227,7 @@ class Wal:
         self.set_hard_state(self.term, self.vote)
 
     def roll(self) -> None:
-        """Have the next flush begin another segment."""
+        """Make the next flush start a new segment, unless the current one is empty."""
         self._rolls = True
 
     def forget_through(self, index: int) -> None:
@@ -254,7 +254,7 @@ class Wal:
         return bool(self._changes)
 
     def begin_flush(self) -> Flush | None:
-        """Take the buffer out; None if it is empty or another flush has not ended.
+        """Move the buffered changes into a `Flush`; None if there are none or one is in flight.
 
         Raises Poisoned after a flush failed.
         """
@@ -302,7 +302,7 @@ class Wal:
         return self._cache.read(start, bytes_max, end)
 
     def load(self, start: int, bytes_max: int, end: int | None = None) -> Callable[[], list[Entry]]:
-        """Plan a `read` that may need the disk; the callable blocks and runs on any thread.
+        """Return a blocking callable, for any thread, that does a `read` from disk if needed.
 
         The callable returns the entries as they are now: a caller that truncates meanwhile must not
         use them. It may return fewer than asked for, and none if `drop_before` removed them before
@@ -319,7 +319,7 @@ class Wal:
         )
 
     def bytes_between(self, low: int, high: int) -> int:
-        """Return the size of the frames of entries in (low, high], as far as the log has them.
+        """Return the size of the frames of the entries in (low, high] that the log still has.
 
         Exact in memory; on disk an estimate between known positions.
         """

@@ -1,4 +1,4 @@
-"""Write the reference anew: `make docs`."""
+"""Regenerate the reference pages: `make docs`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Docstrings of modules, functions and fields, as texts for the reference."""
+"""Extraction of module, function and field docstrings for the generated reference."""
 
 from __future__ import annotations
 

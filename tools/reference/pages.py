@@ -207,7 +207,7 @@ def declared_metrics() -> Iterator[tuple[str, str, tuple[str, ...], str]]:
 
 
 def _common_options() -> list[tuple[str, str]]:
-    """Return the rows that most commands share, as `cute doctor` has them."""
+    """Return (flags, help) of the options that most commands share, taken from `cute doctor`."""
     command = cute.get_command(click.Context(cute), "doctor")
     assert command is not None
     return [

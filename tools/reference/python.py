@@ -63,7 +63,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
     "Simulation": (sim.Sim,),
 }
 MADE_BY_CALLERS: Final = {client.Client, client.LogHandler}
-"""Classes whose arguments are not their fields."""
+"""Classes whose constructor signature is documented, because its arguments are not fields."""
 INTERNAL: Final[Mapping[type, set[str]]] = {
     client.SyncProducer: {"begin", "offer", "take_over"},
     client.Consumer: {"fetch", "take"},
