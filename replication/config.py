@@ -51,17 +51,20 @@ class Limits:
     unwritten_bytes: int = 32 * MiB
     """Size of the applied batches not yet in stream files above which apply pauses."""
     cache_bytes: int = 16 * MiB
-    """Batches of all streams kept in memory for readers: the newest, and those read last."""
+    """Size of the readers' batch cache, which holds the newest and the last-read batches."""
     wal_segment_bytes: int = 64 * MiB
     wal_cache_bytes: int = 4 * MiB
     wal_retain_bytes: int = 128 * MiB
-    """Log retained for lagging followers; one that needs more gets a snapshot."""
+    """Size of the WAL kept for lagging followers; a follower further behind gets a snapshot."""
     wal_retain_s: float = 43_200.0
-    """Age at which the log rolls to a new file; trimmed records leave it within 3 × that."""
+    """Age at which the WAL rolls to a new file.
+
+    Trimmed records are gone from the WAL within three times this age.
+    """
     catchup_bytes_per_s: int = 112 * MiB
     """Maximum rate at which a node fetches a snapshot, to limit the load on the leader."""
     log_catchup_bytes_per_s: int = 32 * MiB
-    """Maximum rate at which a follower gains on the leader's log, unless commits wait for it."""
+    """Maximum rate at which a lagging follower catches up, unless commits are waiting for it."""
     disk_reserve_bytes: int = 256 * MiB
     """Space kept free on the disk: appends are refused before it is used up."""
     checkpoint_bytes: int = 64 * MiB
@@ -71,19 +74,19 @@ class Limits:
     checkpoint_after_trim_s: float = 5.0
     """Time from a trim to a checkpoint: only then can the trimmed files be removed."""
     clock_offset_max_s: float = 10.0
-    """Skew beyond which a leader uses the majority's clock and suspends retention by age."""
+    """Clock skew beyond which a leader uses the majority's clock and suspends retention by age."""
     retention_period_s: float = 5.0
     """Interval at which the leader looks for records that have passed their retention."""
     scrub_bytes_per_s: int = 4 * MiB
     """Rate at which all segments are read in the background to find damage; 0 disables it."""
     scrub_pause_s: float = 86_400.0
-    """Time between two rounds of the scrub."""
+    """Pause between two passes of the background scrub, which checks segments for damage."""
     compaction_period_s: float = 5.0
     """Period at which the leader looks for streams to compact."""
     compaction_bytes_per_s: int = 8 * MiB
     """Rate at which segments are read to be compacted."""
     compaction_keys_max: int = 500_000
-    """Distinct keys per pass (at most 100 MB on the leader); more keys take more passes."""
+    """Maximum distinct keys per compaction pass (at most 100 MB on the leader)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +96,9 @@ class ReplicaConfig:
     """Data folder; created if missing, locked while in use."""
     raft_address: Address
     peers: Mapping[str, Address]
-    """Addresses of the other nodes by id; once there is a log, it names the members."""
+    """Addresses of the other nodes by id; once a Raft log exists, the members come from the log."""
     raft_advertise: Address | None = None
-    """Address that the others dial, if it is not `raft_address`."""
+    """Address that the other nodes connect to, if it differs from `raft_address`."""
     joins: bool = False
     """True if this node waits to be added to a cluster, and never bootstraps one."""
     http_url: str | None = None
@@ -109,7 +112,7 @@ class ReplicaConfig:
 
     @property
     def address(self) -> Address:
-        """Address at which the others dial this node."""
+        """Address that the other nodes use to connect to this node."""
         return self.raft_advertise or self.raft_address
 
 
@@ -120,7 +123,10 @@ def change(old: Timing | Limits, new: Timing | Limits) -> None:
 
 
 def shared_settings(timing: Timing, limits: Limits) -> dict[str, int]:
-    """Return the settings that should be equal on all nodes, by node setting, in ms and bytes."""
+    """Return the settings that should be equal on all nodes, keyed by their name in node settings.
+
+    Durations are in milliseconds, sizes in bytes.
+    """
     return {
         "append_period": int(timing.append_period_s * 1000),
         "election_timeout_min": int(timing.election_timeout_s_min * 1000),

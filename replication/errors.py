@@ -69,7 +69,10 @@ class Refused(ReplicationError):
 
 
 class OutcomeUnknown(ReplicationError):
-    """The proposal may or may not commit; only its idempotency key or sequence can tell."""
+    """The write may or may not commit.
+
+    Only a retry with the same idempotency key or producer sequence can determine the outcome.
+    """
 
     code = "outcome_unknown"
     retriable = True
@@ -97,7 +100,10 @@ class NotReady(Refused):
 
 
 class Unreadable(NotReady):
-    """Records are damaged here, and no peer had a good copy yet; `detail` lists each copy."""
+    """Records are damaged on this node, and no peer has supplied an intact copy yet.
+
+    `detail` lists the state of the other replicas' copies.
+    """
 
 
 class NotCaughtUp(Refused):
@@ -150,7 +156,7 @@ def unknown_stream(name: str) -> UnknownStream:
 
 
 class StreamReplaced(Refused):
-    """The name belongs to another stream, with offsets of its own; `id` is the current one's."""
+    """The name now refers to a different stream with its own offsets; `id` is that stream's id."""
 
     code = "stream_replaced"
 
@@ -226,7 +232,7 @@ class StreamExists(Refused):
 
 
 class InvalidRequest(Refused):
-    """The request's `field` cannot be carried out in the current state."""
+    """The request is invalid in the current state; `field` names the offending field."""
 
     code = "invalid_request"
 
@@ -238,7 +244,11 @@ class StreamImmutable(Refused):
 
 
 class ConditionFailed(Refused):
-    """A condition does not hold; `actual` is the stream's next offset, or the committed one."""
+    """A condition of the request does not hold.
+
+    `actual` is the stream's next offset (for `if_offset`), the committed offset (for a commit), or
+    the offset of a record that violates the condition (-1 if the condition cannot be checked).
+    """
 
     code = "condition_failed"
 
@@ -250,8 +260,10 @@ class LeaseLost(Refused):
 
 
 class StaleMember(Refused):
-    """A Kafka consumer may have lost its partitions. `reason`: it is `unknown`, was `replaced` by
-    another of its instance id, or has an old `generation`.
+    """A Kafka consumer's group membership is out of date, so it may have lost its partitions.
+
+    `reason` is `unknown` (not a member), `replaced` (another consumer has its instance id) or
+    `generation` (its generation is old).
     """
 
     code = "lease_lost"

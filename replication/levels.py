@@ -17,11 +17,11 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 FIRST_LEVEL: Final = 1
-"""The level of clusters and nodes that do not state one."""
+"""The feature level assumed for clusters and nodes that do not report one."""
 NEWEST_LEVEL: Final = 6
 """The newest level that this build supports."""
 Level: TypeAlias = Annotated[int, Meta(ge=FIRST_LEVEL, le=NEWEST_LEVEL)]
-"""A cluster's level in an entry or a checkpoint: an older build does not decode a newer one."""
+"""A feature level stored in an entry or checkpoint; decoding rejects an unsupported level."""
 
 LOG_TIME: Final = 2
 """Ages and windows are measured in log time (`Tick`), and the level can rise (`RaiseLevel`)."""
@@ -30,7 +30,7 @@ EMPTY_STREAMS: Final = 2
 STREAM_IDS_IN_COMMITS: Final = 2
 """A commit of an offset can name its stream's id."""
 HEALTH_REPORTS: Final = 2
-"""Nodes send each other reports on their health."""
+"""Nodes send each other health reports."""
 
 TOKENS: Final = 3
 """Access tokens: `CreateToken`, `DeleteToken`."""
@@ -46,7 +46,7 @@ KAFKA: Final = 5
 """Kafka's batches, sequences and partitions: `AddPartitions`, `MarkTransaction`, `ForgetOffset`."""
 
 FIRST_SETTINGS: Final = 6
-"""A stream remembers the settings that it was created with."""
+"""A stream stores the settings that it was created with."""
 INDEX_REPLACEMENT: Final = 6
 """`CreateIndex` says whether it may replace an index with another definition."""
 QUERIES: Final = 6
@@ -56,7 +56,7 @@ JOB_SUSPECTS: Final = 6
 HIGHER_LIMITS: Final = 6
 """More open jobs and tokens; limits on positions per stream and on producer-stream pairs."""
 LARGE_RECORDS: Final = 6
-"""A record may have 16 MiB."""
+"""A record may be up to 16 MiB in size."""
 STREAM_EPOCHS: Final = 6
 """A recreated or restored stream does not reuse earlier leader epochs."""
 KAFKA_PRODUCER_IDS: Final = 6
@@ -64,12 +64,15 @@ KAFKA_PRODUCER_IDS: Final = 6
 NEGATIVE_OFFSETS: Final = 6
 """Negative offsets that Kafka clients commit are kept."""
 KAFKA_GROUPS: Final = 6
-"""Kafka's groups outlive the leader: `PutGroup`, and commits that name their member."""
+"""Kafka group metadata survives a failover: `PutGroup`, and commits that name their member."""
 KAFKA_TRANSACTIONS: Final = 6
-"""Kafka transactions of any size outlive the leader: `HoldBatch`, `HoldOffsets`, `EndTransaction`.
+"""Kafka transactions of any size survive a failover: `HoldBatch`, `HoldOffsets`, `EndTransaction`.
 """
 GLOBAL_ORDER: Final = 6
-"""Batches are numbered within their entry, also through compaction; removals are recorded."""
+"""Batches keep their position within their Raft entry, even through compaction.
+
+Trims and deletions are recorded. Both are needed to read all streams in one global order.
+"""
 FENCING: Final = 6
 """A forced recovery fences the old cluster."""
 

@@ -1,17 +1,17 @@
 """One node's replica: its lifecycle, and the APIs that a front end calls.
 
-    replica.writes    append, create a stream, …: on the leader (`NotLeader` says who that is)
-    replica.reads     a committed prefix of every stream, on any node
-    replica.producers idempotent appends, and their transactions
-    replica.held      the writes of Kafka's open transactions
-    replica.groups    consumers' offsets, leases, transactions
-    replica.rosters   the members of Kafka's groups
-    replica.jobs      records that a group's workers share
-    replica.indexes   secondary indexes and searches
-    replica.tokens    clients' access tokens
-    replica.members   changes of members and of the leader
-    replica.backups   the files that a backup copies
-    replica.status    the health of the node and its cluster
+    replica.writes             appends and stream changes, on the leader
+    replica.reads              a committed prefix of every stream, on any node
+    replica.producers          idempotent appends, and their transactions
+    replica.open_transactions  the uncommitted writes of Kafka transactions
+    replica.groups             consumers' offsets, leases, transactions
+    replica.group_metadata     the members of Kafka consumer groups
+    replica.jobs               records that a group's workers share
+    replica.indexes            secondary indexes and searches
+    replica.tokens             clients' access tokens
+    replica.members            changes of members and of the leader
+    replica.backups            the files that a backup copies
+    replica.status             the health of the node and its cluster
 
 Everything here runs on the event loop.
 """
@@ -103,7 +103,7 @@ class Replica:
         return replica
 
     def _check_alarms(self) -> None:
-        """Check the alarms, and again every `CHECK_S`."""
+        """Check the alarms, and schedule the next check in `CHECK_S` seconds."""
         if not self._is_stopping:
             if not self._engine.stopped:
                 no_room = self._engine.background.compactor.no_room()

@@ -34,7 +34,7 @@ SETTLE_S: Final = 60.0
 POLL_S: Final = 0.01
 CUTE: Final = (sys.executable, "-P", "-m", "cute_logger.node.cli.main")
 NO_SYSTEM_CAS: Final = {"SSL_CERT_FILE": os.devnull}
-"""Saves an eighth of a node's start-up: importing aiohttp loads the system's CA certificates."""
+"""Environment that skips loading the system's CAs in aiohttp, an eighth of a node's start-up."""
 
 
 class CuteCluster:
@@ -183,14 +183,20 @@ class CuteCluster:
         return self._nodes[node]
 
     def _start(self, *names: str) -> None:
-        """Start these nodes, or all; if one can lead, wait for the reachable nodes to follow."""
+        """Start the named nodes, or all nodes if none is named.
+
+        If a leader can be elected, wait until all nodes that it reaches follow it.
+        """
         for name in names or self._nodes:
             self._nodes[name].start()
         if self._can_have_leader():
             self._wait_for_leader(with_all=True)
 
     def _wait_for_leader(self, *, with_all: bool) -> str:
-        """Return the node that a majority follows; with `with_all`, all nodes that it reaches."""
+        """Wait for a leader that a majority follows, and return its name.
+
+        With `with_all`, also wait until every node that the leader can reach follows it.
+        """
         deadline = time.monotonic() + SETTLE_S
         while True:
             answers = {name: ask(self._nodes[name].place) for name in self._working()}
@@ -215,7 +221,7 @@ class CuteCluster:
         ]
 
     def _reached_by(self, name: str) -> list[str]:
-        """Return the working nodes that this one reaches, itself included; none if it is down."""
+        """Return the working nodes that `name` reaches, itself included; empty if it is down."""
         working = self._working()
         cut_off = self._nodes[name].cut_off_from
         return [other for other in working if other not in cut_off] if name in working else []
@@ -232,7 +238,7 @@ class Site:
     data: Path
     """The parent of the node's data folder."""
     prefix: tuple[str, ...]
-    """A command that execs the node's command, for example in a network namespace."""
+    """Words put before the node's command line, for example to run it in a network namespace."""
 
 
 class ProcessCluster:
@@ -268,7 +274,7 @@ class ProcessCluster:
         self.initial_members = names
         """The nodes that `--cluster` lists; the others start with `--join`."""
         self.joining: set[str] = set()
-        """Initial members that start with `--join`, too."""
+        """Initial members that are nevertheless started with `--join`."""
         self._settings = settings
         self._certificates = certificates
         self.sites = {name: (sites or {}).get(name, Site(HOST, folder, ())) for name in names}
@@ -326,7 +332,7 @@ class ProcessCluster:
         return int(statm.split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def start(self, *names: str) -> None:
-        """Start these nodes, or all, without waiting for them."""
+        """Start the named nodes (default: all) without waiting for them."""
         for name in names or self.http:
             with (self.folder / f"{name}.log").open("ab") as log:
                 self.processes[name] = subprocess.Popen(  # noqa: S603  # the product's own command
@@ -338,18 +344,18 @@ class ProcessCluster:
                 )
 
     def signal(self, number: signal.Signals, *names: str) -> None:
-        """Send the signal to these nodes, or all."""
+        """Send the signal to the named nodes (default: all)."""
         for name in names or self.http:
             self.processes[name].send_signal(number)
 
     def kill(self, *names: str) -> None:
-        """Kill these nodes, or all, as `kill -9` does, and wait until they are gone."""
+        """Kill the named nodes (default: all) with SIGKILL, and wait until they have exited."""
         self.signal(signal.SIGKILL, *names)
         for name in names or self.http:
             self.processes[name].wait(SETTLE_S)
 
     def stop(self) -> None:
-        """Stop all nodes gracefully, or kill those for which that fails."""
+        """Stop all nodes gracefully, and kill any that do not exit within `SETTLE_S`."""
         for process in self.processes.values():
             process.send_signal(signal.SIGCONT)
             process.terminate()

@@ -48,7 +48,7 @@ _orders: Final = open(0, "rb", buffering=0)  # noqa: SIM115  # open as long as t
 
 
 class Faults:
-    """Faults that this node has."""
+    """The faults that are currently injected into this node."""
 
     def __init__(self) -> None:
         self.clock_shift_ns = 0
@@ -88,7 +88,7 @@ class FaultyPeers(Peers):
         os.write(sys.stdout.fileno(), b"\n")
 
     def _reconnect(self, peers: Iterable[str]) -> None:
-        """Abort the connections to these peers: a live one must never have lost a message."""
+        """Abort the connections to `peers`: one that dropped messages must not stay open."""
         for peer in peers & self.outbound.keys():
             self.outbound[peer].transport.abort()
 

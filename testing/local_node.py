@@ -15,7 +15,7 @@ from ..node.cli.local_cluster import NodePlace, node_command, open_log
 
 STOP_S: Final = 30.0
 CLEARING: Final = "cute-cluster.clearing"
-"""Name of a stream. While it exists, these nodes also delete immutable streams."""
+"""Name of a marker stream. While it exists, test nodes allow deleting immutable streams."""
 
 
 class LocalNode:
@@ -29,7 +29,7 @@ class LocalNode:
         self._command = node_command("cute_logger.testing.faulty_node", place, places)
         self._process: subprocess.Popen[bytes] | None = None
         self._unconfirmed = 0
-        """The number of changes of faults that the process has not confirmed yet."""
+        """Number of fault updates that the node's process has not acknowledged yet."""
 
     @property
     def is_running(self) -> bool:
@@ -87,7 +87,7 @@ class LocalNode:
             self._confirm()
 
     def cut_off(self, others: Iterable[str]) -> None:
-        """Cut the node off from these nodes, and from no others."""
+        """Cut the node off from exactly the nodes in `others`, replacing any earlier partition."""
         self.cut_off_from = frozenset(others)
         self._change()
 
@@ -111,7 +111,7 @@ class LocalNode:
             self._process.stdin.write(json.dumps(faults).encode() + b"\n")
 
     def _confirm(self) -> None:
-        """Wait until the process has applied all changes of faults, or has ended."""
+        """Wait until the node's process has acknowledged all fault updates, or has exited."""
         assert self._process is not None
         assert self._process.stdout is not None
         while self._unconfirmed and self._process.stdout.readline():

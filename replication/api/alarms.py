@@ -25,7 +25,7 @@ CLOCK_OFF_MS = 1_000
 @dataclass(frozen=True, slots=True)
 class Alert:
     event: str
-    """Text of the log line. It identifies the alert, so it must not change while that lasts."""
+    """Text of the log line; also the alert's identity, so it must stay constant while active."""
     runbook: str
     facts: dict[str, object]
     node: str | None = None
@@ -69,7 +69,7 @@ class Alarms:
 
 
 def alerts(status: ClusterStatus) -> Iterator[Alert]:
-    """Yield all current problems."""
+    """Yield an alert for each problem that the cluster status shows."""
     if status.fenced_by is not None:
         yield Alert("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
         return

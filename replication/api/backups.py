@@ -112,7 +112,10 @@ class Backups(BatchReads):
         return found
 
     async def _entries(self, start: int, end: int) -> list[Entry]:
-        """Return the first entries of `[start, end)`; none if they were dropped."""
+        """Return about `PIECE_BYTES` of the Raft entries in `[start, end)`, beginning at `start`.
+
+        Returns an empty list if `start` has already been truncated from the WAL.
+        """
         wal = self._engine.recovered.wal
         if start < wal.first_index:
             return []

@@ -1,4 +1,4 @@
-"""Reads of batches: from memory, else from the streams' files, repaired where damaged."""
+"""Reads of batches from the cache or from stream files, with repair of damaged data."""
 
 from __future__ import annotations
 
@@ -45,8 +45,9 @@ class BatchReads:
         self._together = Together(engine.runtime, WorkerThread.STREAMS)
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Return whole batches from the one that holds `offset`: one, or as many as fit
-        `bytes_max`.
+        """Return whole batches, beginning with the batch that holds `offset`.
+
+        Returns as many batches as fit in `bytes_max`, but at least one.
 
         Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """

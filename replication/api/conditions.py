@@ -1,4 +1,7 @@
-"""The leader's first check of an append's conditions; `engine/guards.py` says why it is exact."""
+"""The leader's check of an append's conditions against the records that are already applied.
+
+A guard then checks the later records; `engine/guards.py` explains why the two checks are exact.
+"""
 
 from __future__ import annotations
 
@@ -37,12 +40,12 @@ from ..streams.search.query import Query, Term
 from ..streams.search.searches import Searches
 
 PARTITION_VALUES_MAX: Final = 20_000
-"""Values that one command's conditions look up in partitions other than the first."""
+"""Maximum values that a command's conditions may look up in partitions other than the first."""
 _QUICK_CHECKS: Final = 32
-"""Conditions that need no search between two yields to the event loop."""
+"""Number of conditions checked between two yields to the event loop, if none needs a search."""
 _SHARED_BYTES: Final = range(4 << 10, 8 << 20)
 _SHARED_BATCHES_MAX: Final = 1024
-"""Stored size and batch count of an unindexed tail that guards match together."""
+"""Maximum batches in a stream's unindexed tail for it to be left to the guards (`_is_shared`)."""
 
 
 async def guard_of(
@@ -53,7 +56,7 @@ async def guard_of(
     *,
     knows_all: Callable[[], bool],
 ) -> Guard:
-    """Check the conditions against the applied records, and return a guard for the later ones.
+    """Check the conditions against the applied records; return a guard that checks later records.
 
     Raises ConditionFailed, UnknownStream, and the errors of a search; these are final unless the
     command is a duplicate.
@@ -105,7 +108,7 @@ def guard_at_once(
 
 
 def _is_shared(machine: StateMachine, stream: Stream, start: int) -> bool:
-    """Return whether to leave the records from `start` on to the guard.
+    """Return whether the guard, rather than a search, should check the records from `start` on.
 
     During a bulk load the indexes lag, and each command's own search would decode the same batches.
     """
@@ -125,7 +128,10 @@ def _watched(
     conditions: Sequence[AppendCondition],
     watches: dict[str, Watch],
 ) -> Iterator[tuple[Watch, Query, Excluded]]:
-    """Add the conditions to `watches`, by stream; yield each for the check below `checked_to`."""
+    """Add each condition to its stream's entry in `watches`, and yield (watch, query, exclusion).
+
+    The caller checks each yielded query against the records below the watch's `checked_to`.
+    """
 
     def watch_of(name: str) -> Watch:
         if name not in watches:
@@ -173,7 +179,7 @@ def _value_count(condition: NoRecord) -> int:
 
 
 def _renamed(items: AskedItems, first: Watch, partition: Stream) -> AskedItems | None:
-    """Return the query in terms of another partition's indexes; None if one is missing there."""
+    """Rewrite a query to use another partition's index names; None if it lacks such an index."""
     btrees_last = sorted(partition.indexes.items(), key=lambda each: each[1].kind == BTREE)
     by_source = {index.on: name for name, index in btrees_last}
     names: dict[str | None, str | None] = {None: None}
@@ -189,7 +195,7 @@ def _unindexed(query: Query) -> Query:
 
 
 def unreached(machine: StateMachine, conditions: Sequence[AppendCondition]) -> Refused | None:
-    """Return the refusal of a condition on an offset or id that its stream lacks, if any.
+    """Return a refusal if a condition names an offset not reached yet, or the wrong stream id.
 
     It is final only once this node has applied all that is committed: a follower may be ahead.
     """
@@ -226,7 +232,10 @@ class Confirmed:
     def __init__(
         self, engine: Engine, refusal: Callable[[], Refused | None], otherwise: Verdict
     ) -> None:
-        """`otherwise` is the verdict without a majority, or if `refusal` returns None by then."""
+        """Start confirming leadership with a read barrier.
+
+        `otherwise` is the verdict if no majority confirms, or if `refusal` then returns None.
+        """
         self._engine = engine
         self._refusal = refusal
         self._otherwise = otherwise

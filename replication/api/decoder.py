@@ -29,10 +29,10 @@ HEAVY: Final = INLINE_WEIGHT + 1
 KAFKA_WEIGHT: Final = 32
 """Weight of a byte that is converted from or to Kafka's format."""
 RECORD_WEIGHT: Final = 256
-"""Weight of converting one record for a response, without its headers."""
+"""Weight of converting one record for a response, not counting its headers."""
 _HEADER_WEIGHT: Final = 8
 _LIST_WEIGHT: Final = 4
-"""Weight of a byte of HEADER_LIST."""
+"""Weight of one byte in the value of a record's `HEADER_LIST` header."""
 _JOB_WEIGHT: Final = KiB // 4
 _THREADS_MAX: Final = 2
 """Maximum concurrent heavy jobs. Decoded records can take fifty times their size."""
@@ -44,7 +44,7 @@ class Decoder:
     def __init__(self) -> None:
         self._threads = asyncio.Semaphore(_THREADS_MAX)
         self._inline_weight = 0
-        """Weight of the light jobs since one of them last yielded to the loop."""
+        """Total weight of the jobs run on the event loop since the decoder last yielded to it."""
 
     async def run(self, weight: int, job: Callable[[], T]) -> T:
         """Return the result of `job`, which must not touch state that the event loop changes."""

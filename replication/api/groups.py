@@ -49,7 +49,7 @@ from .reads import Reads
 from .writes import Writes, batch_of, check_kafka_level
 
 AT_A_TIME = 2_000
-"""Positions processed between two yields to the event loop."""
+"""Number of group positions processed between two yields to the event loop."""
 
 
 class Groups:
@@ -112,7 +112,7 @@ class Groups:
         return with_lag(found, self._reads.order.last_index) if is_order(stream.name) else found
 
     def position(self, group: str, stream: str) -> GroupPosition:
-        """Return a position, with `offset` None before a commit.
+        """Return a group's position in a stream; its `offset` is None before the first commit.
 
         Raises UnknownStream, UnknownGroup.
         """
@@ -158,12 +158,18 @@ class Groups:
     async def release_lease(
         self, group: str, stream: str, *, lease: int | None, member: str | None, timeout_s: float
     ) -> None:
-        """End the lease that has this number, or this member. Raises UnknownStream, LeaseLost."""
+        """Release a lease, identified by its number (`lease`) or by its holder (`member`).
+
+        Raises UnknownStream, LeaseLost.
+        """
         command = ReleaseLease(group, stream, lease, member, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)
 
     async def delete(self, name: str, *, timeout_s: float) -> None:
-        """Forget a group. UnknownGroup; LeaseLost while it has a lease or a Kafka consumer."""
+        """Delete a consumer group.
+
+        Raises UnknownGroup, or LeaseLost while the group has a lease or a Kafka consumer.
+        """
         await self._writes.call(DeleteGroup(name, self._writes.wall_ms()), timeout_s)
 
     async def forget_offset(self, group: str, stream: str, *, timeout_s: float) -> None:
@@ -212,7 +218,10 @@ class Groups:
         return receipt
 
     def command_of(self, commit: OffsetCommit) -> CommitOffset:
-        """Build the command; below feature level 2, raise StreamReplaced here, not in apply."""
+        """Build the `CommitOffset` command for a commit request.
+
+        Below feature level 2 apply does not check the stream id, so StreamReplaced is raised here.
+        """
         if is_order(commit.stream):
             check_order_level(self._machine)
         stream_id = None

@@ -48,7 +48,7 @@ class KeyRead:
     """One page of a key's records."""
 
     result: ReadResult
-    """The stream's state when the read began, without batches."""
+    """The stream's id and offset range when the read began; contains no batches."""
     records: list[StoredRecord]
     size: int
     """Bytes of the records' keys, values and headers."""
@@ -84,7 +84,7 @@ class Indexes:
         replaces: bool = False,
         timeout_s: float,
     ) -> tuple[IndexInfo, bool]:
-        """Create a secondary index; return it, and True if there was none of that name.
+        """Create a secondary index; return it, and True if no index of that name existed.
 
         An index with a different `on` is replaced only with `replaces`: conditions may rely on it.
         Raises UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
@@ -149,7 +149,7 @@ class Indexes:
         bytes_max: int,
         cursor: str | None = None,
     ) -> SearchResult:
-        """Return one page of the records that `index` finds, in a committed prefix like `read`.
+        """Return one page of the committed records that a search of `index` finds.
 
         Raises UnknownStream, UnknownIndex, BadSearch, NotReady.
         """
@@ -182,7 +182,7 @@ class Indexes:
     async def query(
         self, stream: str, asked: AskedQuery, *, limit: int, bytes_max: int, cursor: str | None
     ) -> SearchResult:
-        """Return one page of the records that match a query, as of the first page.
+        """Return one page of a query's matches among the records that existed at its first page.
 
         Raises UnknownStream, UnknownIndex, BadSearch, OffsetTrimmed, NotReady.
         """
@@ -255,8 +255,10 @@ class Indexes:
     async def skip_absent_down(
         self, stream: str, key: bytes, start: int, top: int
     ) -> tuple[int, int]:
-        """Return end (at most `top`) and base offset of the next segment down whose filter may have
-        the key above `start`. Raises UnknownStream.
+        """Use the segments' key filters to skip backward to a segment that may contain `key`.
+
+        Considers offsets from `top` down to `start`. Returns the segment's end offset (at most
+        `top`) and its base offset. Raises UnknownStream.
         """
         return await self._reads.searches.skip_absent_down(
             self._reads.find(stream), key, start, top

@@ -41,11 +41,13 @@ from .writes import Writes
 
 READ_BYTES = 1 << 18
 AHEAD_MIN = 200
-"""Smallest offer, in records, if the stream has as many."""
+"""Minimum number of records in one `OfferJobs` command, if the stream has that many."""
 AHEAD_MAX = 5_000
 CLOCK_LAG_MS = int(TICK_S * 1000) + 3
-"""Margin that keeps a delayed job from coming early: apply counts the delay from the last `Tick`,
-and the clocks are rounded down to ms."""
+"""Margin added to a job's delay, so that the job never becomes due early.
+
+Apply counts the delay from the last `Tick`, and the clocks are rounded down to milliseconds.
+"""
 
 
 class _Dispatcher:
@@ -56,11 +58,11 @@ class _Dispatcher:
         self.lock = asyncio.Lock()
         """Lock that is held while the leader reads ahead."""
         self.offered = 0
-        """Records in offers that are not applied yet."""
+        """Number of records in `OfferJobs` commands that are submitted but not applied yet."""
         self.offered_to = 0
-        """End offset of the last of these offers; 0 if there are none."""
+        """End offset of the last `OfferJobs` command in flight; 0 if there is none."""
         self.asked = 0
-        """Upper bound on the records that workers get once their commands are applied."""
+        """Number of jobs requested by the workers' commands that are not applied yet."""
 
 
 class Jobs:
@@ -98,7 +100,7 @@ class Jobs:
         return queue.describe(self._now(), first, count) if queue is not None else []
 
     def _now(self) -> int:
-        """Return the current time on the groups' clock."""
+        """Return the current time in ms on the clock that lease expiry is measured with."""
         return self._machine.groups.now(self._clocks.log_ms())
 
     async def records(
@@ -150,7 +152,7 @@ class Jobs:
             await self._reads.barrier(timeout_s=timeout_s)
 
     def attempts(self, group: str, stream: str, leased: LeasedJobs) -> dict[int, int]:
-        """Return the attempts at each job that the worker still holds, by ascending offset."""
+        """Return the attempt count of each job that the worker still holds, by ascending offset."""
         queue = self._machine.groups.jobs.find(group, stream)
         if queue is None:
             return {}
@@ -170,7 +172,10 @@ class Jobs:
             self._machine.groups.jobs.removed.to_both(removed)
 
     def take_removed(self, group: str, stream: str) -> list[RemovedJobs]:
-        """Return the removals that no worker of the group has been sent; each is returned once."""
+        """Return the reports of trimmed or compacted jobs that no worker of the group has received.
+
+        Each report is returned only once.
+        """
         return self._machine.groups.jobs.removed.take_for_workers(group, stream)
 
     async def work(self, work: JobsWork, *, wait_s: float, timeout_s: float) -> TakenJobs:
@@ -212,10 +217,10 @@ class Jobs:
     async def reopen(
         self, commit: OffsetCommit, offsets: Sequence[int], *, timeout_s: float
     ) -> CommitReceipt:
-        """Make a group's workers resume at the commit's offset, with the ascending `offsets` below
-        it still open. Ends the commit's lease.
+        """Make a group's workers resume at the commit's offset, and release the commit's lease.
 
-        Raises what `Groups.commit_offset` raises, and NotReady as `work` does.
+        The ascending `offsets`, all below that offset, stay open as jobs. Raises the errors of
+        `Groups.commit_offset`, and NotReady while a member runs an older build.
         """
         check_jobs_level(self._machine)
         stream = self._reads.find(commit.stream, commit.stream_id)
@@ -300,7 +305,7 @@ class Jobs:
         await self._reads.wait_changed([work.stream, jobs_name(work.group, work.stream)], left_s)
 
     async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
-        """Offer the next records unless enough are free; return whether a job is available."""
+        """Offer more records as jobs if too few are unassigned; return whether one is available."""
         async with dispatcher.lock:
             while True:
                 queue = self._queue(work)
@@ -320,7 +325,7 @@ class Jobs:
                 await self._offer(dispatcher, work, stream, start, count)
 
     def _is_due(self, queue: JobQueue | None) -> bool:
-        """Return whether apply, whose clock lags by a tick at most, will find a job due."""
+        """Return whether a waiting job is due even by apply's clock, which may lag by one tick."""
         free_at = queue.free_at() if queue is not None else None
         return free_at is not None and free_at + TICK_S * 1000 <= self._now()
 
@@ -334,7 +339,10 @@ class Jobs:
     async def _offer(
         self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream, start: int, count: int
     ) -> None:
-        """Read from `start`, and submit an offer that is applied before the next command."""
+        """Read up to `count` records from offset `start` on, and submit them in an `OfferJobs`.
+
+        The offer is applied before any command that is submitted later.
+        """
         try:
             batches = await self._reads.batches(stream, start, READ_BYTES)
         except OffsetTrimmed:
@@ -370,7 +378,7 @@ class Jobs:
     def _offer_rows(
         self, batches: Sequence[Batch], start: int, count: int
     ) -> tuple[list[tuple[int, int, int]], int]:
-        """Return up to `count` records from `start` on as `OfferJobs` rows, and their end."""
+        """Return `OfferJobs` rows for up to `count` records from `start` on, and the end offset."""
         found: list[tuple[int, int, int]] = []
         for batch in batches:
             offsets, rows = batch.rows()
@@ -388,7 +396,10 @@ class Jobs:
         return key_digest(key), delay_ms
 
     def _delay_ms(self, not_before: object) -> int:
-        """Return the ms until `not_before`; 0 if it is invalid, which the front end handles."""
+        """Return the delay in ms until the time in a record's header, `not_before`.
+
+        Returns 0 if that time has passed or is invalid; the front end handles invalid values.
+        """
         try:
             left_ms = due_ms(not_before) - self._writes.wall_ms()
         except ValueError:
@@ -397,9 +408,10 @@ class Jobs:
 
 
 def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:
-    """Return the first batches for one offer, and their weight.
+    """Return the leading batches to decode for one offer, and their decoding weight.
 
-    They reach offset `end` unless that takes too long. A heavy batch is offered alone.
+    The batches reach offset `end`, unless their weight would exceed `INLINE_WEIGHT`. A batch that
+    exceeds it by itself is offered alone.
     """
     total = 0
     for number, batch in enumerate(batches):

@@ -18,7 +18,7 @@ class Use(NamedTuple):
     used: int
     owner: Owner = MappingProxyType({})
     most: int | None = None
-    """The owner's own limit, if it differs from the one in `LIMITS`."""
+    """The limit that applies to this stream, if it overrides the default in `LIMITS`."""
 
 
 def uses(machine: StateMachine) -> Iterator[LimitUse]:
@@ -120,4 +120,4 @@ _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "producer_streams": _producer_streams,
     "producer_streams_in_all": _producer_streams_in_all,
 }
-"""Each limit's use, by the names of `LIMITS`; None if it does not apply at this feature level."""
+"""Functions that measure each limit in `LIMITS`; they return None if the limit does not apply."""

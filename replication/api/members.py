@@ -26,7 +26,7 @@ PATIENCE_S = 1.0
 """Time that a new leader gets to hear from a majority before a change is refused."""
 TRANSFER_TIMEOUT_S = 2.0
 LEVEL_S = 5.0
-"""Time to wait for a feature level; a new cluster reaches its own long before."""
+"""Maximum wait for the feature level that draining needs; a new cluster reaches it much sooner."""
 ALIVE_S = 1.0
 """A node heard from within this time counts as alive at its address."""
 CALLS_AGAIN_S = 2.0
@@ -96,9 +96,9 @@ class Members:
     async def bootstrap(self, lost: Sequence[str], *, timeout_s: float) -> str:
         """Bootstrap the cluster without the nodes in `lost`, and return its first leader.
 
-        Called on any node that waits for them. Raises UnknownMember, MembershipConflict if one of
-        them can be reached, or any node has data; OutcomeUnknown (the bootstrap continues in the
-        background).
+        May be called on any node that is waiting for the lost nodes. Raises UnknownMember;
+        MembershipConflict if a lost node is reachable or any node has data; OutcomeUnknown (the
+        bootstrap continues in the background).
         """
         members, bootstrap = self._core.members, self._core.bootstrap
         if not members.may_bootstrap:

@@ -56,12 +56,12 @@ class OpenTransactions:
         return self._machine.open_transactions.is_lost(producer)
 
     def failure(self, producer: tuple[int, int]) -> tuple[int, str] | None:
-        """Return Kafka's error code and text with which the open transaction has failed, if any."""
+        """Return the Kafka error code and message that failed the open transaction, if any."""
         transaction = self._machine.open_transactions.by_producer.get(producer[0])
         return transaction.failure if transaction is not None else None
 
     def knows(self, producer: tuple[int, int]) -> bool:
-        """Return whether the producer is neither forgotten nor fenced."""
+        """Return whether the producer is still registered: neither expired nor fenced."""
         return not isinstance(self._machine.producers.transaction(producer), Refused)
 
     def had_writes(self, producer: tuple[int, int]) -> bool | None:
@@ -82,7 +82,10 @@ class OpenTransactions:
     async def hold(
         self, producer: tuple[int, int], sequence: int, append: Append, *, timeout_s: float
     ) -> None:
-        """Add a batch; a duplicate is not an error. Raises an append's errors, and LimitReached."""
+        """Add a batch to the producer's open transaction; a duplicate is not an error.
+
+        Raises the errors of an append, and LimitReached.
+        """
         now_ms = self._writes.wall_ms()
         batch = batch_of(append, now_ms, None)
         if (refused := self._refusal_of_room(producer[0], batch)) is not None:
@@ -91,7 +94,10 @@ class OpenTransactions:
         await self._writes.call(command, timeout_s, body_bytes=len(append.body))
 
     def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
-        """Check a batch against the staging streams. Apply cannot: they differ between nodes."""
+        """Return a refusal if the batch needs staging, but staging streams or disk space ran out.
+
+        Apply cannot check this, because staging streams differ between nodes.
+        """
         table, staging_streams = self._machine.open_transactions, self._machine.staging_streams
         if not table.must_stage(producer_id, batch):
             return None
@@ -121,7 +127,10 @@ class OpenTransactions:
         *,
         timeout_s: float,
     ) -> None:
-        """Add all of the offsets or none. Raises StaleMember, LimitReached."""
+        """Add offset commits to the producer's open transaction, either all or none.
+
+        Raises StaleMember, LimitReached.
+        """
         writes = [replace(self._groups.command_of(each), committer=committer) for each in commits]
         size = sum(len(each.metadata) for each in commits)
         command = HoldOffsets(producer, writes, self._writes.wall_ms())
@@ -136,7 +145,10 @@ class OpenTransactions:
         is_final: bool,
         timeout_s: float,
     ) -> None:
-        """Record refused writes with Kafka's error code and text; `is_final`: none is retried."""
+        """Record in the open transaction that `writes` were refused with the Kafka error `error`.
+
+        `error` is the code and message. `is_final` means that the writes will not be retried.
+        """
         error = error[0], error[1][:_DETAIL_CHARS_MAX]
         command = RefuseParts(producer, writes, error, is_final, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)
@@ -144,10 +156,11 @@ class OpenTransactions:
     async def end(
         self, producer: tuple[int, int], *, commits: bool, is_begun: bool, timeout_s: float
     ) -> None:
-        """Commit or abort; a duplicate is not an error. `is_begun`: the transaction may be empty.
+        """Commit or abort the producer's transaction; a duplicate request is not an error.
 
-        Raises TransactionEnded if it ended the other way, is lost, or is missing a refused write;
-        and the errors of `Groups.transact`, after which it is lost.
+        `is_begun` allows the transaction to be empty. Raises TransactionEnded if the transaction
+        already ended with the opposite outcome, is lost, or is missing a refused write. Also raises
+        the errors of `Groups.transact`, after which the transaction is lost.
         """
         command = EndTransaction(producer, commits, is_begun, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)

@@ -45,7 +45,9 @@ class Producers:
         transaction_ms: int = 0,
         timeout_s: float,
     ) -> tuple[int, int]:
-        """Return a producer's id and epoch. A name in use gets its next epoch, fencing the last.
+        """Register a producer, and return its id and epoch.
+
+        If the name is in use, its epoch is incremented, which fences the previous producer.
 
         A producer that passes the id and epoch it `held` is fenced if another has taken the name
         since, and may retry if the response was lost.
@@ -74,7 +76,10 @@ class Producers:
             return True
 
     def state(self, producer: tuple[int, int]) -> TransactionState:
-        """Return the state of the producer's newest transaction. NotReady after an election."""
+        """Return the state of the producer's latest transaction.
+
+        Raises NotReady until a new leader has applied the entries of earlier terms.
+        """
         self._writes.check_intake()
         machine = self._engine.machine
         if machine.applied_term != self._engine.core.term():
@@ -85,11 +90,14 @@ class Producers:
         return state
 
     async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
-        """Open a transaction. TransactionEnded if one is open: its records must be lost."""
+        """Open a transaction.
+
+        Raises TransactionEnded if one is already open, which means that its records were lost.
+        """
         await self._mark(producer, is_open=True, timeout_s=timeout_s)
 
     async def abort(self, producer: tuple[int, int], *, timeout_s: float) -> None:
-        """End the transaction, if there is one. TransactionEnded if it was committed."""
+        """Abort the open transaction, if any. Raises TransactionEnded if it was committed."""
         await self._mark(producer, is_open=False, timeout_s=timeout_s)
 
     async def _mark(self, producer: tuple[int, int], *, is_open: bool, timeout_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Reads of this node's copy: a committed prefix of every stream.
+"""Reads from this node's replica, which holds a committed prefix of every stream.
 
 A reader at the high watermark waits for an append instead of polling.
 """
@@ -61,7 +61,7 @@ class Reads(BatchReads):
         self._change_waiters = defaultdict(dict)
 
     async def run_apart(self, job: Callable[[], T]) -> T:
-        """Run a long `job` that touches no files, on a thread that no write waits for."""
+        """Run a long `job` that touches no files on a separate thread, so it delays no write."""
         return await self.decoder.run(HEAVY, job)
 
     def attach(self, engine: Engine) -> None:
@@ -101,7 +101,7 @@ class Reads(BatchReads):
         return len(partitions_of(streams, name)) if partition_name(name, 1) in streams else 1
 
     def partitions(self, name: str) -> list[str]:
-        """Return the names of a stream's partitions, itself first; none if it does not exist."""
+        """Return the names of a stream's partitions, `name` first; empty if it does not exist."""
         self.check_synced()
         return partitions_of(self._machine.streams, name)
 
@@ -118,7 +118,10 @@ class Reads(BatchReads):
             raise NotReady("this node has not caught up since it started")
 
     def find(self, name: str, stream_id: str | None = None) -> Stream:
-        """Return a stream. Raises UnknownStream, NotReady; StreamReplaced if not `stream_id`."""
+        """Return the stream called `name`.
+
+        Raises UnknownStream, NotReady, and StreamReplaced if `stream_id` is given and differs.
+        """
         self.check_synced()
         stream = self._machine.streams.get(name)
         if stream is None:
@@ -197,7 +200,7 @@ class Reads(BatchReads):
         )
 
     async def wait_changed(self, names: Sequence[str], timeout_s: float) -> None:
-        """Wait until one of `names` is in `StateMachine.changed`. Raises ShuttingDown."""
+        """Wait until apply changes one of `names`, or the timeout expires. Raises ShuttingDown."""
         waiter = asyncio.get_running_loop().create_future()
         for name in names:
             self._change_waiters[name][waiter] = None

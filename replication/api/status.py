@@ -24,7 +24,10 @@ from .reads import lag_ms
 
 STREAMS_SAMPLED = 100
 LIMITS_S = 2.0
-"""Minimum interval between two scans of the limits; slow scans take at most 1 % of the time."""
+"""Minimum interval between two measurements of the limits' use.
+
+The interval grows if measuring is slow, so that it takes at most 1 % of the time.
+"""
 
 
 class Status:
@@ -48,7 +51,7 @@ class Status:
 
     @property
     def cluster_id(self) -> str | None:
-        """The cluster's id; None until a new node has heard of its cluster."""
+        """The cluster's id; None on a new node that has not learned it yet."""
         return self._core.members.cluster_id
 
     @property
@@ -71,8 +74,9 @@ class Status:
 
     @property
     def clients_cluster_id(self) -> str | None:
-        """Id of the cluster that clients belong to. A fenced node names its successor: a client
-        stays with its cluster as long as any node responds with that id.
+        """The cluster id reported to clients; a fenced node reports its successor cluster's id.
+
+        A client stays with its cluster as long as any node responds with that cluster's id.
         """
         return self.fenced_by or self.cluster_id
 
@@ -117,7 +121,7 @@ class Status:
 
     @property
     def leader_http(self) -> str | None:
-        """Base URL of the leader's HTTP server; None if there is no leader, or it has sent none."""
+        """Base URL of the leader's HTTP server; None without a leader, or if its URL is unknown."""
         leader = self.leader_id
         return self._http_of(leader) if leader is not None else None
 
@@ -154,7 +158,7 @@ class Status:
 
     @property
     def is_repairing(self) -> bool:
-        """True while the replacement of damaged data that was set aside is incomplete."""
+        """True while this node is still replacing damaged data that it moved out of the way."""
         return self._engine.recovered.folder.is_repairing
 
     def cluster(self) -> ClusterStatus:
@@ -182,7 +186,7 @@ class Status:
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:
-        """Return the other cluster that `node` connected from within that time, if any."""
+        """Return the id of another cluster from which `node` connected in the last `within_s`."""
         return self._peers.other_clusters.by_node(within_s).get(node)
 
     def limits(self) -> list[LimitUse]:
@@ -205,7 +209,10 @@ class Status:
         return max(filter(None, times), default=None)
 
     def _oldest_record_at(self) -> int | None:
-        """Return the oldest append time in the first streams only: this runs every second."""
+        """Return the oldest append time among the first `STREAMS_SAMPLED` streams, if any.
+
+        Only a sample is scanned, because this runs every second.
+        """
         streams = islice(self._engine.machine.streams.values(), STREAMS_SAMPLED)
         found = (next(iter(stream.segments), None) for stream in streams)
         return min((segment.first_at for segment in found if segment is not None), default=None)
@@ -216,7 +223,10 @@ class Status:
         return self._core.members.may_bootstrap
 
     def waits_for(self) -> dict[str, str]:
-        """Return the missing nodes with their problems while there is no leader, else nothing."""
+        """Return the nodes that this one is waiting for, each with the reason.
+
+        Empty if there is a leader, or if this node is not a member.
+        """
         if self.leader_id is not None or not self.is_member:
             return {}
         refused_by, reports = self._peers.refused_by, self._engine.background.reports

@@ -54,7 +54,7 @@ from .reads import Reads
 from .sizes import too_large
 
 LATE_S = 0.05
-"""Period of the check for commands that have timed out."""
+"""Interval between checks for commands that have timed out."""
 _TAKEN_WHEN_CRITICAL = (
     *(TrimStream, DeleteStream, AlterStream, DropIndex, DeleteGroup),  # they free space
     *(EndTransaction, RefuseParts, DeleteToken),
@@ -105,7 +105,7 @@ class Writes:
         return cast("Receipt", receipt)
 
     def submit_append(self, append: Append, on_outcome: OnOutcome, *, timeout_s: float) -> None:
-        """Append a batch, for a caller that has no task to wait in.
+        """Like `append`, but report the outcome to a callback instead of awaiting it.
 
         An immediate refusal is raised. Else `on_outcome` is called once, with the receipt or the
         ReplicationError; at most `LATE_S` after the timeout. It gets None if conditions cannot be
@@ -141,7 +141,10 @@ class Writes:
             self._watch()
 
     def _watch(self) -> None:
-        """Time out late commands. One timer serves all: a timer each costs as much as queueing."""
+        """Fail the commands whose deadline has passed, and schedule the next check.
+
+        All commands share one timer, because a timer per command costs as much as queueing it.
+        """
         now = clock.now()
         for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
             pending.resolve(_late(pending))
@@ -160,8 +163,10 @@ class Writes:
     async def create_stream(
         self, name: str, config: StreamConfig, *, partitions: int | None = None, timeout_s: float
     ) -> tuple[StreamInfo, bool]:
-        """Create a stream; return it, and False if it existed with the same config (and number of
-        partitions, if given). Raises StreamExists if it exists with another.
+        """Create a stream; return its description, and whether it was newly created.
+
+        Raises StreamExists if it exists with a different config or, if `partitions` is given, a
+        different number of partitions.
         """
         if partitions is not None:
             check_kafka_level(self._engine.machine)
@@ -169,7 +174,10 @@ class Writes:
         return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
-        """Grow a stream to `partitions` in total. UnknownStream; InvalidRequest if it has more."""
+        """Increase a stream's total number of partitions to `partitions`.
+
+        Raises UnknownStream, or InvalidRequest if the stream already has more.
+        """
         check_kafka_level(self._engine.machine)
         await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
 
@@ -239,7 +247,10 @@ class Writes:
         conditions: Sequence[AppendCondition],
         timeout_s: float,
     ) -> Any:
-        """Do `call` if the conditions hold. Also raises ConditionFailed and a search's errors."""
+        """Like `call`, but apply the command only if the conditions hold.
+
+        Also raises ConditionFailed and the errors of a search.
+        """
         if not conditions:
             return await self.call(command, timeout_s, body_bytes=body_bytes)
         loop = asyncio.get_running_loop()
@@ -335,7 +346,7 @@ class Writes:
         return pending
 
     def _check_last_room(self, command: Command) -> None:
-        """Raise DiskFull for a command that would use the space reserved for freeing space."""
+        """Raise DiskFull if the command would use the disk reserve kept for freeing space."""
         capacity = self._engine.background.capacity
         if not capacity.is_critical() or not self._engine.core.is_leader:
             return

@@ -27,9 +27,9 @@ ByNode: TypeAlias = Mapping[str, Served]
 
 
 def check_history(seen: Observations, contents: Mapping[str, ByNode], own: str) -> list[Violation]:
-    """Compare with the records of those streams whose contents are given.
+    """Return the violations found by comparing the clients' history with the streams' contents.
 
-    The stream `own` is written by these clients alone: it has nothing that they did not send.
+    Only the drill's clients write to the stream `own`, so any other record in it is a violation.
     """
     found: list[Violation] = []
     for stream, by_node in contents.items():
@@ -55,7 +55,7 @@ def _of_appends(stream: str, appends: Sequence[Append], served: Served) -> list[
 
 
 def _operation(number: int, stream: str, each: Append) -> Operation:
-    """Return an append as the simulator's checker takes it."""
+    """Convert an append to the `Operation` that the simulator's history checker expects."""
     operation = Operation(number, stream, each.marks, b"", each.began)
     operation.outcome, operation.ended_at = each.outcome, each.ended
     if each.outcome is Outcome.ACKED:
@@ -75,7 +75,10 @@ def _never_sent(stream: str, appends: Sequence[Append], by_node: ByNode) -> Iter
 
 
 def _of_reads(stream: str, appends: Iterable[Append], reads: Iterable[Read]) -> Iterator[Violation]:
-    """Yield reads that missed what their session had seen or, if linearizable, any client had."""
+    """Yield a violation for each read that missed records it should have seen.
+
+    A read must see all that its session had seen; a linearizable read, all that any client had.
+    """
     known = [(each.ended, each.end, each.session) for each in reads]
     for append in appends:
         if append.outcome is Outcome.ACKED:

@@ -23,7 +23,7 @@ from .observations import HEADER, Append, Observations, Read, mark_of
 
 Value: TypeAlias = Record | Data | UnsetType | None
 _numbers: Final = map((secrets.token_hex(4) + "-{}").format, itertools.count())
-"""Numbers for records and clients, unique across drills."""
+"""Generator of ids for records and clients, unique across drills."""
 
 
 class ObservedClient(AsyncClient):
@@ -125,7 +125,7 @@ class ObservedClient(AsyncClient):
     def _begin(
         self, stream: str, given: Sequence[Record], idempotency_key: str | None = None
     ) -> tuple[list[Record], Append]:
-        """Return the records with their numbers, and the observation of their append."""
+        """Record the start of an append; return the records with id headers, and the `Append`."""
         records, marks = [], []
         for nth, each in enumerate(given):
             # A retry under the same key must have identical records.

@@ -101,7 +101,7 @@ class Drill:
         chance: Random,
         on_event: Callable[[Event], None],
     ) -> None:
-        """Drill the local `cluster`, or, if that is None, an existing one at `urls`.
+        """Prepare a drill of the local `cluster` or, if that is None, of the cluster at `urls`.
 
         `on_event` is called after each fault.
         """
@@ -181,7 +181,7 @@ class Drill:
                     await asyncio.sleep(AGAIN_S)
 
     def _is_idle(self) -> bool:
-        """Return whether there is a workload of which no append was acknowledged."""
+        """Return True if there is a user workload and none of its appends was acknowledged."""
         return self._workload is not None and not any(
             each.ended < inf
             for stream, appends in self.report.seen.appends.items()
@@ -259,6 +259,6 @@ class Drill:
 
 
 def plan_of(names: Sequence[str], is_shuffled: bool, chance: Random) -> Iterator[str]:
-    """Yield the faults for ever, round by round: in their order, or shuffled in each round."""
+    """Yield the fault names in an endless cycle, reshuffled for each round if `is_shuffled`."""
     while True:
         yield from chance.sample(names, len(names)) if is_shuffled else names

@@ -19,14 +19,14 @@ RECHECK_S: Final = 0.2
 
 
 class Ground(Protocol):
-    """The drill as its faults see it."""
+    """The interface through which a fault acts on the running drill."""
 
     chance: Random
     admin: AsyncClient
 
     @property
     def cluster(self) -> CuteCluster:
-        """The nodes, which are on this machine."""
+        """The local test cluster that faults are injected into."""
 
     async def restart_clients(self) -> None: ...
 

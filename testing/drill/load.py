@@ -53,7 +53,10 @@ class Load:
                 ended.set()
 
     async def goes_on(self, appends: int = 50, deadline_s: float = 20) -> None:
-        """Wait until enough appends started from now on are acknowledged. Raises TimeoutError."""
+        """Wait until `appends` appends that start after this call are acknowledged.
+
+        Raises TimeoutError after `deadline_s`.
+        """
         first = len(self.seen.appends[self.stream])
         async with asyncio.timeout(deadline_s):
             while self._acknowledged_since(first) < appends:
@@ -63,7 +66,7 @@ class Load:
         return sum(each.outcome is Outcome.ACKED for each in self.seen.appends[self.stream][first:])
 
     def next_append(self, more: bytes = b"") -> tuple[bytes, Append]:
-        """Return a unique value, and the observation of its append."""
+        """Record the start of a new append; return its unique value and the `Append`."""
         value = b"value %d%b" % (next(self._numbers), more)
         return value, self.seen.append(self.stream, Append([mark_of(value)], self.seen.now()))
 

@@ -33,7 +33,7 @@ class Append:
     marks: list[bytes]
     began: float
     session: str | None = None
-    """The client whose later reads must see the append, if it guarantees that."""
+    """Name of the client whose later reads must see this append; None without that guarantee."""
     ended: float = inf
     first_offset: int = -1
     outcome: Outcome = Outcome.UNKNOWN
@@ -48,9 +48,9 @@ class Read(NamedTuple):
     began: float
     ended: float
     end: int
-    """The offset after the newest record that it could see."""
+    """The offset after the newest record that was visible to the read."""
     session: str | None
-    """The client or locally read node whose view only goes forward; None if linearizable."""
+    """Name of the client or node whose reads must be monotonic; None for a linearizable read."""
 
 
 class Violation(NamedTuple):
@@ -64,12 +64,12 @@ class Served(NamedTuple):
     start: int
     marks: Sequence[bytes]
     digest: bytes = b""
-    """The hash of everything that the node returns for them, including times and headers."""
+    """Hash of the records as the node returns them, including timestamps and headers."""
 
 
 @dataclass(slots=True)
 class Observations:
-    """Appends and reads that are known, by stream."""
+    """The appends and reads that a drill's clients have made, by stream."""
 
     appends: defaultdict[str, list[Append]] = field(default_factory=lambda: defaultdict(list))
     reads: defaultdict[str, list[Read]] = field(default_factory=lambda: defaultdict(list))
@@ -100,6 +100,6 @@ class Observations:
         )
 
     def gaps(self, since: float, until: float) -> list[tuple[float, float]]:
-        """Return all stretches between these times that have no acknowledgement."""
+        """Return the intervals between consecutive acknowledgements, from `since` to `until`."""
         ended = sorted(each.ended for each in self.acknowledged() if since < each.ended < until)
         return [*pairwise([since, *ended, until])]

@@ -40,7 +40,7 @@ class NotServed(Exception):
 async def served_by_each(
     client: AsyncClient, urls: Sequence[str], stream: str, start: int = 0
 ) -> dict[str, Served]:
-    """Read all that is in the stream by now, from `start` on, as each of the nodes serves it.
+    """Return each node's copy of the stream, from `start` up to the current high watermark.
 
     Raises NotServed, and what the client's `read_page` raises.
     """

@@ -23,7 +23,7 @@ _DOTS: Final = {"PASS": "good", "FAIL": "bad", "VACUOUS": "warn"}
 
 
 def page_of(report: Report, command: str) -> str:
-    """Return the whole page; `command` repeats the drill."""
+    """Return the HTML report; `command` is the command line that repeats the drill."""
     verdict = report.verdict
     return "\n".join(
         [

@@ -34,7 +34,10 @@ class WorkloadFailed(Exception):
 
 
 def workload_of(text: str) -> Workload:
-    """Return the workload that `module:function`, or else a command, names. Raises ValueError."""
+    """Return the workload for `text`, which is either `module:function` or a command line.
+
+    Raises ValueError if there is no such function or command.
+    """
     if not FUNCTION.fullmatch(text):
         words = shlex.split(text)
         if not words or shutil.which(words[0]) is None:
@@ -100,7 +103,7 @@ def _note(line: bytes, seen: Observations) -> None:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """End the process and all that it has started."""
+    """Terminate the process and its process group; use SIGKILL after `STOP_S` at the latest."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGTERM)
     with suppress(TimeoutError):

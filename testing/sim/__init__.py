@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import `Sim` at first use: a player replaces the system before it imports asyncio."""
+        """Import `Sim` lazily: `player.py` must patch the system before asyncio is imported."""
         if name != "Sim":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from .scenario import Sim

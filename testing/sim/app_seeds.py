@@ -15,7 +15,7 @@ from .campaign import confirmed, played
 from .plan import Outcome, Plan, Verdict
 
 LINES_SHOWN: Final = 200
-"""Lines of a failure's history that are printed without `--history`: the newest."""
+"""Number of final lines of a failed seed's history that are printed without `--history`."""
 PROGRESS_S: Final = 10.0
 EXIT_CODES: Final = {Verdict.PASS: 0, Verdict.FAIL: 1, Verdict.VACUOUS: 1, Verdict.ERROR: 2}
 
@@ -40,9 +40,10 @@ class Tally:
 
 
 def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tuple[Tally, Outcome]:
-    """Return the tally, and the first seed that did not pass, or else the first of all.
+    """Run the seeds; return their totals, and the outcome to display.
 
-    That seed is played twice, unless it is the only one and has passed.
+    That outcome is of the first seed that did not pass, or of the first seed if all passed. The
+    seed is rerun to check determinism, unless it is the only seed and has passed.
     """
     tally, shown, reported_at = Tally(), None, time.monotonic()
     with closing(played(plan, seeds, min(jobs, len(seeds)))) as outcomes:
@@ -62,7 +63,10 @@ def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tup
 
 
 def report(tally: Tally, shown: Outcome, again: str, *, history: bool, as_json: bool) -> int:
-    """Print the result and return the exit code. `again` is the command, without its seed."""
+    """Print the result and return the exit code.
+
+    `again` is the command line that reproduces the run, without `--seed`.
+    """
     has_passed = shown.verdict is Verdict.PASS
     again = f"{again} --seed {shown.seed} --history"
     lines = shown.history if history else [] if has_passed else shown.history[-LINES_SHOWN:]

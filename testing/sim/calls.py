@@ -1,4 +1,4 @@
-"""The client's calls with their outcomes, and log records, as lines of the history."""
+"""Tracing of client calls, their outcomes and log messages into a simulation's history."""
 
 from __future__ import annotations
 

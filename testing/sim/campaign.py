@@ -1,4 +1,4 @@
-"""Plays many seeds of a scenario in parallel, and confirms what they find."""
+"""Runs many seeds of a scenario in parallel, and reruns a seed to check its determinism."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ import msgspec
 from .plan import Outcome, Plan, Verdict
 
 AHEAD: Final = 4
-"""Seeds that each player is given in advance."""
+"""Number of seeds queued for each worker process (`Player`)."""
 
 
 class Player:
-    """A fresh interpreter that plays seeds one after the other: `player.py`."""
+    """A worker process that runs `player.py`, which simulates seeds one after another."""
 
     def __init__(self, plan: Plan) -> None:
         self._folder = TemporaryDirectory(prefix="cute-sim-", ignore_cleanup_errors=True)
@@ -44,7 +44,7 @@ class Player:
             os.write(self._process.stdin.fileno(), b"%d\n" % seed)
 
     def outcome(self, seed: int) -> Outcome:
-        """Return the outcome of the oldest seed asked for, which is `seed`."""
+        """Wait for the next outcome from the worker; `seed` must be its oldest pending seed."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:

@@ -1,4 +1,4 @@
-"""The process that runs a scenario's checks; no fault strikes it."""
+"""The simulated process that runs a scenario's checks; no faults are injected into it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ CHECK_S: Final = 0.5
 STABLE_S: Final = 1.0
 """Time for which the `eventually` checks must keep passing."""
 LAG_S: Final = 45.0
-"""Longest wait for groups that lag, after the faults: a dead worker's jobs return after 30 s."""
+"""Maximum wait for consumer groups to catch up after the faults have ended.
+
+It must exceed the 30 s after which a dead worker's jobs are redelivered.
+"""
 EVENTUALLY_S: Final = 60.0
 """Time after the faults within which the `eventually` checks must pass."""
 
@@ -34,7 +37,10 @@ def failure_of(check: Check, error: BaseException | None) -> str:
 
 
 def describe_error(error: BaseException) -> str:
-    """Return an assertion's message, or else its source; any other error with its type."""
+    """Describe an error for a failure report.
+
+    An assertion is described by its message or its source line, other errors by type and message.
+    """
     if not isinstance(error, AssertionError):
         return f"{type(error).__name__}: {error}"
     frames = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]

@@ -31,7 +31,7 @@ AIM_S: Final = 0.006
 """Longest time from the start of an fsync to a fault that is aimed at it."""
 CLOCK_SHIFT_S: Final = 3600
 REPLACEMENT_S: Final = 3.0
-"""Greatest age of a backup that is restored."""
+"""The maximum time between taking a backup and restoring it."""
 DOWNTIME_S: Final = 1.0
 
 
@@ -52,7 +52,7 @@ class Faults:
         return kernel.scheduler.now > max(self._begin_until, self._last_until)
 
     def begin(self, names: list[str], seconds: float) -> None:
-        """Inject the faults of these names for so long; the last ones may last longer."""
+        """Schedule faults of the kinds in `names` for the next `seconds`; some may end later."""
         chance = self._chance
         self._begin_until = kernel.scheduler.now + seconds
         kernel.scheduler.at(self._begin_until, self._spare_programs)
@@ -77,7 +77,7 @@ class Faults:
         kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_continue)
 
     def _plan_lasting(self, kind: str) -> None:
-        """Begin the fault as soon as the cluster is fit for it."""
+        """Inject one of the `LASTING_FAULTS` as soon as the cluster's state allows it."""
         cluster = self._cluster
         if kind == "make-anew":
             self._replace_soon(kind, cluster.wipe_all)
@@ -106,7 +106,7 @@ class Faults:
         kernel.scheduler.at(at, strike)
 
     def _strike_soon(self, kind: str) -> None:
-        """Strike now, or during the next write, which chance alone would rarely hit."""
+        """Inject a fault now, or during the next fsync, which random timing would rarely hit."""
         strike = partial(self._strike, kind)
         if self._chance.random() < 0.5:
             strike()

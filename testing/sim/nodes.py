@@ -35,7 +35,7 @@ from .system.process_state import send_signal
 
 NODES: Final = 3
 HTTP_PORT: Final = 8100
-"""Node i, from 1, listens at this port + i, as with `cute up`."""
+"""Base of the HTTP ports: node number i (from 1) listens on this plus i, as with `cute up`."""
 RAFT_PORT: Final = 9100
 DATA: Final = "/var/lib/cute"
 """The data folder on each simulated disk, which begins empty. Only indexes are real files."""
@@ -49,7 +49,7 @@ EXPECTED_ERRORS: Final = (
 
 
 class Disk(SimDisk):
-    """A disk on which every change takes time."""
+    """A simulated disk on which every write and sync takes virtual time."""
 
     def __init__(self, on_sync: Callable[[], None]) -> None:
         super().__init__(Random(kernel.chance.random()))
@@ -88,7 +88,7 @@ class NodeProcess(Process):
         self._loop_cpu_s = self.loop_cpu_s()
 
     def loop_cpu_s(self) -> float:
-        """Return the real CPU time of the event loop's thread; valid during its turn."""
+        """Return the real CPU time of the event loop's thread; valid only while it runs."""
         return real_thread_time() - self._others_cpu_s
 
     def run(self) -> None:
@@ -152,7 +152,7 @@ def _loop_cpu_s() -> float:
 
 
 class Node:
-    """One machine of the cluster, across the lives of its process."""
+    """One machine of the cluster, which persists across restarts of its node process."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.cluster = cluster
@@ -185,7 +185,10 @@ class Node:
             self._lose_indexes()
 
     def restart(self) -> bool:
-        """Send SIGTERM, after which the node ends and starts again; False if it cannot yet."""
+        """Send SIGTERM, so that the node shuts down gracefully and is started again.
+
+        Returns False if the node is down or has no signal handler yet.
+        """
         return self.process is not None and send_signal(self.process, signal.SIGTERM)
 
     def wipe(self) -> None:
@@ -198,12 +201,12 @@ class Node:
 
 
 class Cluster:
-    """Three nodes, and what an observer sees of them from outside the network."""
+    """The three simulated nodes, with direct access to their state that bypasses the network."""
 
     def __init__(self, on_failure: Callable[[str], None]) -> None:
         self.on_failure = on_failure
         self.on_sync: list[Callable[[], None]] = []
-        """Functions to call once, when a node next begins to make something durable."""
+        """One-shot callbacks for the next time that any node begins to sync its disk."""
         self.is_replaced = False
         self.root_token: str | None = None
         self.nodes = [Node(self, number) for number in range(1, NODES + 1)]
@@ -224,7 +227,10 @@ class Cluster:
             call()
 
     def backup(self) -> Callable[[], None] | None:
-        """Copy the leader's disk; return a function that restores the copy, None without leader."""
+        """Copy the leader's disk, and return a function that restores the cluster from the copy.
+
+        Returns None if there is no leader, or if `is_whole` is false.
+        """
         node = self.leader()
         if node is None or node.replica is None or not self.is_whole():
             return None
@@ -253,7 +259,7 @@ class Cluster:
         return terms[max(terms)] if terms else None
 
     def is_whole(self) -> bool:
-        """Return whether every node serves, and votes with the disk that it has now."""
+        """Return whether every node is ready and is a member with its current disk id."""
         for node in self.nodes:
             if node.replica is None or not node.replica.status.ready:
                 return False
@@ -290,7 +296,7 @@ def _config(number: int) -> NodeConfig:
 
 
 def install() -> None:
-    """Give nodes their simulated disks, and keep the interpreter's real memory from them."""
+    """Patch the node to use simulated disks, and hide real CPU and memory use from it."""
     vars(node_module).update(Replica=_Replica)
     stall_log = _StallLog(event_loop.logger)
     vars(event_loop).update(thread_time=_loop_cpu_s, monotonic=_loop_cpu_s, logger=stall_log)

@@ -1,4 +1,4 @@
-"""The messages between the command and its players; a player imports this before all else."""
+"""Data exchanged between `cute sim` and its worker processes, which import this module first."""
 
 from __future__ import annotations
 
@@ -31,30 +31,30 @@ FAULTS: Final = {
     "make-anew": "an empty cluster replaces it (not included in all)",
     "lose-node": "a node is lost permanently (not included in all)",
 }
-"""A summary of each fault, by name; the names are those of `cute drill` where it has the fault."""
+"""A summary of each fault, by name. Faults that `cute drill` also has use the same names."""
 REPLACEMENTS: Final = ("restore", "make-anew")
 """The faults that lose acknowledged records."""
 LASTING_FAULTS: Final = (*REPLACEMENTS, "lose-node")
-"""The faults that a correct program need not survive. A seed has one of those named, once."""
+"""Faults with permanent effects, which a correct program need not survive; at most one per seed."""
 USUAL_FAULTS: Final = [name for name in FAULTS if name not in LASTING_FAULTS]
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Everything besides the seed that decides a run."""
+    """All inputs of a simulation run except its seed."""
 
     scenario: str
     """Absolute path of the file with `simulate`."""
     faults: list[str]
     seconds: float
-    """Virtual time during which faults begin."""
+    """Length of the period in which faults are injected, in virtual seconds."""
 
 
 class Verdict(StrEnum):
     PASS = "PASS"  # noqa: S105  # no password
     FAIL = "FAIL"
     VACUOUS = "VACUOUS"
-    """Too little happened to prove anything."""
+    """The run proves nothing: the scenario has no check, or no program appended a record."""
     ERROR = "ERROR"
     """The scenario cannot be simulated, whatever the seed."""
 
@@ -74,4 +74,4 @@ class Outcome:
     records: int = 0
     """Count of records that the programs appended."""
     imported: list[str] = field(default_factory=list)
-    """Names of the modules that were imported meanwhile."""
+    """Names of the modules that were imported during the run."""

@@ -24,10 +24,10 @@ from .system import tcp
 from .system.kernel import CannotWait, NotSimulated, Process, kernel
 
 LINES_MAX: Final = 20_000
-"""Lines of the history that are kept: the newest."""
+"""Maximum lines of history kept; older lines are dropped."""
 LINE_CHARS_MAX: Final = 1_000
 START_S: Final = 30.0
-"""Virtual time within which the cluster must serve, before any fault."""
+"""Virtual time within which the cluster must be ready; faults begin only afterwards."""
 OVERTIME_S: Final = 600.0
 """Virtual time after the faults at which checks that have not returned count as hanging."""
 STUCK_S: Final = 60
@@ -42,7 +42,7 @@ class Play:
     """
 
     def __init__(self, plan: Plan, seed: int, report: Callable[[Outcome], NoReturn]) -> None:
-        """`report` is called with the outcome, by whichever thread reaches it, and exits."""
+        """Prepare the run. `report` takes the outcome, in any thread, and must not return."""
         self.scenario_modules: dict[str, ModuleType] = {}
         self._plan = plan
         self._seed = seed
@@ -158,7 +158,7 @@ class Play:
         self._end(Verdict.ERROR, f"{kernel.process.machine.name}{at}: {what}")
 
     def check_progress(self, _: int, frame: FrameType | None) -> None:
-        """End the seed if no step was taken since the last call; a handler for a real timer."""
+        """Handle the real-time alarm: end the run if no step ran since the previous alarm."""
         if self._steps_seen == kernel.scheduler.steps:
             self._refused(
                 f"has not waited for {STUCK_S} s of real time, so nothing else can run: "

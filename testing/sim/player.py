@@ -27,7 +27,7 @@ from .system.install import install, refuse_the_rest
 from .system.kernel import kernel
 
 WARM_UP_S: Final = 3.0
-"""Virtual time for which seed 0 is played first, to see which libraries the programs import."""
+"""Virtual duration of a trial run of seed 0, which finds the libraries that programs import."""
 
 _exit, _handle, _set_timer = os._exit, signal.signal, signal.setitimer  # the real ones
 

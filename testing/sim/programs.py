@@ -24,7 +24,7 @@ RESTART_S: Final = 1.0
 """Time after which a program that ended with an error is started again."""
 _PACKAGE: Final = os.path.dirname(os.path.dirname(sync_client.__file__))
 _PARTS: Final = ("__init__", "client", "common", "node", "replication", "storage", "testing")
-"""This package's code; installed in place, its folder holds examples and tests too."""
+"""This package's modules, listed because a source checkout also holds examples and tests."""
 _LIBRARIES: Final = (
     *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
     *(os.path.join(_PACKAGE, part) for part in _PARTS),
@@ -47,13 +47,13 @@ def own_modules() -> dict[str, ModuleType]:
 
 
 def own_line(error: BaseException) -> str:
-    """Return the innermost line of the user's in the traceback, as ` at FILE:LINE`."""
+    """Return the traceback's innermost line of user code, as ` at FILE:LINE`; empty if none."""
     frames = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
     return f" at {os.path.basename(frames[-1].filename)}:{frames[-1].lineno}" if frames else ""
 
 
 class Observer(Protocol):
-    """The seed's view of its programs."""
+    """The interface through which programs report to the running simulation (`Play`)."""
 
     scenario_modules: dict[str, ModuleType]
     """The user's modules that are loaded while no program runs."""
@@ -63,7 +63,7 @@ class Observer(Protocol):
 
 
 class Program:
-    """One copy of a program, across the lives of its process."""
+    """One instance of a user's program, which persists across restarts of its process."""
 
     def __init__(
         self,
@@ -75,18 +75,18 @@ class Program:
         argv: list[str] | None,
         crashes: bool,
     ) -> None:
-        """`argv` is None for a function of the scenario, which shares the scenario's modules."""
+        """Define the program; `argv` is None for a function that shares the scenario's modules."""
         self.observer = observer
         self.name = name
         self.machine = tcp.add_machine(name, f"127.0.2.{number}")
         self.main = main
         self.argv = argv
         self.crashes = crashes
-        """False if no fault may kill or pause it."""
+        """False if faults must not kill or pause this program."""
         self.process: ProgramProcess | None = None
         self.is_done = False
         self.last_error = ""
-        """The newest error that ended a life."""
+        """Description of the last exception that ended one of the program's processes."""
         self.last_error_at = -math.inf
         self._lives = 0
 
@@ -122,7 +122,11 @@ class ProgramProcess(Process):
         self._producing: set[sync_client.Client] = set()
 
     def doom(self, strike: Callable[[], None] | None, effects: int = 0, turns: int = 0) -> None:
-        """Call `strike` after the given numbers of effects and then turns; None cancels it."""
+        """Schedule the fault `strike` for this process; None cancels a scheduled fault.
+
+        It fires once the process has made `effects` more externally visible changes (`on_effect`),
+        and has then been resumed `turns` more times.
+        """
         self._doom, self._effects_left, self._turns_left = strike, effects, turns
 
     def run(self) -> None:
@@ -181,7 +185,7 @@ class ProgramProcess(Process):
         observer.after_turn()
 
     def whereabouts(self) -> str:
-        """Return the user's lines at which the threads and tasks wait, and any call in flight."""
+        """Describe where in user code the process is waiting, and any client call in flight."""
         frames = dict.fromkeys(
             f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
             for fiber in self.fibers
@@ -200,7 +204,7 @@ def _leave() -> None:
 
 
 def _waiting_frames(fiber: Fiber) -> Iterator[FrameType]:
-    """Yield the user's innermost frame of a thread, or of each task if the thread runs a loop."""
+    """Yield the innermost frame of user code in a thread, or in each of its asyncio tasks."""
     frame = fiber.gr_frame
     while frame is not None and not is_own(frame.f_code.co_filename):
         if frame.f_code is asyncio.BaseEventLoop.run_forever.__code__:

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 PROGRAMS_MAX: Final = 250
 OUTSIDE_S: Final = 0.003
-"""Typical time of a trip to an outside service, and of the trip back."""
+"""Typical one-way latency to an external service called through `Sim.outside`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Check:
 
     @classmethod
     def of(cls, function: Callable[..., object]) -> Check:
-        """Raise TypeError unless `function` takes a client or nothing."""
+        """Wrap `function` as a check; raise TypeError unless it takes a client or nothing."""
         if not callable(function):
             raise TypeError(f"a check must be a function, got {function!r}")
         parameters = inspect.signature(function).parameters.values()

@@ -12,7 +12,7 @@ from .world.world import World
 
 
 class Cluster(World):
-    """A world with nodes in it, and the checks that watch them."""
+    """A simulated `World` with its nodes and their invariant checks."""
 
     def __init__(self, seed: int, mode: Mode, lines_max: int | None, scratch: str) -> None:
         super().__init__(seed, mode, lines_max, scratch)
@@ -26,13 +26,13 @@ class Cluster(World):
             self.network.add(node)
 
     def begin_again(self, checks: Checks | None = None) -> None:
-        """Drop all scheduled steps, and continue with `checks` or new ones. No process may run."""
+        """Drop all scheduled steps, and use `checks` or new checks. All nodes must be down."""
         self.scheduler.clear()
         self.checks = checks or Checks(self, self.nodes)
         self.is_healing = False
 
     def copied_checks(self) -> Checks:
-        """Return a copy of the checks, for use after a restore of the present data."""
+        """Return a snapshot of the checks, to resume from when a backup taken now is restored."""
         return deepcopy(self.checks, {id(each): each for each in (self, self.nodes)})
 
     def leader(self) -> SimNode | None:

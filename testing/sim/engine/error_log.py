@@ -22,7 +22,10 @@ MAY_LOG_ERRORS_ON_ROT = (
 
 
 class ErrorLog(logging.Handler):
-    """A log handler for unexplained errors: damage without rot is a bug, even if repaired."""
+    """A log handler that reports a violation for each error that no injected fault explains.
+
+    Damage without injected bit rot is a bug, even if it is repaired.
+    """
 
     def __init__(self, world: Cluster) -> None:
         super().__init__(logging.ERROR)
@@ -38,7 +41,7 @@ class ErrorLog(logging.Handler):
 
 @contextmanager
 def captured_errors(world: Cluster) -> Iterator[None]:
-    """Route the nodes' logged errors to `ErrorLog`, and silence the rest: there is a trace."""
+    """Route the nodes' logged errors to `ErrorLog`, and suppress all other log output."""
     logger, handler = logging.getLogger(PACKAGE), ErrorLog(world)
     level, propagate = logger.level, logger.propagate
     logger.addHandler(handler)

@@ -1,4 +1,4 @@
-"""The limits of a simulated node: what happens once a day elsewhere happens every second here."""
+"""Size and time limits of a simulated node, lowered so that rare events happen every second."""
 
 from __future__ import annotations
 

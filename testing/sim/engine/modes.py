@@ -23,7 +23,7 @@ OLD_BYTES = {
     "old_sector": 4,
 }
 DAMAGE = FOLDER_ROT.keys() | OLD_BYTES.keys()
-"""The faults after which a node may find its folder damaged."""
+"""The kinds of fault after which a node may find its data folder damaged."""
 OTHER = {"transfer": 2, "wall_jump": 1}
 
 
@@ -37,10 +37,10 @@ class Mode:
     initial_members: int | None = None
     """The number of nodes that bootstrap the cluster, all if None; the others wait to be added."""
     delay_s: float = 0.001
-    """The mean of the varying part of a one-way delay, on top of `delay_s_min`."""
+    """The mean random part of a one-way network delay, which is added to `delay_s_min`."""
     delay_s_min: float = 0.0003
     fsync_s: float = 0.001
-    """The mean of the varying part of an fsync."""
+    """The mean random part of an fsync's duration."""
     clock_drift: float = 0.0
     """The largest share by which a machine's clock runs fast or slow."""
     appenders: int = 4
@@ -49,23 +49,24 @@ class Mode:
     consumers: int = 2
     claimers: int = 3
     deciders: int = 3
-    """The number of clients with queries as conditions, if the mode `has_indexes`."""
+    """The number of `Decider` clients (appends conditional on a query); needs `has_indexes`."""
     workers: int = 3
     duration_s: float = 30.0
     durability_share: float = 0.05
     """The share of acknowledgements checked against the bytes on all disks, which is slow."""
     scrub_bytes_per_s: int = 0
-    """The pace at which nodes scrub their segments for damage, every two seconds."""
+    """The read rate of the background scrub for damaged segments; 0 disables the scrub."""
     has_indexes: bool = True
     """True if a client defines secondary indexes and searches."""
     has_operator: bool = True
-    """True if clients change limits, and create a stream again under its name."""
+    """True if clients alter streams' record size limits, and delete and recreate a stream."""
     is_made_again: bool = False
-    """True if in the end the same machines bootstrap another cluster."""
+    """True if the run ends by bootstrapping a new cluster on the same machines."""
     is_restored: bool = False
-    """True if in the end a copy is taken, all machines are lost, and the copy is restored."""
+    """True if the run ends by taking a backup, losing all machines, and restoring the backup."""
     has_second_site: bool = False
-    """True if in the end two more nodes become distant learners, and there is a site failover."""
+    """True if the run ends by adding two learners at a remote site and failing over to that site.
+    """
     timing: Timing = field(default_factory=Timing)
     varies: bool = True
     """True if each seed plays only some of the faults, at its own rate and load."""

@@ -44,7 +44,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
 ]
 """Production limits, lowered so that a few records reach them."""
 PAGE_FAULT_SHARE = 0.01
-"""The chance that the page fault count changes, which moves look-ups to a worker thread."""
+"""The chance of a simulated page fault, which moves index look-ups to a worker thread."""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The runner plays one seed: clients and faults, then healing and the final checks."""
+"""Runs one seed of a simulation: clients and faults, then healing and the final checks."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ from .world.scheduler import LINES_KEPT
 CONVERGENCE_S = 30.0
 """The seconds within which all nodes must agree after the faults have ended."""
 MESSAGES_TO_CONVERGE = 1000
-"""Message delays granted on top of that: a snapshot is fetched in very small pieces here."""
+"""Extra time allowed for convergence, in message delays: snapshots move in tiny pieces here."""
 LONGER_S = 30
-"""The most seconds that a run is extended until something was acknowledged and read."""
+"""Maximum seconds by which a run is extended if nothing was acknowledged and read yet."""
 AGAIN_S = 8.0
 """The seconds that a restored or newly bootstrapped cluster runs."""
 SINCE_COPY_S = 3.0
-"""The seconds that a cluster runs on after a copy was taken, until all machines are lost."""
+"""The seconds for which a cluster keeps running between its backup and the loss of all machines."""
 KEYED_APPENDERS = 2
 
 
@@ -197,7 +197,7 @@ class Simulation:
         self._world.scheduler.run_until(self._world.scheduler.now + seconds)
 
     def _restore(self, clients: list[Client]) -> None:
-        """Copy one node's disk, work on, lose all machines, and restore a cluster from the copy.
+        """Back up one node's disk, keep running, lose all machines, then restore from the backup.
 
         The clients continue with their state.
         """
@@ -389,7 +389,7 @@ class Simulation:
 
 
 def _by_offset(batches: list[Batch]) -> dict[int, bytes]:
-    """Return the values of a stream that has all its records."""
+    """Return the record values by offset; the stream must not be trimmed or compacted."""
     return dict(enumerate(record.value or b"" for batch in batches for record in batch.records()))
 
 

@@ -29,9 +29,9 @@ from .world.node import SimNode
 STREAM = SHARED_STREAMS[1]
 APPEND_EVERY_S = 0.25
 DEADLINE_S = 60.0
-"""The seconds within which each step has to be done."""
+"""The timeout for each step of the site failover, in seconds."""
 UNDERSTATED_S = 0.3
-"""Time by which a leader may understate the loss: a report may have been late."""
+"""Tolerance for the learner's lag as the leader reports it: the learner's report may be late."""
 
 
 class Failed(Exception):
@@ -56,7 +56,7 @@ class SiteFailover:
         self._old = self._first[0].members.cluster_id
 
     def run(self) -> None:
-        """Play it all; the violations are added to those of the run so far."""
+        """Run the site failover, and add its violations to those of the simulation."""
         world, before = self._world, self._world.checks
         self._checks.violations = before.violations
         for node in world.nodes.values():
@@ -104,7 +104,7 @@ class SiteFailover:
             (self._way_out if rng.random() < 0.25 else self._way_back)(old, new[0])
 
     def _restart_alone(self) -> None:
-        """Cut the first site's power while it cannot reach the second: only its disks remember."""
+        """Power-cycle the first site during a partition, to check that the fence is durable."""
         self._cut(self._first)
         for node in self._first:
             node.kill(power=True)
@@ -113,7 +113,7 @@ class SiteFailover:
         self._world.network.heal()
 
     def _way_out(self, old: list[SimNode], new: str) -> None:
-        """Lift the fence node by node; the new cluster runs on, and must not fence them again."""
+        """Lift the fence on each old node; the running new cluster must not fence it again."""
         for node in old:
             with _stopped(node) as disk:
                 fenced_folder.overrule(DATA, new, files=disk)
@@ -124,7 +124,7 @@ class SiteFailover:
         self._see_appends(self._old)
 
     def _way_back(self, old: list[SimNode], new: str) -> None:
-        """Bring all nodes into the new cluster, with their data or without, and compare them."""
+        """Add the old nodes to the new cluster, by rejoin or on empty disks; compare the data."""
         for node in old:
             with _stopped(node) as disk:
                 if self._rng.random() < 0.5:
@@ -162,7 +162,7 @@ class SiteFailover:
     # ---- what operators and clients do
 
     def _append(self) -> None:
-        """Append at every node that leads, of whichever cluster; again and again."""
+        """Append on the leader of every cluster, and schedule the next round of appends."""
         for node in self._world.nodes.values():
             if node.is_leader and not self._world.is_healing:
                 node.enter(partial(self._submit, node))
@@ -242,7 +242,7 @@ class SiteFailover:
 
 @contextmanager
 def _stopped(node: SimNode) -> Iterator[SimDisk]:
-    """Kill the node, lend out its disk, and start it again."""
+    """Kill the node, yield its disk for offline operations, and then restart the node."""
     node.kill(power=False)
     disk, node.disk.is_usable = node.disk, True
     yield disk

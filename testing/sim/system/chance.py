@@ -29,7 +29,7 @@ _entropy: Final = random.Random(0)
 _seed: Final = random.Random.seed
 _build_class: Final = builtins.__build_class__
 _numbers: Final[dict[int, tuple[int, object]]] = {}
-"""The hash of each living `Numbered` object that was hashed, and a reference, by address."""
+"""(serial number, reference) of each live `Numbered` object hashed so far, by address."""
 _address: Final = object.__hash__  # `id` would call the audit hook
 
 
@@ -80,7 +80,7 @@ def _install_clocks() -> None:
 
 
 def _change_builtin(kind: type, **methods: Callable[..., object]) -> None:
-    """Replace class methods of a C type. A subclass would not do: C libraries want the type."""
+    """Replace class methods of a C type in place, because C libraries need the exact type."""
     (attributes,) = gc.get_referents(vars(kind))
     attributes.update({name: classmethod(method) for name, method in methods.items()})
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
@@ -119,7 +119,7 @@ def _number_of(thing: object) -> int:
 
 
 class WeakSet(weakref.WeakSet[Any]):
-    """A weak set in a steady order, also of C objects: asyncio keeps its generators in one."""
+    """A WeakSet with deterministic iteration order; asyncio keeps async generators in one."""
 
     def add(self, item: object) -> None:
         _number_of(item)

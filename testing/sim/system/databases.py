@@ -67,7 +67,10 @@ class Connection(sqlite3.Connection):
         return False
 
     def patiently(self, statement: Callable[[], T]) -> T:
-        """Run a statement. SQLite's own wait for a lock would keep the holder from running."""
+        """Run a statement, retrying in virtual time while the database is locked.
+
+        SQLite's own busy timeout would block the interpreter, so the lock's holder could never run.
+        """
         process = kernel.process
         if process is not kernel.outside:
             kernel.sleep(kernel.delay_s(STATEMENT_S))

@@ -1,4 +1,4 @@
-"""Replaces the operating system in this interpreter, and refuses what has no replacement."""
+"""Installs the simulated operating system, and blocks the calls that it cannot simulate."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REFUSED_EVENTS: Final = {
     **dict.fromkeys(("os.kill", "os.killpg", "signal.pthread_kill"), _SIGNALS),
     **dict.fromkeys(("socket.getaddrinfo", "socket.gethostbyname"), _NAMES),
 }
-"""Python's audit events that end a seed, each with what to do instead."""
+"""Python audit events that abort a run, each with a message that suggests an alternative."""
 _DATABASE = "keep the table in sqlite3, or in a dict of the scenario"
 REFUSED_LIBRARIES: Final = {
     "confluent_kafka": "use aiokafka or kafka-python",
@@ -32,11 +32,11 @@ REFUSED_LIBRARIES: Final = {
     "uvloop": "use asyncio's own event loop",
     "zmq": "put a stand-in in its place",
 }
-"""Libraries whose C code opens sockets, which Python never sees."""
+"""Libraries whose C code opens sockets that cannot be intercepted, each with an alternative."""
 
 
 class LibraryNotSimulated(NotSimulated, ImportError):
-    """An ImportError too, so that a library that is optional counts as missing."""
+    """A refused import; also an ImportError, so that an optional library counts as missing."""
 
 
 class _Refuser:
@@ -51,7 +51,7 @@ def _refusing(what: str) -> Callable[..., None]:
 
 
 def install() -> None:
-    """Put the simulated system in place. Call it first: modules keep what they import by name."""
+    """Install the simulated system. Call this before other modules import the real functions."""
     assert "asyncio" not in sys.modules, "asyncio was imported before the simulator"
     # The C versions keep their state for each real thread, and block it.
     vars(sys)["modules"].update(_asyncio=None, _queue=None)
@@ -74,7 +74,7 @@ def install() -> None:
 
 
 def refuse_the_rest(imported: list[str]) -> None:
-    """Refuse real sockets and processes from now on; note imports in `imported`."""
+    """Block real sockets and subprocesses from now on; append imported modules to `imported`."""
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
         if event in REFUSED_EVENTS:

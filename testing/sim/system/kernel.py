@@ -30,7 +30,7 @@ class NotSimulated(RuntimeError):
 
 
 class CannotWait(NotSimulated):
-    """Code outside of all processes, such as a scenario's own, would have to wait."""
+    """Code outside any simulated process, such as `simulate` itself, tried to block."""
 
 
 class Machine:
@@ -57,7 +57,7 @@ class Machine:
 
 
 class Process:
-    """One life of a program on a machine. Subclasses observe it through the `on_…` methods."""
+    """A simulated process, from start to exit. Subclasses observe it through the `on_…` methods."""
 
     counts_turns = False
     """True if `take_turn` must see every wait, even one during which nothing else happens."""
@@ -72,7 +72,7 @@ class Process:
         self.held: dict[Callable[[], object], None] = {}
         """Functions that release what the process holds when it ends: sockets, databases."""
         self.own: dict[object, Any] = {}
-        """This process's copy of state that is global in a real one, by owner."""
+        """This process's private copies of interpreter-wide state, such as log handlers."""
         self._time = 0.0
         kernel.processes.append(self)
 
@@ -99,7 +99,7 @@ class Process:
         return fiber
 
     def end(self, *, power: bool = False) -> None:
-        """End at once, as by `kill -9`; with `power` the machine goes down too, silently."""
+        """Kill the process as `kill -9` does; with `power`, its machine also loses power."""
         if power:
             self.machine.has_power = False
             self.machine.boots += 1
@@ -108,7 +108,7 @@ class Process:
             release()
 
     def exit(self, status: int) -> NoReturn:
-        """End from within, as by `os._exit`."""
+        """Exit from inside the process, as `os._exit` does."""
         self.end()
         self.on_exit(status)
         kernel.main.switch()
@@ -126,7 +126,7 @@ class Process:
         kernel.log(line)
 
     def on_effect(self) -> None:
-        """Note that the process has done something that outlives it: a good moment to kill it."""
+        """Hook for an externally visible change, such as output or a commit; used to time kills."""
 
 
 class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
@@ -143,10 +143,10 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
         self.ident = kernel.number()
         self._work = work
         self._turn = 0
-        """Count of turns: a wake-up that was meant for an earlier wait is ignored."""
+        """Number of times this thread was resumed; used to ignore outdated wake-ups."""
         self._deadline = math.inf
         self._alarm_at = math.inf
-        """Time of the earliest alarm that is scheduled; most waits end early, and so share one."""
+        """Time of this thread's earliest scheduled timer, which later waits reuse if they can."""
 
     def run(self) -> None:
         self._work()
@@ -159,7 +159,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
         kernel.scheduler.after(delay_s, partial(self._resume, self._turn))
 
     def wait(self, deadline: float) -> None:
-        """Let others run until `wake` or the virtual time `deadline`, which may be infinite."""
+        """Suspend this thread until `wake` or the virtual time `deadline` (may be infinite)."""
         self._deadline = deadline
         if deadline < self._alarm_at:
             self._set_alarm()
@@ -223,7 +223,7 @@ class Signal:
 
 
 class Kernel:
-    """The state of the one simulation in this interpreter."""
+    """The simulated kernel: scheduler, random source and processes; one per interpreter."""
 
     def __init__(self) -> None:
         self.scheduler = Scheduler()
@@ -232,7 +232,7 @@ class Kernel:
         self.chance = Random(0)
         self.main = getcurrent()
         self.processes: list[Process] = []
-        """All that ever ran: collecting a dead one's threads would run their `finally` blocks."""
+        """All processes ever started; collecting a dead one would run its `finally` blocks."""
         self.outside: Process
         """The process of code that runs in the main greenlet: the scenario and its checks."""
         self.process: Process
@@ -276,7 +276,7 @@ class Kernel:
         self.on_log(who or self.process.machine.name, text)
 
     def refuse(self, what: str) -> NoReturn:
-        """Raise NotSimulated, and end the seed even if the program catches it."""
+        """Raise NotSimulated, and abort the run even if the program catches the exception."""
         refusal = NotSimulated(what)
         self.on_refusal(refusal)
         raise refusal

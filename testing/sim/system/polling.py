@@ -14,7 +14,7 @@ from .sockets import FIRST_DESCRIPTOR, endpoints
 from .tcp import Endpoint
 
 POLL_S: Final = 10e-6
-"""Time that a poll takes if it need not wait. Others run meanwhile, and the process may die."""
+"""Duration of a poll that does not block; other threads run meanwhile, and faults may strike."""
 
 
 def _descriptor_of(file: Any) -> int:
@@ -58,7 +58,7 @@ class Epoll:
             self.unregister(descriptor)
 
     def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
-        """Return descriptors and their events; wait `timeout` seconds for some, if it is >= 0."""
+        """Return the ready descriptors and events; a None or negative `timeout` never expires."""
         if not self._watched and timeout == 0:  # `selectors` tries this when it is imported
             return []
         if timeout == 0 or (self._maybe_ready and self._ready()):

@@ -58,7 +58,7 @@ class _Bytes(io.RawIOBase):
 
 
 def _handlers_of(logger: logging.Logger) -> list[logging.Handler]:
-    """Return the running process's handlers; it begins with those that were added outside."""
+    """Return the logger's handlers in the running process; initially those of the scenario."""
     own, key = kernel.process.own, ("handlers", logger.name)
     if key not in own:
         own[key] = list(kernel.outside.own.get(key, ()))
@@ -84,7 +84,7 @@ def _at_exit(function: Callable[..., object], /, *args: Any, **options: Any) -> 
 
 
 def run_exit_hooks() -> None:
-    """Do what the interpreter does when the running process's main thread has ended."""
+    """Shut down as the interpreter does: join threads, run `atexit` hooks, close log handlers."""
     process, main = kernel.process, kernel.fiber()
     while others := [each for each in process.fibers if each is not main and not each.is_daemon]:
         others[0].ending.wait_for(lambda: others[0].has_ended)
@@ -100,7 +100,7 @@ def _exchange(key: object, default: object, value: object) -> object:
 
 
 def send_signal(process: Process, number: int) -> bool:
-    """Deliver a signal to a process's asyncio loop; return False if that does not wait for it."""
+    """Deliver a signal to a process's asyncio loop; return False if it has no handler for it."""
     descriptor = process.own.get("wakeup", -1)
     if descriptor == -1 or ("signal", number) not in process.own:
         return False

@@ -12,7 +12,7 @@ from .kernel import kernel
 from .tcp import LOCALHOST, Address, Endpoint, State, address_of
 
 FIRST_DESCRIPTOR: Final = 1 << 24
-"""Descriptors of simulated sockets lie above all real ones."""
+"""The lowest file descriptor of a simulated socket, above all real descriptors."""
 
 endpoints: Final[dict[int, Endpoint]] = {}
 """Open sockets by descriptor."""

@@ -29,7 +29,7 @@ SPLIT_SHARE: Final = 0.05
 RESEND_S: Final = 0.2
 RESEND_S_MAX: Final = 120.0
 GIVE_UP_S: Final = 900.0
-"""Time for which packets are sent again if `TCP_USER_TIMEOUT` is not set."""
+"""Time for which packets are retransmitted if `TCP_USER_TIMEOUT` is not set."""
 ANY: Final = "0.0.0.0"  # noqa: S104  # in the simulation
 LOCALHOST: Final = "127.0.0.1"
 
@@ -48,7 +48,7 @@ def add_machine(name: str, address: str) -> Machine:
 
 
 def address_of(host: str) -> str:
-    """Return the address of a name or an address. Refuses what is not in the simulation."""
+    """Resolve a host name or address; raise NotSimulated if no simulated machine has it."""
     if host in ("", ANY, "localhost", LOCALHOST, "::", "::1"):
         return LOCALHOST
     if host.lower() not in machines:
@@ -60,7 +60,7 @@ def address_of(host: str) -> str:
 
 
 class State:
-    """A socket's states; no Enum, whose members take long to look up before Python 3.12."""
+    """A socket's states, as plain ints: Enum members are slow to look up before Python 3.12."""
 
     NEW, LISTENING, CONNECTING, OPEN, BROKEN, CLOSED = range(6)
 
@@ -77,7 +77,7 @@ class Packet(NamedTuple):
     sent_at: float
     arrives_at: float
     boots: int
-    """The sending machine's count of power losses: it forgets its packets at the next one."""
+    """The sender's power loss count at send time; a later power loss drops the packet."""
 
 
 class Endpoint:
@@ -136,7 +136,10 @@ class Endpoint:
             last_listener[self.local[1]] = self._machine
 
     def connect(self, address: Address) -> None:
-        """Begin to connect. On localhost a program finds every machine's ports, its own first."""
+        """Start connecting to `address` without waiting.
+
+        On localhost, a port with no local listener reaches the machine that last listened on it.
+        """
         host, port = self.remote = address_of(address[0]), address[1]
         if host != LOCALHOST:
             self._target = machines[host]
@@ -152,7 +155,7 @@ class Endpoint:
         self.state = other.state = State.OPEN
 
     def send(self, data: bytes) -> None:
-        """Send `data`, for which there is room."""
+        """Send `data`, which must fit in the send window (`room`)."""
         if self.remote is None:  # a socket pair
             assert self._other is not None
             self._other._take(data)
@@ -195,7 +198,7 @@ class Endpoint:
         self._notify()
 
     def _aborts(self) -> bool:
-        """Return whether closing resets: bytes are unread, or `SO_LINGER` is on with time 0."""
+        """Return whether `close` sends RST: data is unread, or `SO_LINGER` is on with time 0."""
         linger = self.options.get((socket.SOL_SOCKET, socket.SO_LINGER))
         is_rude = isinstance(linger, bytes) and any(linger[:4]) and not any(linger[4:])
         return is_rude or bool(self.received)
@@ -218,7 +221,7 @@ class Endpoint:
             kernel.scheduler.at(packet.arrives_at, self._arrive)
 
     def _arrive(self) -> None:
-        """Deliver the oldest packet, or try again later."""
+        """Deliver the oldest packet in flight, or schedule a retransmission if it cannot arrive."""
         packet = self._way[0]
         if packet.boots != self._machine.boots:
             self._way.popleft()

@@ -142,7 +142,7 @@ class _Hooks(NamedTuple):
 
 
 _hooks: Final[dict[int, _Hooks]] = {}
-"""Hooks by thread id."""
+"""Asynchronous generator hooks, by thread id."""
 _finalizers: Final[dict[int, Any]] = {}
 """The finalizer of the thread that began each generator, by the generator's id."""
 

@@ -40,14 +40,14 @@ _BY_NAME: Final = {message.name: message for message in MESSAGES.values()}
 
 
 class EpochReader(Reader):
-    """A consumer that runs on when the cluster is replaced, and must skip nothing."""
+    """A consumer that keeps running when the cluster is replaced, and must skip no record."""
 
     copies = 1
 
     def __init__(self, ledger: Ledger, name: str) -> None:
         super().__init__(ledger, name)
         self._compares = random.random() < 0.5
-        """True if it compares epochs itself; else it leaves that to the node, in each Fetch."""
+        """True if the consumer validates its epoch itself; else the node does so in each Fetch."""
         self._epochs: dict[bytes | None, int] = {}
         self._offset, self._epoch = 0, -1
         """The next offset, and the epoch of the record before it."""
@@ -65,7 +65,7 @@ class EpochReader(Reader):
             await asyncio.sleep(RETRY_S)
 
     async def _follow(self, ask: Ask) -> None:
-        """Read from one node until it refuses."""
+        """Fetch from one node until it returns an error."""
         (topic,) = (await ask("Metadata", 7, topics=[{"name": EVENTS}], may_create=False))["topics"]
         if topic["error"]:
             return
@@ -85,7 +85,10 @@ class EpochReader(Reader):
             self._take(bytes(reply["records"]))
 
     async def _validate(self, ask: Ask) -> bool:
-        """Go back to where the last record's epoch ended; return whether the node said so."""
+        """Rewind to the end of the last record's leader epoch, if that is before the position.
+
+        Returns False if the node answers OffsetForLeaderEpoch with an error.
+        """
         topics = _topics(leader_epoch=self._epoch)
         reply = _only(await ask("OffsetForLeaderEpoch", 4, replica=-1, topics=topics))
         if not reply["error"] and reply["offset"] < self._offset:
@@ -117,7 +120,10 @@ class EpochReader(Reader):
 
 @asynccontextmanager
 async def _connected(ledger: Ledger) -> AsyncIterator[Ask]:
-    """Yield a function that asks some node. Raises OSError, also for a timeout; EOFError."""
+    """Connect to a random node, and yield a function that sends it one Kafka request.
+
+    Raises OSError (also for a timeout) and EOFError.
+    """
 
     async def ask(name: str, version: int, **fields: Any) -> Values:
         writer.write(b"".join(bytes_of(_BY_NAME[name], version, "epochs", fields)))

@@ -26,7 +26,7 @@ def _records_url(ledger: Ledger) -> str:
 
 
 async def post(ledger: Ledger) -> None:
-    """Append with and without an Idempotency-Key, and read from other nodes what must be there."""
+    """Append with and without an Idempotency-Key; check that reads on any node see the writes."""
     async with _session(ledger) as http:
         async for _ in ledger.turns():
             value, end = ledger.new_value(), ledger.end
@@ -55,7 +55,7 @@ async def post(ledger: Ledger) -> None:
 
 
 async def _read(ledger: Ledger, http: ClientSession, query: dict[str, str], offset: int) -> None:
-    """Check that a read with `query` returns `offset`, if it succeeds."""
+    """Check that a read with `query`, if it succeeds, has a high watermark above `offset`."""
     with suppress(ClientError, TimeoutError):
         async with http.get(_records_url(ledger), params={**query, "offset": -3}) as got:
             page = await got.json()

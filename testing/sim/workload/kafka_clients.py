@@ -38,7 +38,7 @@ def _settings(ledger: Ledger) -> dict[str, Any]:
 
 
 async def produce(ledger: Ledger) -> None:
-    """Send records as an idempotent producer, while others come and go and take producer ids."""
+    """Send records from one long-lived idempotent producer and from many short-lived ones."""
 
     async def send(producer: AIOKafkaProducer) -> None:
         value, end = ledger.new_value(), ledger.end
@@ -75,7 +75,10 @@ async def transact(ledger: Ledger) -> None:
 
 
 class _Handover(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types
-    """Delays a rebalance while `busy`: aiokafka would retry a commit in the next generation."""
+    """A listener that delays a rebalance while `busy` is held.
+
+    Otherwise aiokafka would retry a commit in the next generation.
+    """
 
     def __init__(self) -> None:
         self.busy = asyncio.Lock()
@@ -90,7 +93,7 @@ class _Handover(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka ha
 
 
 class _Members(Reader):
-    """A group of aiokafka's consumers, which know no leader epochs."""
+    """Base class for groups of aiokafka consumers, which do not support leader epochs."""
 
     outlives_cluster = False
 
@@ -132,7 +135,7 @@ class KafkaGroup(_Members):
                 assert stored >= committed, f"{committed} was committed, and {stored} is stored"
 
     async def _straggle(self) -> None:
-        """Try to move the group back, like a member that was evicted and has not noticed."""
+        """Keep committing offset 0 as an evicted member, and check that the commit is refused."""
         client = AIOKafkaClient(**_settings(self._ledger))
         commit = OffsetCommitRequest(self._name, 1, "thrown-out", -1, [(EVENTS, [(0, 0, "")])])
         await client.bootstrap()

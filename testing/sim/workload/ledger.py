@@ -1,4 +1,4 @@
-"""The responses that clients of any protocol got, and the checks that they are all true.
+"""A ledger of the responses that clients got, which is checked against the stream's contents.
 
 Every record has a unique value, which identifies its append. When the cluster is replaced, all
 guarantees about older values end, and readers need only get the new ones.
@@ -33,16 +33,19 @@ class Ledger:
         self.may_be_replaced = not set(sim.faults).isdisjoint(REPLACEMENTS)
         self.root_token = root_token
         self.token: str | None = None
-        """The clients' token, if the nodes ask for one."""
+        """The clients' access token, if the nodes require one."""
         self.is_set_up = threading.Event()
-        """Set while the streams and the token are there."""
+        """An event that is set while the streams and the token exist in the current cluster."""
         self.are_epochs_ahead = False
-        """True if leader epochs have outrun the clock, so that another cluster's need not pass."""
+        """True if the stream's leader epoch is ahead of the clock that new epochs derive from.
+
+        A replacement cluster's epochs may then be no higher than the old ones.
+        """
         self._sim = sim
         self._writes_until = time.time() + sim.seconds
         self._count = 0
         self._by_offset: dict[bytes, dict[int, bytes]] = {OLD: {}, NEW: {}}
-        """Values by offset, for each first letter of values."""
+        """Values by offset, separately for the old and the new cluster (`OLD`, `NEW`)."""
         self._written: set[bytes] = set()
         self._refused: set[bytes] = set()
         self._together: list[set[bytes]] = []
@@ -64,11 +67,11 @@ class Ledger:
         return AsyncClient(self.urls, token=self.token)
 
     def current(self, values: Iterable[bytes | None]) -> set[bytes]:
-        """Return those values that were made for the cluster that runs now."""
+        """Return the subset of `values` that were generated for the current cluster."""
         return {value for value in values if value and value.startswith(self._letter)}
 
     async def turns(self) -> AsyncIterator[None]:
-        """Yield whenever a writer is to append, for as long as faults begin."""
+        """Yield once per append that a writer should make, until the fault period ends."""
         while time.time() < self._writes_until:
             yield
             await asyncio.sleep(random.expovariate(1 / PAUSE_S))
@@ -86,7 +89,7 @@ class Ledger:
             assert known == value, f"{known!r} was at offset {offset}, and now {value!r} is"
 
     def appended(self, offset: int, value: bytes, end_before: int) -> None:
-        """Note a receipt for an append that began when `end` was `end_before`."""
+        """Record an append's receipt; `end_before` is the value of `end` when it began."""
         if self.current([value]):
             assert offset >= end_before, f"{value!r} got offset {offset}, after {end_before - 1}"
         self.placed(offset, value)
@@ -96,7 +99,7 @@ class Ledger:
         self._written.add(value)
 
     def together(self, values: Iterable[bytes]) -> None:
-        """Note that all of `values` or none are to be written, in whichever cluster."""
+        """Record that `values` form one transaction: either all or none must be written."""
         self._together.append(set(values))
 
     def refused(self, value: bytes) -> None:
@@ -129,7 +132,7 @@ class Reader(ABC):
 
     copies = 2
     outlives_cluster = True
-    """False if it must be restarted when the cluster is replaced."""
+    """False if the reader must be restarted when the cluster is replaced."""
 
     def __init__(self, ledger: Ledger, name: str) -> None:
         self.next_offset = 0
@@ -139,7 +142,7 @@ class Reader(ABC):
 
     @abstractmethod
     def run(self) -> object:
-        """Read for ever, as one process; may be an `async def`."""
+        """Read forever, as the main function of a process; may be an `async def`."""
 
     def got(self, offset: int | None, value: bytes | None, lowest: int) -> None:
         """Record a delivery, which must skip nothing, and repeat nothing below `lowest`."""

@@ -21,15 +21,15 @@ from .ledger import EVENTS, Ledger, Reader, values_of
 COPIES: Final = "copies"
 DEAD_LETTERS: Final = "dead"
 POISON: Final = b"v7"
-"""The job that crashes every worker that begins it."""
+"""Value of the job that crashes every worker that starts it."""
 ATTEMPTS: Final = 3
 FIRST_RECORD_S: Final = 10.0
 REVOKED_S: Final = 1.0
-"""Time after which no node may take a token that was revoked."""
+"""Time after a token's revocation from which every node must reject it."""
 
 
 async def append(ledger: Ledger) -> None:
-    """Append single records in each way, and read each back at once."""
+    """Append single records with random keys, conditions and timeouts, and read each back."""
     async with ledger.client() as log:
         async for _ in ledger.turns():
             value, end = ledger.new_value(), ledger.end
@@ -74,7 +74,7 @@ async def send(ledger: Ledger) -> None:
 
 
 async def visit(ledger: Ledger) -> None:
-    """Append with one new token after the other: at once, beyond its rights, and once revoked."""
+    """Check that new tokens work at once, only on their own stream, and not after revocation."""
     async with AsyncClient(ledger.urls, token=ledger.root_token) as root:
         async for _ in ledger.turns():
             name, allowed, late = uuid.uuid4().hex, ledger.new_value(), ledger.new_value()
@@ -93,7 +93,7 @@ async def visit(ledger: Ledger) -> None:
 
 
 class Subscriber(Reader):
-    """A blocking `tail` that is given one node, and has to find the others."""
+    """A reader that uses the blocking `tail` with one node's URL, and must discover the others."""
 
     copies = 1
 
@@ -111,7 +111,7 @@ class Subscriber(Reader):
 
 
 class Consumers(Reader):
-    """A group that gets each record at least once, and none again that it has committed."""
+    """A consumer group that must get each record at least once, and never after committing it."""
 
     async def run(self) -> None:
         async with self._ledger.client() as log:

@@ -1,4 +1,4 @@
-"""The scenario: each seed draws some writers and readers of one stream, and checks them all."""
+"""The `whole` scenario: each seed runs random writers and readers on one stream and checks them."""
 
 from __future__ import annotations
 
@@ -43,15 +43,15 @@ READERS: Final[dict[str, type[Reader]]] = {
     "epochs": EpochReader,
 }
 KINDS: Final = 2
-"""Kinds of writers, and of readers, in one seed."""
+"""Number of kinds of writer, and of reader, that one seed runs."""
 STREAMS: Final = (EVENTS, python_clients.COPIES, python_clients.DEAD_LETTERS, kafka_clients.COPIES)
 LASTING_SHARE: Final = 0.5
-"""Share of seeds with a lasting fault, if all faults are allowed: it weakens some checks."""
+"""Share of seeds that include `LASTING_FAULTS` by default; those faults weaken some checks."""
 REFILL: Final = 25
-"""Records that another cluster gets at once, so that readers' old offsets exist there too."""
+"""Records appended to a replacement cluster at once, so that readers' old offsets exist there."""
 CHECK_S: Final = 0.05
 EPOCH_ZERO_S: Final = 1_735_689_600
-"""2025-01-01, from which a new stream's leader epoch counts the seconds.
+"""Unix time of 2025-01-01; a new stream's leader epoch is the seconds since then.
 
 The check does not use `FirstEpochs`: a bug there would hide itself.
 """
@@ -59,7 +59,7 @@ EXPLAINED: Final = (
     *(AssertionError, KafkaError, LeaseLost, OutcomeUnknown),
     UnknownStream,  # a local read at a node that was cut off before the stream was created
 )
-"""Errors that a client raises as they are; after all but the first it is started again."""
+"""Errors re-raised unchanged: AssertionError fails the seed, the others restart the client."""
 
 
 def drawn(names: Iterable[str]) -> list[str]:

@@ -19,9 +19,9 @@ AGED_STREAM = "o"
 RETENTION_S = 2.0
 CLOCK_OFFSET_MAX_MS = 10_000
 AGE_SHARE = 0.95
-"""The share of the retention that must have passed: clocks run up to two per cent fast."""
+"""Share of the retention time that must pass before removal: node clocks run up to 2 % fast."""
 AGE_SLACK_S = 0.2
-"""The tolerance beyond that, in seconds: the log records the time only now and then."""
+"""Additional tolerance for early removal, in seconds: log time advances only periodically."""
 
 
 class Ages:
@@ -29,34 +29,37 @@ class Ages:
         self._world = world
         self._violate = violate
         self._offered_at: dict[bytes, float] = {}
-        """The time when each batch of the aged stream was first sent, by its digest."""
+        """Time at which each batch of `AGED_STREAM` was first sent, by the batch's digest."""
         self._kept: list[tuple[int, float]] = []
-        """(end offset, time sent) of each batch that is still in the aged stream."""
+        """(end offset, time sent) of each batch that is still in `AGED_STREAM`."""
 
     def offered(self, digest: bytes) -> None:
         self._offered_at.setdefault(digest, self._world.scheduler.now)
 
     def stamped(self, leader: str, wall_ms: int) -> None:
-        """Check a leader's timestamp when it is made: its command may be applied much later."""
+        """Check that a leader's timestamp is not too far ahead of the true time.
+
+        Called when the timestamp is taken, because its command may be applied much later.
+        """
         ahead_ms = wall_ms - self._world.wall_ms()
         is_sure = self._world.scheduler.now >= self._world.clocks_unsure_until
         if is_sure and ahead_ms > CLOCK_OFFSET_MAX_MS:
             self._violate("a stamp is ahead", f"{ahead_ms} ms, by {leader}")
 
     def appended(self, command: AppendBatch, receipt: Receipt) -> None:
-        """Note a batch, when the first node applies it."""
+        """Record a batch of `AGED_STREAM` when the first node applies it."""
         if command.stream == AGED_STREAM:
             sent_at = self._offered_at[command.digest]
             self._kept.append((receipt.last_offset + 1, sent_at))
 
     @staticmethod
     def are_over(machine: StateMachine) -> bool:
-        """Return whether retention has removed all segments of the aged stream."""
+        """Return whether retention has removed all segments of `AGED_STREAM`."""
         stream = machine.streams.get(AGED_STREAM)
         return stream is None or not len(stream.segments)
 
     def trimmed(self, command: TrimStream, log_start_offset: int) -> None:
-        """Check that a trim has removed no record before its age."""
+        """Check that a trim removed no record that is younger than the retention time."""
         if command.name != AGED_STREAM:
             return
         now = self._world.scheduler.now

@@ -66,7 +66,7 @@ class Violation:
 
 @dataclass(slots=True)
 class Seen:
-    """The progress that one process has shown so far."""
+    """The latest term, role and applied index observed in one node process."""
 
     acked_before: int
     """The newest Raft index acknowledged to any client before the process started."""
@@ -77,7 +77,7 @@ class Seen:
 
 
 class Checks:
-    """Checks the invariants listed above, and collects their violations.
+    """Checks the invariants listed in this module's docstring, and collects the violations.
 
     It owns the reference history: each entry and batch as the first node applied it, the leader of
     each term, and what was acknowledged. Every node is compared against that.
@@ -90,7 +90,7 @@ class Checks:
         self.acked_ends: dict[str, int] = {}
         """The offset after the newest acknowledged record, by stream."""
         self.created: set[str] = set()
-        """The streams whose creation was acknowledged, and that are never deleted."""
+        """Names of the permanent streams whose creation was acknowledged."""
         self.checked_durable = 0
         self.reads = 0
         self.leaders: dict[int, str] = {}
@@ -99,9 +99,9 @@ class Checks:
         self._world = world
         self._nodes = nodes
         self._applied: list[tuple[int, bytes]] = []
-        """(term, digest of entry, level and results) of each Raft index applied, from 1."""
+        """(term, digest) of each applied entry from index 1; the digest includes the results."""
         self._committed_by: list[int] = []
-        """The term by which each of these entries was committed, at the latest."""
+        """For each entry in `_applied`, the latest term in which it can have been committed."""
         self._bodies: dict[tuple[int, int], tuple[bytes, Buffer]] = {}
         """The body of each batch as sent and decompressed, by stream id and first offset."""
         self.keyed = KeyedRecords(self.violate)
@@ -121,9 +121,10 @@ class Checks:
         return len(self._applied)
 
     def continue_after(self, lost: Checks) -> None:
-        """Continue after a restore, which adds one entry to the data that these checks know.
+        """Prepare these checks, copied when the backup was taken, for the restored cluster.
 
-        `lost` are the checks of the lost cluster: they know what clients were given since the copy.
+        A restore adds one Raft index. `lost` holds the checks of the lost cluster, which know the
+        leases and producer ids that clients were given after the backup.
         """
         self._applied.append((0, b""))  # it is in the first checkpoint, and in no log
         self._committed_by.append(0)
@@ -133,7 +134,7 @@ class Checks:
         self.ages.stamped(leader, wall_ms)
 
     def started(self, node_id: str) -> None:
-        """Note a new process: it may know less than its predecessor, but nothing contrary."""
+        """Start tracking a node's new process, whose term must be at least its promised term."""
         is_sound = DAMAGE.isdisjoint(self._world.mode.faults)
         term = self.promised_terms.get(self._nodes[node_id].disk_id, 0) if is_sound else 0
         self._seen[node_id] = Seen(self.acked_index, term)
@@ -205,7 +206,7 @@ class Checks:
             self._note(index, command, results, machine)
 
     def membership_applied(self, node_id: str, index: int, config: Config) -> None:
-        """Check that a committed list of members is the same on all nodes."""
+        """Check that all nodes apply the same membership at Raft index `index`."""
         if self._configs.setdefault(index, config) != config:
             self.violate("members differ", f"{node_id} has another list at {index}")
 
@@ -253,7 +254,7 @@ class Checks:
                 self.violate("wrong bytes", text)
 
     def acknowledged(self, receipt: Receipt) -> None:
-        """Note that a client got the receipt of an append."""
+        """Record that a client received the receipt of an append."""
         end = self.acked_ends.get(receipt.stream, 0)
         self.acked_ends[receipt.stream] = max(end, receipt.last_offset + 1)
         self.promised(receipt.index, receipt.term)
@@ -273,7 +274,7 @@ class Checks:
             self.violate("acknowledged before it was durable", text)
 
     def _survives(self, node: SimNode, index: int, term: int) -> bool:
-        """Return whether the entry would survive a power loss now that kept nothing unsynced."""
+        """Return whether the entry is in the node's synced files, so it survives power loss."""
         disk = node.disk.synced_only(without="streams")
         if not disk.exists(f"{DATA}/wal"):
             return False

@@ -64,7 +64,7 @@ from .kafka_model import KafkaCommand, KafkaModel
 GroupCommand = CommitOffset | AcquireLease | ReleaseLease | OfferJobs | WorkJobs
 GroupAndStream = tuple[str, str]
 Verdict = type[Refused] | None
-"""The refusal that the rules demand; None for success."""
+"""The type of refusal that the model expects for a command; None if it must succeed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class GroupModel:
         """The state of the newest transaction, by producer and epoch."""
         self._lease = 0
         self._producer = 0
-        """The newest lease number and producer id given out."""
+        """The highest producer id issued so far; `_lease` is the highest lease number."""
         self._time_ms = 0
         self._stamped_ms: int | None = None
         self._log_ms: int | None = None
@@ -145,7 +145,10 @@ class GroupModel:
         return past[at - 1][1] if at else None
 
     def applied(self, index: int, command: Command, result: Any) -> Command:
-        """Check a command's result; return the command, or the transaction that it represents."""
+        """Check a command's result against the model, and return the command.
+
+        For a Kafka commit, return the equivalent `Transact` command instead.
+        """
         self._index = index
         if isinstance(command, KafkaCommand):
             command = self.kafka.applied(command, result, self._log_ms or 0) or command
@@ -207,7 +210,7 @@ class GroupModel:
             self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
 
     def _expect(self, verdict: Verdict, result: Any, kind: str) -> None:
-        """Report a result that is not the `verdict`; `kind` names a missing or wrong refusal."""
+        """Report a violation of type `kind` if `result` differs from the expected `verdict`."""
         given = type(result) if isinstance(result, Refused) else None
         if given is not verdict:
             kind = "refused for no reason" if given is not None and verdict is None else kind
@@ -356,7 +359,7 @@ class GroupModel:
             self._violate("done twice", f"entry {self._index}, first {index}: {result}")
 
     def _of_transaction(self, command: Transact, ends: dict[str, int]) -> Verdict:
-        """Return the verdict on a transaction, advancing `ends` by its appends."""
+        """Return the refusal expected for a transaction, or None; its appends advance `ends`."""
         if command.producer is not None:
             is_open = self._transactions.get(command.producer) is TransactionState.OPEN
             verdict = self._of_producer(command.producer, is_open)

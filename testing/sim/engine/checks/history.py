@@ -43,7 +43,7 @@ class Operation:
 
     @property
     def is_retryable(self) -> bool:
-        """True if a retry gets the first receipt, so that an unknown outcome can be retried."""
+        """True if the append is idempotent, so that it can be retried after an unknown outcome."""
         return self.key is not None or self.producer is not None
 
 
@@ -55,7 +55,7 @@ class History:
         return [each for each in self.operations if each.outcome == Outcome.ACKED]
 
     def forget_since(self, moment: float) -> None:
-        """Forget the outcomes since `moment`: a restore has lost them, and clients know it."""
+        """Reset the operations that ended since `moment` to pending: a restore lost them."""
         for operation in self.operations:
             if operation.ended_at >= moment:
                 operation.outcome, operation.receipt = Outcome.PENDING, None

@@ -39,7 +39,7 @@ class Open:
     tried: int = 0
     """The number of attempts whose end a worker reported."""
     silences: list[bool] = field(default_factory=list)
-    """One flag per worker that has timed out since: whether it had started the record."""
+    """For each lease that expired since the last reported attempt, whether the job was started."""
 
     @property
     def attempts(self) -> int:
@@ -128,7 +128,7 @@ class JobModel:
             self._violate("jobs differ", f"entry {index}: {command} gives {result}, due is {due}")
 
     def _apply_reports(self, command: WorkJobs, now: int) -> list[int]:
-        """Apply a worker's report; return the offsets that it has lost to others."""
+        """Apply a worker's report; return the reported offsets that the worker no longer holds."""
         lost = [offset for part in command.done for offset in self.finish(part)]
         for kept in command.kept:
             for offset in kept.offsets:
@@ -159,7 +159,7 @@ class JobModel:
         return free
 
     def check_node(self, where: str, table: GroupTable) -> None:
-        """Check that a node that has applied everything has exactly the open records."""
+        """Check a fully caught-up node's open jobs against the model."""
         queue = table.jobs.find(GROUP, STREAM)
         open_jobs = queue.open.items() if queue is not None else ()
         shown = {offset: (job.free_at, job.attempts, job.lease) for offset, job in open_jobs}

@@ -33,7 +33,7 @@ from cute_logger.replication.state.machine import StateMachine
 
 KafkaCommand = PutGroup | HoldBatch | HoldOffsets | RefuseParts | EndTransaction
 TRANSACTION_MS = 3_000
-"""The timeout with which the simulator's producers register."""
+"""The transaction timeout with which the simulator's Kafka producers register."""
 
 
 @dataclass(slots=True)
@@ -45,9 +45,10 @@ class Open:
 
 
 def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> TransactionReceipt:
-    """Return a commit's receipt with one part per batch: a staging stream has one part for all.
+    """Split the append receipts of a Kafka commit into one receipt per batch sent.
 
-    `sent` has each batch's stream and count. The result has no parts if the records differ.
+    The commit returns a single receipt for all batches of a staging stream. `sent` lists each
+    batch's stream and record count. If they do not match the commit, the result has no appends.
     """
     places = {
         name: [
@@ -97,14 +98,14 @@ class KafkaModel:
             self._violate("a link leads nowhere", f"{node_id} lacks one of the sides {referenced}")
 
     def split(self, command: Command, result: Any) -> Any:
-        """Return the result of a command that is to be `applied`; a commit's `by_batch`."""
+        """Return `result`, split into one receipt per batch if it is a Kafka commit's receipt."""
         if not isinstance(command, EndTransaction) or not isinstance(result, TransactionReceipt):
             return result
         held = self._open.get(command.producer, Open(0))
         return by_batch(result, [(each.stream, each.count) for each in held.appends.values()])
 
     def applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
-        """Note a command; return the transaction that it wrote, if any."""
+        """Update the model with a command; return the transaction that it committed, if any."""
         if isinstance(command, PutGroup):
             self._group_metadata[command.name] = (
                 command.metadata.generation,

@@ -22,7 +22,7 @@ _BODY_BYTES_MAX = 1 << 20
 
 
 class KeyedRecords:
-    """A record of every append to a compacted stream, to decide what may be missing."""
+    """A copy of every record appended to compacted streams, to check what compaction removes."""
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
@@ -30,7 +30,7 @@ class KeyedRecords:
         self._newest: dict[int, dict[bytes | None, int]] = {}
 
     def note(self, stream: Stream, item: AppendBatch, receipt: Receipt) -> None:
-        """Note a batch, when the first node applies it."""
+        """Record a batch of a compacted stream when the first node applies it."""
         if not policy.compacts(stream.config):
             return
         records = self._streams.setdefault(stream.id, {})

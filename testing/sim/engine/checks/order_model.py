@@ -13,7 +13,7 @@ from cute_logger.replication.state.commands import Command, CompactStream, Raise
 
 
 class OrderedRecord(NamedTuple):
-    """A record in the order."""
+    """A record's position in the global order."""
 
     entry: int
     stream_id: int
@@ -24,9 +24,11 @@ class OrderedRecord(NamedTuple):
 class OrderModel:
     def __init__(self) -> None:
         self.moved: set[int] = set()
-        """Ids of the streams that were compacted below feature level 6, which moves records."""
+        """Ids of streams compacted below feature level 6, which changes their global order."""
         self.early: set[int] = set()
-        """Ids of streams with records from below that level, whose gaps may be reported too long.
+        """Ids of streams with records appended below feature level 6.
+
+        A gap reported for such a stream may extend beyond the records that were really removed.
         """
         self._records: list[OrderedRecord] = []
         self._is_numbered = False
@@ -54,7 +56,7 @@ class OrderModel:
                 self.early.add(stream_id)
 
     def between(self, patterns: Patterns, after: int, until: int) -> Iterator[OrderedRecord]:
-        """Yield the records of the entries `(after, until]` in their order, removed ones too."""
+        """Yield the matching records of Raft entries `(after, until]`, even removed ones."""
         first, end = (bisect_right(self._records, at, key=_entry_of) for at in (after, until))
         for each in self._records[first:end]:
             if patterns.match(each.name) and each.stream_id not in self.moved:

@@ -1,4 +1,4 @@
-"""The invariants of clusters of one origin that run side by side after a site failover.
+"""Invariants of an old cluster and its successors, which run concurrently after a site failover.
 
 - Each cluster by itself has one leader in a term, and one entry at a Raft index.
 - Only a cluster that was replaced is fenced.
@@ -35,7 +35,7 @@ class SiteChecks(Checks):
         self.replaced: str | None = None
         """Id of the cluster that may be fenced."""
         self.fenced: set[str] = set()
-        """The nodes that have said that they are fenced."""
+        """Ids of the nodes that have reported a durable fence."""
         self._leaders: dict[tuple[str | None, int], str] = {}
         self._entries: dict[tuple[str | None, int], tuple[int, bytes]] = {}
 
@@ -69,7 +69,7 @@ class SiteChecks(Checks):
         """Check nothing: the clusters differ in their members."""
 
     def appended(self, node: SimNode, value: bytes, outcome: Any) -> None:
-        """Note the outcome of an append."""
+        """Record an acknowledged append, and check that the acknowledging node is not fenced."""
         if isinstance(outcome, Receipt):
             if node.members.fenced_by is not None:
                 self.violate("the fence does not hold", f"{node.id} acknowledges {outcome}")

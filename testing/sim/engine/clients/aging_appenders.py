@@ -20,7 +20,7 @@ PAUSES_S = (0.05, 0.05, 0.5, 5.0)
 
 
 class AgingAppender(Caller):
-    """An appender to the aged stream; it retries every append until it is acknowledged."""
+    """A client that appends to `AGED_STREAM`, retrying each append until it is acknowledged."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         super().__init__(world, rng)

@@ -51,7 +51,7 @@ OWN_STREAM = "d"
 KEYED_STREAM = "k"
 """The stream that is compacted all the time; `keyed_appenders.py` writes it."""
 STREAMS = (*SHARED_STREAMS, OWN_STREAM)
-"""The streams that stay; the history checks their appends at the end."""
+"""The streams that are never deleted; their appends are checked against the history at the end."""
 PASSING_STREAMS = ("x", "y")
 """Streams that are created, trimmed and deleted all the time."""
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 12 << 10}
@@ -94,7 +94,7 @@ class Caller:
         self.world.scheduler.after(delay_s, step)
 
     def call(self, make: Callable[[SimNode], Command], then: Then) -> None:
-        """Make one attempt; `then` gets a result, a refusal or OutcomeUnknown, exactly once."""
+        """Send a command once; call `then` once with its result, a refusal or OutcomeUnknown."""
         node = self.world.nodes[self._guess]
         completed: list[bool] = []
 
@@ -149,7 +149,8 @@ class Appender(Caller):
         """True if retries use varying codecs, as nodes of other settings or versions would."""
         self._producer: tuple[int, int] | None = None
         self._is_kafka = self._kind == "producer" and world.seed % 2 == 1
-        """True if it sends Kafka batches with Kafka's sequences, once all nodes know them."""
+        """True if this client sends Kafka batches and sequences; it waits for that feature level.
+        """
         self._sequences = dict.fromkeys(STREAMS, 0)
 
     def begin(self) -> None:
@@ -171,7 +172,7 @@ class Appender(Caller):
             self.later(0.1, self.begin)
 
     def _next(self) -> None:
-        """Append: now and then several batches at once, where their order does not matter."""
+        """Send the next append, or sometimes a burst of appends if their order is irrelevant."""
         if self.world.is_healing:
             return
         burst = self.rng.choice((1, 1, 1, 6)) if self._kind in ("key", "plain") else 1
@@ -268,7 +269,7 @@ class Appender(Caller):
 
 
 class StreamOwner(Caller):
-    """A client that creates the lasting streams, then creates, fills, trims and deletes others."""
+    """A client that creates the permanent streams, then fills, trims and deletes temporary ones."""
 
     def begin(self) -> None:
         names = (KEYED_STREAM, AGED_STREAM, *STREAMS)
@@ -330,7 +331,7 @@ def append_of(
     key: str | None = None,
     codec: int = CODEC_NONE,
 ) -> AppendBatch:
-    """Return the command for an append outside of the history; `key` is its idempotency key."""
+    """Return an append command that `History` does not track; `key` is its idempotency key."""
     digest, now_ms = xxhash.xxh3_128_digest(body), node.wall_ms()
     return AppendBatch(
         stream, body, count, record_bytes_max, now_ms, None, None, None, key, digest, codec
@@ -340,7 +341,7 @@ def append_of(
 def batch_of(
     operation: Operation, wall_ms: int, codec: int = CODEC_NONE, packed: bytes | None = None
 ) -> AppendBatch:
-    """Return the command for an append of the history; `packed` is its compressed body, if any."""
+    """Return the append command for an `Operation`; `packed` is its compressed body, if any."""
     return AppendBatch(
         operation.stream,
         operation.body if packed is None else packed,
@@ -357,5 +358,5 @@ def batch_of(
 
 
 def is_decided(outcome: Any) -> bool:
-    """Return whether the state machine itself refused the command, as it would again."""
+    """Return whether `outcome` is a state machine refusal that a retry would get again."""
     return isinstance(outcome, Refused) and type(outcome) is not Refused and not outcome.retriable

@@ -1,4 +1,4 @@
-"""Clients that append only if a key is unchanged since they saw it: only one may succeed."""
+"""Clients that race to append to a key, on condition that it is unchanged since last seen."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Claim:
     since: int | None
     """The offset after which the key must have no record; None for an unconditional append."""
     once: str | None
-    """The idempotency key, if any: such a claim is sent again until its outcome is known."""
+    """The idempotency key, if any; a claim that has one is retried until its outcome is known."""
     is_done: bool = False
 
 

@@ -32,7 +32,7 @@ from .callers import AGAIN_SHARE, PASSING_STREAMS, SHARED_STREAMS, Caller, batch
 GROUPS = ("g", "h")
 TTLS_MS = (100, 500, 5_000)
 LATE_SHARE = 0.1
-"""The share of steps that send an earlier commit again after a later one."""
+"""The share of commits that resend an earlier offset, like a delayed request."""
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class Work:
     offset: int
     """The committed offset, as far as the consumer knows."""
     left: int
-    """The number of steps still to go."""
+    """The number of commits or transactions still to make under this lease."""
     committed: list[int] = field(default_factory=list)
 
 
@@ -169,7 +169,7 @@ class Consumer(Caller):
             self.begin()
 
     def _release(self, work: Work) -> None:
-        """Release the lease, or sometimes just leave."""
+        """Release the lease, or sometimes abandon it without releasing it."""
         if self.rng.random() < 0.4:
             self.begin()
             return
@@ -202,7 +202,7 @@ class Consumer(Caller):
         checks.promised(outcome.index, outcome.term)
 
     def _until_decided(self, make: Callable[[SimNode], Command], then: Callable[..., None]) -> None:
-        """Send an idempotent command again and again, until its outcome is certain."""
+        """Retry an idempotent command until its outcome is certain, then pass that to `then`."""
 
         def ended(outcome: Any) -> None:
             if not isinstance(outcome, (Refused, OutcomeUnknown)) or is_decided(outcome):

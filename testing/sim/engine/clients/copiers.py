@@ -1,8 +1,8 @@
-"""A transactional Kafka producer at feature level 6: it sends its parts one by one, to any leader.
+"""A transactional Kafka producer at feature level 6, which replicates each write separately.
 
-It commits an offset with them as a member of a group that rebalances now and then. It also has
-parts refused, goes silent beyond its timeout, and aborts. Most of its transactions are large
-by the simulator's measure, and some also write to streams that are compacted, trimmed or deleted.
+Each transaction also commits an offset, as a member of a group that occasionally rebalances. Some
+transactions have a write refused, time out, or abort. Most are large enough to use staging streams,
+and some also write to streams that are compacted, trimmed or deleted.
 """
 
 from __future__ import annotations
@@ -50,14 +50,17 @@ from .transactors import transactional_operation
 
 GROUP = "copiers"
 MISHAP_SHARE = 0.1
-"""The share of transactions with each of: a rebalance, a refused part, an abort, silence."""
+"""The probability, per transaction, of each mishap: a rebalance, a refused write, an abort.
+
+A timeout is a quarter as likely.
+"""
 
 Make: TypeAlias = Callable[[int], Command]
-"""A command's maker, which takes the wall time."""
+"""A function that builds a command from the wall time in ms."""
 
 
 class Copier(Caller):
-    """A Kafka producer that runs one transaction at a time, sending each part separately.
+    """A Kafka producer that runs one transaction at a time, with one command per write.
 
     It owns its id, epoch and sequences, and records its appends in the history.
     """
@@ -70,7 +73,7 @@ class Copier(Caller):
         self._generation = 0
         self._operations: list[Operation] = []
         self._sent: list[Operation] = []
-        """The transaction's appends: those of the history, then those to other streams."""
+        """The current transaction's appends: first those that `History` tracks, then the others."""
 
     def begin(self) -> None:
         if knows_kafka(self.world.leader(), levels.KAFKA_TRANSACTIONS):
@@ -86,7 +89,7 @@ class Copier(Caller):
         self._send(self._rebalance(), lambda _: self._next())
 
     def _send(self, make: Make, then: Then) -> None:
-        """Send a command until the state machine returns a result, and sometimes once more."""
+        """Retry a command until its outcome is certain; sometimes resend it after success."""
 
         def command(node: SimNode) -> Command:
             return make(node.wall_ms())
@@ -129,7 +132,7 @@ class Copier(Caller):
         self.later(rng.expovariate(1 / self.world.mode.think_s), partial(self._step, steps, None))
 
     def _keyed_operation(self) -> Operation:
-        """Return an append that the history does not follow, as its records may be removed."""
+        """Return a keyed append that `History` does not track, as its records may be removed."""
         rng, now = self.rng, self.world.scheduler.now
         values = [rng.randbytes(60) for _ in range(2)]
         keys = [b"key %d" % (int(now / KEY_LASTS_S) + rng.randrange(KEYS)) for _ in values]

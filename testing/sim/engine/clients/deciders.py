@@ -30,15 +30,15 @@ STREAM = "decided"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
 INDEXES = {"type": "header:type", "tag": "header:tags[]"}
 VALUES = {"type": ("A", "B", "C"), "tag": ("p", "q", "r", "ä")}
-"""The values of each index; JSON spells the last tag with an escape."""
+"""The possible values of each index; the last tag tests JSON's escaping of non-ASCII text."""
 DECIDE_EVERY_S = 0.3
 EVENTS_MAX = 3
 """The maximum number of events in one append."""
 REDEFINE_SHARE = 0.03
 LOOKED_BACK_MAX = 60
-"""The maximum number of the newest events that a search or a condition covers."""
+"""The maximum number of events by which a search or a stale condition reaches back."""
 STALE_SHARE = 0.15
-"""The share of conditions that begin further back than where their search ended."""
+"""The share of conditions that also cover events from before the end of their search."""
 
 Items = list[list[tuple[str, list[str]]]]
 Event = dict[str, list[str]]
@@ -52,7 +52,7 @@ class Decision:
     items: Items
     after: int
     once: str | None
-    """The idempotency key, if any: such an append is sent again until its outcome is known."""
+    """The idempotency key, if any; an append that has one is retried until its outcome is known."""
     is_done: bool = False
 
 

@@ -1,4 +1,4 @@
-"""Appends as Kafka's clients send them."""
+"""Helpers for simulated clients that send batches in Kafka's format."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..world.node import SimNode
 
 
 def kafka_body(records: Sequence[Record]) -> bytes:
-    """Return the records as one Kafka batch; each has a timestamp there."""
+    """Return the records encoded as one Kafka batch, with a fixed batch timestamp."""
     batch = build_batch(
         encode_records(records), count=len(records), base_offset=0, timestamp=1, max_timestamp=1
     )
@@ -21,6 +21,6 @@ def kafka_body(records: Sequence[Record]) -> bytes:
 
 
 def knows_kafka(node: SimNode | None, level: int = levels.KAFKA) -> bool:
-    """Return whether the node has applied a feature level, by default that of Kafka's batches."""
+    """Return whether the node is running and has reached `level` (default: `levels.KAFKA`)."""
     process = node.process if node is not None else None
     return process is not None and process.recovered.machine.feature_level >= level

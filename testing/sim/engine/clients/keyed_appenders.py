@@ -20,7 +20,7 @@ from .callers import KEYED_STREAM, Caller
 from .kafka_bodies import kafka_body, knows_kafka
 
 KEYS = 6
-"""The number of keys in use at a time; they drop out one by one, some with a tombstone."""
+"""The number of keys in use at a time; the oldest is retired every `KEY_LASTS_S`."""
 KEY_LASTS_S = 1.0
 LONG_KEY = b"a longer key " * 5
 THINK_S = 0.2

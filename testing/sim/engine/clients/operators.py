@@ -14,7 +14,7 @@ from ..world.node import SimNode
 from .callers import SHARED_STREAMS, Caller
 
 LIMITS_BYTES = (5, 50, 500)
-"""Record size limits to set; even the smallest records exceed the first."""
+"""The `max.message.bytes` values to choose from; the lowest refuses even the smallest records."""
 EVERY_S = 2.0
 
 

@@ -33,7 +33,7 @@ class OrderReader:
         self._rng = rng
         self._patterns = Patterns(rng.choice(PATTERNS))
         self._after = 0
-        """The position from which it follows; other pages begin anywhere."""
+        """The Raft index up to which the reader has tailed the log; other reads start at random."""
 
     def begin(self) -> None:
         if self._world.is_healing:
@@ -65,7 +65,7 @@ class OrderReader:
     async def _page(
         self, process: Process, after: int, until: int, *, is_down: bool
     ) -> tuple[list[OrderedRecord], int, int]:
-        """Return some whole entries from one end of `(after, until]`, and the range they cover."""
+        """Read whole entries from one end of `(after, until]`; return their records and range."""
         order, limit = process.reads.order, self._rng.randint(1, RECORDS_MAX)
         position, last = (
             (GlobalPosition(until + 1), after + 1)

@@ -1,4 +1,4 @@
-"""Clients that read: linearizably, with a token, or just what a node has."""
+"""Clients that read linearizably, after a receipt's Raft index, or from a node's local state."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ PATIENCE_S = 5.0
 
 
 class Reader:
-    """A client that reads on random nodes, and remembers what each has shown."""
+    """A client that reads on random nodes, and checks that no read is stale or goes backward."""
 
     def __init__(self, world: Cluster, rng: Random, history: History) -> None:
         self._world = world
         self._rng = rng
         self._history = history
         self._shown: dict[tuple[str, str], int] = {}
-        """The high watermark seen, by node and stream; not even a restart may lower it."""
+        """The last high watermark read, by node and stream; it must not fall, even after a restart.
+        """
 
     def begin(self) -> None:
         if self._world.is_healing:
@@ -41,7 +42,7 @@ class Reader:
         node.enter(partial(read, node))
 
     def _candidates(self) -> list[str]:
-        """Return all nodes, or sometimes those that claim to lead: one of them may be wrong."""
+        """Return the nodes to read from: all, or sometimes the leaders, even deposed ones."""
         world = self._world
         leaders = [node.id for node in world.nodes.values() if node.is_leader]
         return leaders if leaders and self._rng.random() < 0.4 else world.node_ids
@@ -74,7 +75,7 @@ class Reader:
         node.run(self._expect(node, {}, "local"))
 
     async def _expect(self, node: SimNode, floor: dict[str, int], kind: str) -> None:
-        """Check all streams of a node that says it has caught up against `floor`."""
+        """If the node has caught up, check that each stream reaches its offset in `floor`."""
         process = node.process
         assert process is not None
         if not process.core.synced:

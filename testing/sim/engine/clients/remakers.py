@@ -58,7 +58,7 @@ class Remaker(Caller):
             self.later(self.rng.expovariate(1 / THINK_S), step)
 
     def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
-        """Send an idempotent command again and again, until its outcome is certain."""
+        """Retry an idempotent command until its outcome is certain, then pass that to `then`."""
 
         def ended(outcome: Any) -> None:
             if isinstance(outcome, OutcomeUnknown) or (
@@ -98,7 +98,10 @@ class Remaker(Caller):
         self._until_done(lambda node: DeleteStream(STREAM, node.wall_ms()), deleted)
 
     def _read(self) -> None:
-        """Read the whole stream on any node; continue after the response, a timeout, or at once."""
+        """Read the whole stream on a random node, and compare it with the values appended.
+
+        The client's next step starts at once, or else when the read ends or times out.
+        """
         going_on = [self._next]
 
         def go_on() -> None:

@@ -92,7 +92,7 @@ class Transactor(Caller):
         self.call(partial(_command, operations, holder), partial(self._ended, operations, holder))
 
     def _ended(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
-        """Handle a commit's outcome; after a lost response, commit again or abort to learn it."""
+        """Handle a commit's outcome; resolve an unknown one by committing again or aborting."""
         if isinstance(outcome, TransactionReceipt):
             for operation, receipt in zip(operations, outcome.appends, strict=True):
                 operation.receipt = receipt
@@ -154,6 +154,6 @@ def _command(operations: list[Operation], holder: Holder, node: SimNode) -> Comm
 
 
 def _found(ended: TransactionEnded) -> Outcome:
-    """Return the outcome of a transaction that has ended."""
+    """Return the outcome that a TransactionEnded error implies: acknowledged if it committed."""
     is_committed = ended.facts["state"] == TransactionState.COMMITTED.name
     return Outcome.ACKED if is_committed else Outcome.REFUSED

@@ -31,7 +31,7 @@ THINK_S = 0.15
 
 
 class Worker(Caller):
-    """A worker, which also appends the jobs."""
+    """A client that appends jobs to the stream and also processes them as a worker."""
 
     def __init__(self, world: Cluster, rng: Random, number: int) -> None:
         super().__init__(world, rng)
@@ -95,7 +95,7 @@ class Worker(Caller):
             self.world.checks.violate("acknowledged but lost", text)
 
     def _keep(self, leased: LeasedJobs) -> None:
-        """Extend the lease, begin some of its jobs, and finish these a little later."""
+        """Extend the lease, report some of its jobs as started, and finish those shortly after."""
         some = [offset for offset in leased.offsets if self.rng.random() < 0.7]
         begun = [LeasedJobs(leased.lease, some)]
         command = self._work(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
@@ -118,7 +118,7 @@ class Worker(Caller):
         self._next()
 
     def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
-        """Send a command again and again, until it is acknowledged."""
+        """Retry a command until it is acknowledged, then pass its result to `then`."""
 
         def ended(outcome: Any) -> None:
             if isinstance(outcome, (TakenJobs, Receipt)):

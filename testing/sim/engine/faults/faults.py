@@ -28,11 +28,11 @@ DAY_MS = 86_400_000
 WALL_JUMPS_MS = (-5_000, 5_000, *(days * DAY_MS for days in (-400, -30, -2, 2, 30, 400)))
 ALL_JUMP_SHARE = 0.2
 CLOCKS_REPORTED_S = 7.0
-"""The seconds after which all nodes know of a clock that jumped."""
+"""The seconds after which all nodes have learned that a node's wall clock has jumped."""
 
 
 class Faults:
-    """A source of faults, drawn one after the other from the mode's table until the world heals."""
+    """Injects faults, drawn at random by the mode's weights, until the healing phase begins."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         self._world = world
@@ -160,7 +160,7 @@ class Faults:
             node.start_after(self._some((0.05, 0.3)))
 
     def _absent(self, node: SimNode) -> None:
-        """Keep a node down for so long that it needs a snapshot."""
+        """Keep a node down for several seconds, so that it needs a snapshot to catch up."""
         node.kill(power=self._rng.random() < 0.5)
         node.start_after(self._rng.uniform(2.0, 6.0))
 
@@ -239,7 +239,7 @@ class Faults:
         self._change(leader, lambda old: removed(old, node.id))
 
     def _intact(self, config: Config) -> set[str]:
-        """Return the voters that still have the disk id they are listed with."""
+        """Return the voters whose disk has not been replaced since they were added to `config`."""
         voters, nodes = config.voters(), self._world.nodes
         return {node for node in voters if nodes[node].disk_id == voters[node]}
 
@@ -267,7 +267,10 @@ class Faults:
             node.start_after(self._some((0.3, 1.0, 3.0)))
 
     def _unmount(self, keeper: SimNode) -> None:
-        """Restart a majority, or all but `keeper`, on empty disks; mount their own ones later."""
+        """Restart a majority of the nodes on empty disks, and remount their real disks later.
+
+        The node `keeper` always keeps its disk.
+        """
         nodes = self._world.nodes.values()
         if keeper.process is None or not keeper.process.core.applied_index():
             return  # it may not know of the cluster yet, and then no node would
@@ -300,7 +303,7 @@ class Faults:
         return is_sure and len(intact) > len(config.voters()) // 2
 
     def _rot_folder(self, strike: Callable[[SimNode], None], node: SimNode) -> None:
-        """Stop a follower for a while, and let bits in its folder rot meanwhile."""
+        """Kill a follower, corrupt its data folder with `strike`, and restart it after a delay."""
         if node.is_leader:
             node = self._world.nodes[self._other(node)]
         if self._may_lose(node):
@@ -321,7 +324,7 @@ class Faults:
             )
 
     def _wall_jump(self, node: SimNode) -> None:
-        """Make one node's wall clock wrong, at most one at a time; or make all jump together."""
+        """Shift one node's wall clock (only one is ever wrong), or shift all clocks together."""
         world, jump_ms = self._world, self._rng.choice(WALL_JUMPS_MS)
         wrong = [each for each in world.nodes.values() if each.wall_offset_ms]
         jump_together = self._rng.random() < ALL_JUMP_SHARE
@@ -336,6 +339,6 @@ class Faults:
 
 
 def _ask(engine: Engine, plan: Callable[[Config], Config]) -> None:
-    """Propose a change of members, unless it conflicts with the present ones."""
+    """Propose the membership that `plan` returns, ignoring a MembershipConflict."""
     with suppress(MembershipConflict):
         engine.change_members(plan(engine.core.members.newest))

@@ -1,4 +1,4 @@
-"""Bit rot in a node's own files: its write-ahead log, its checkpoint, its marks.
+"""Bit rot in a node's own files: its WAL, its checkpoint, and its `node` and `format` files.
 
 No other node has these byte for byte, so they cannot be repaired from a copy. The node must detect
 the damage, and either rewrite them from memory or rejoin with an empty disk. The very end of the
@@ -27,7 +27,7 @@ CHECKPOINT = f"{DATA}/checkpoint"
 class StruckFolder:
     node: SimNode
     life: int
-    """The number of the newest process that began before the damage."""
+    """The node's process count (`SimNode.life`) at the time of the damage."""
 
 
 class FolderRot:
@@ -37,12 +37,12 @@ class FolderRot:
         self._struck: list[StruckFolder] = []
 
     def endangered(self) -> set[str]:
-        """Return the nodes that may still discover that they have lost data."""
+        """Return the nodes that have not restarted since their folder was corrupted."""
         self._struck = [each for each in self._struck if not _has_recovered(each)]
         return {each.node.id for each in self._struck}
 
     def strike_log(self, node: SimNode) -> None:
-        """Garble bytes that the log itself calls durable. The node is down."""
+        """Corrupt WAL bytes that the WAL's own frames record as durable. The node must be down."""
         files = node.disk.files_below(f"{DATA}/wal")
         found = [(path, file) for path, file in files if path.endswith(".wal") and file.still_size]
         if not found:
@@ -53,7 +53,7 @@ class FolderRot:
             self._strike(node, path, file, end)
 
     def strike_checkpoint(self, node: SimNode) -> None:
-        """Garble the checkpoint, also of a node that runs."""
+        """Corrupt the node's checkpoint file; the node may be running."""
         self._strike_name(node, CHECKPOINT)
 
     def strike_mark(self, node: SimNode) -> None:
@@ -81,7 +81,7 @@ def _has_recovered(struck: StruckFolder) -> bool:
 
 
 def _known_durable_bytes(node: SimNode, path: str, file: FileNode) -> int:
-    """Return the length of the newest log file that a later frame calls durable."""
+    """Return how many bytes of the newest WAL file a later frame records as durable."""
     disk = node.disk.synced_only(without="streams")
     opened = disk.open(path)
     reader = WalFrameReader(opened, read_seed(opened), position=0)

@@ -1,4 +1,4 @@
-"""Faults that bring back stale data: old, valid, and less than the disk has called durable since.
+"""Faults that revert durable data on a disk to an older version with valid checksums.
 
 Examples are a lost sector write, yesterday's file or checkpoint, and a machine restored from its
 own copy. No checksum shows them; the node has to find out, or to live with it.
@@ -43,16 +43,19 @@ class OldBytes:
     def __init__(
         self, world: Cluster, rng: Random, rot: Rot, *, may_lose: Callable[[SimNode], bool]
     ) -> None:
-        """Choose the node; `may_lose` returns whether the cluster survives losing a node's data."""
+        """Choose the node whose disk reverts data.
+
+        `may_lose` returns whether the cluster would survive losing a given node's data.
+        """
         self._world = world
         self._rng = rng
         self._rot = rot
         self._may_lose = may_lose
         self._node = world.nodes[rng.choice(world.node_ids)]
-        """The one node with such a disk."""
+        """The only node whose disk reverts to old data."""
 
     def bring_back(self, kind: str, node: SimNode) -> None:
-        """Remember the chosen node's disk, and put part of it back later; `node` is ignored."""
+        """Snapshot the chosen node's disk, and schedule a revert to it; `node` is ignored."""
         if self._node.process is None:
             return
         wal = self._node.process.core.journal.wal
@@ -62,7 +65,7 @@ class OldBytes:
             self._world.scheduler.after(delay_s, partial(self._put_back, kind, memory))
 
     def _put_back(self, kind: str, memory: Memory, attempts: int = ATTEMPTS) -> None:
-        """Put the old bytes back as soon as that can be survived, within `attempts`."""
+        """Revert to the snapshot once the cluster can survive it; try up to `attempts` times."""
         node = self._node
         if self._world.is_healing or not attempts:
             return
@@ -84,7 +87,11 @@ class OldBytes:
         node.start_after(self._rng.uniform(0.1, 1.0))
 
     def _may_forget(self, memory: Memory) -> bool:
-        """Return whether a majority of others has the node's whole log and its vote is the same."""
+        """Return whether the node can safely lose what it has logged since `memory` was taken.
+
+        Other nodes that form a majority must have its whole log, and its term and vote must be
+        unchanged.
+        """
         process = self._node.process
         if process is None:
             return False
@@ -102,7 +109,7 @@ class OldBytes:
         return is_held and (memory.term, memory.vote) == (wal.term, wal.vote)
 
     def _file(self, node: SimNode, old: SimDisk) -> None:
-        """Put back one stream file that still exists."""
+        """Revert one stream file that still exists to its version on the disk `old`."""
         files = [path for path, _ in old.files_below(f"{DATA}/streams")]
         kept = [path for path in files if node.disk.find_file(path) is not None]
         if kept:
@@ -111,7 +118,7 @@ class OldBytes:
             self._changed(node, path, 0)
 
     def _sector(self, node: SimNode, old: SimDisk) -> None:
-        """Put back one sector that was written since."""
+        """Revert one sector that has changed to its contents on the disk `old`."""
         found = []
         for path, file in node.disk.files_below(DATA):
             then = old.find_file(path)

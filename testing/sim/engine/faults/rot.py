@@ -20,7 +20,7 @@ from ..world.machine import DATA
 from ..world.node import SimNode
 
 APART_BYTES = 16 << 10
-"""The least distance between bytes that rot on two nodes: no batch is larger here."""
+"""The minimum distance between corrupted ranges on two nodes; no simulated batch is larger."""
 RUN_BYTES_MAX = 2_000
 
 
@@ -33,7 +33,7 @@ class Struck:
     position: int
 
     def is_rotten(self, *, synced_too: bool) -> bool:
-        """Return whether the file is damaged; with `synced_too`, also after a power loss."""
+        """Return whether the file reads as damaged or, with `synced_too`, its synced copy does."""
         file = self.node.disk.find_file(self.path)
         if file is None:
             return False
@@ -52,7 +52,7 @@ class Struck:
         return files.generation_at(stream_id, segment.base_offset) == segment.generation
 
     def is_near(self, path: str, position: int) -> bool:
-        """Return whether the bytes at that position could be needed to repair these."""
+        """Return whether repairing this range could need a peer's bytes at `path`, `position`."""
         if self.path == path:
             return abs(self.position - position) < APART_BYTES
         # Compaction moves bytes between the files of a stream.
@@ -66,7 +66,7 @@ class Rot:
         self._rng = rng
         self._struck: list[Struck] = []
         self._staging_ids: set[int] = set()
-        """The ids of the staging streams that any node was seen with."""
+        """Ids of all staging streams seen on any node so far."""
 
     def strike_segment(self, node: SimNode) -> None:
         """Garble some durable bytes of a segment."""
@@ -100,7 +100,7 @@ class Rot:
         return is_moved or struck.is_near(path, position)
 
     def watch(self, node: SimNode, path: str, position: int) -> None:
-        """Keep rot away from this range on the other nodes, as long as it is damaged here."""
+        """Record a damaged range, so that rot spares other nodes' copies until it is repaired."""
         self._struck.append(Struck(node, path, position))
 
     def strike_index(self, node: SimNode) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 CALL_S = 50e-6
 """The seconds that reading a clock takes: pysyncobj polls it in loops that wait for time."""
 BUSY_S_MAX = 0.2
-"""The most seconds that may pass by reading the clock alone; beyond that a node is spinning."""
+"""The most that polling may advance a clock beyond virtual time; more means a busy loop."""
 
 
 class NodeClock:
-    """The monotonic clock of one machine: its own zero, and a rate that is a little off."""
+    """The monotonic clock of one machine, with its own origin and a slight drift."""
 
     def __init__(self, offset_s: float, rate: float) -> None:
         self._offset_s = offset_s

@@ -36,7 +36,7 @@ class SimDisk:
         self.is_usable = False
         """True while a job or a recovery runs: the event loop must never touch the disk."""
         self.changes = 0
-        """The number of changes made so far: writes, syncs, names."""
+        """The number of modifying operations so far: writes, syncs and directory changes."""
         self.failures: list[OSError] = []
         """The errors injected into the running process."""
         self.stop_after: int | None = None
@@ -52,7 +52,7 @@ class SimDisk:
         self._locked: set[str] = set()
 
     def end_process(self) -> None:
-        """End the process that used the disk: its locks are free, its writes stay."""
+        """Reset the disk after its process has ended: release locks and cancel pending faults."""
         self._locked.clear()
         self.failures.clear()
         self.stop_after = self.fail_after = None
@@ -62,7 +62,7 @@ class SimDisk:
         self._root = self._root.after_power_loss(self._rng)
 
     def synced_only(self, *, without: str) -> SimDisk:
-        """Return a disk with what is certain to survive a power loss now, and nothing else.
+        """Return a copy of the disk that contains only synced data, which survives any power loss.
 
         Files in folders of the name `without` are left out, to save time.
         """
@@ -72,7 +72,7 @@ class SimDisk:
         return disk
 
     def changing(self, path: str, *, takes_space: bool = False) -> None:
-        """Count a change that is about to be made, and raise the fault that is due, if any."""
+        """Count a modifying operation before it runs; raise an injected crash or error if due."""
         self.touching()
         self.changes += 1
         if self.stop_after is not None:
@@ -96,7 +96,7 @@ class SimDisk:
         return failure
 
     def cut_short(self, size: int) -> int:
-        """Draw how many of `size` bytes an interrupted write has written."""
+        """Return a random number of bytes, up to `size`, that an interrupted write got through."""
         return self._rng.choice((0, size, self._rng.randint(0, size)))
 
     def open(self, path: str, *, create: bool = False) -> File:

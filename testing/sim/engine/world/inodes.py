@@ -9,11 +9,11 @@ PAGE_BYTES = 4096
 
 Names: TypeAlias = "dict[str, FileNode | FolderNode]"
 Change: TypeAlias = "dict[str, FileNode | FolderNode | None]"
-"""One atomic change of a folder: the names that appear, or go (None)."""
+"""One atomic change of a folder's entries: each name's new target, or None to remove the name."""
 
 
 class FileNode:
-    """The bytes of one file, whatever it is called."""
+    """The inode of a simulated file: its current and its synced contents."""
 
     def __init__(self, synced: bytes | bytearray = b"") -> None:
         self.size = len(synced)
@@ -137,7 +137,7 @@ class FileNode:
 
 
 class FolderNode:
-    """The names in one folder."""
+    """The inode of a simulated folder: its current and its synced entries."""
 
     def __init__(self, synced: Names | None = None) -> None:
         self.names: Names = dict(synced or {})

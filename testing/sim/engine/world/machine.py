@@ -20,12 +20,13 @@ class Machine:
         self.process: Process | None = None
         self.disks = 0
         self.disk_id = ""
-        """The disk id of its data folder."""
+        """The disk id stored in the node's data folder; empty until the node starts on this disk.
+        """
         self.disk: SimDisk
         self._unmounted: SimDisk | None = None
         """The disk with the node's data, while an empty one is in its place."""
         self._index_folder = f"{world.scratch}/{node_id}"
-        """The folder of secondary indexes, on the real disk; a power loss takes all of it."""
+        """The folder of secondary indexes, on the real disk; a simulated power loss deletes it."""
         self._world = world
         self.new_disk(world.seed)
 
@@ -38,12 +39,12 @@ class Machine:
         self.disk = SimDisk(Random(f"disk {self.id} {self.disks} {seed}"))
 
     def empty_disk(self) -> None:
-        """Lose the data, but keep the secondary indexes."""
+        """Replace the disk with an empty one, but keep the secondary indexes."""
         assert self.process is None
         self.disk = SimDisk(Random(f"disk {self.id} emptied {self._world.seed}"))
 
     def restore(self, copy: SimDisk, cluster_id: str) -> None:
-        """Begin another cluster from a copy of one of this machine's disks."""
+        """Install `copy`, a backup of this machine's disk, and run a forced recovery on it."""
         self.new_disk(self._world.seed)
         self.disk, copy.is_usable = copy, True
         cluster = {node: (node, 0) for node in self._world.initial_members}
@@ -51,13 +52,13 @@ class Machine:
         copy.is_usable = False
 
     def unmount(self) -> None:
-        """Put an empty disk in place of this one, until `mount`."""
+        """Replace the disk with an empty one until `mount` is called."""
         unmounted = self._unmounted or self.disk
         self.new_disk(self._world.seed)
         self._unmounted = unmounted
 
     def mount(self) -> None:
-        """Bring back the disk with the data; all that was written meanwhile is gone."""
+        """Restore the disk that `unmount` removed, discarding the temporary one."""
         assert self.process is None
         if self._unmounted is not None:
             self.disk, self._unmounted = self._unmounted, None

@@ -41,7 +41,7 @@ LATE_S = 0.2
 
 
 class Endpoint(Protocol):
-    """A node, as the network sees it."""
+    """The interface that the simulated network needs from a node."""
 
     id: str
     life: int
@@ -97,13 +97,14 @@ class Network:
         self.far: set[str] = set()
         """The nodes at a second site."""
         self.line_s = 0.0
-        """The time that a message takes from one site to the other, on top of the usual."""
+        """The extra one-way delay of messages between the two sites, in seconds."""
         self._nodes: dict[str, Endpoint] = {}
         self._outbound: dict[tuple[str, str], Connection] = {}
         self._inbound: dict[tuple[str, str], Connection] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
         self._guests: set[tuple[str, str]] = set()
-        """(host, guest) pairs: the host responds to the guest, although it is not a member."""
+        """(host, guest) pairs in which the host talks to the guest although that is not a member.
+        """
 
     def add(self, node: Endpoint) -> None:
         self._nodes[node.id] = node
@@ -134,13 +135,13 @@ class Network:
         return sorted((members | guests) - {source.id})
 
     def emit(self, source: Endpoint, peer: str, message: Message) -> None:
-        """Send, or drop if there is no connection."""
+        """Send a message to `peer`, or drop it if there is no connection."""
         connection = self._outbound.get((source.id, peer))
         if connection is not None and connection.source_life == source.life:
             self._send(connection, message)
 
     def process_died(self, node: Endpoint, *, silently: bool) -> None:
-        """Break the node's connections; if `silently`, the others find out by themselves."""
+        """Break a dead node's connections; if `silently`, peers notice only after a timeout."""
         for (source, target), connection in list(self._outbound.items()):
             if source == node.id:
                 self._close(connection, loses=silently)
@@ -151,7 +152,7 @@ class Network:
             del self._inbound[pair]
 
     def cut(self, source: str, target: str, duration_s: float) -> None:
-        """Hold back everything on the way from `source` to `target`."""
+        """Hold back messages from `source` to `target`; a long cut also disconnects them."""
         until = self._scheduler.now + duration_s
         pair = (source, target)
         self._cut_until[pair] = max(self._cut_until.get(pair, 0.0), until)
@@ -234,7 +235,10 @@ class Network:
             self._dial_after(source, source.life, peer, self._rng.uniform(*pause_s))
 
     def _refused(self, connection: Connection, refusal: Refusal) -> None:
-        """Hand a refusal to the dialler; if that is fenced by it, it hangs up on all others."""
+        """Deliver a refused handshake to the connecting node, and break the connection.
+
+        If the refusal fences that node, its inbound connections are broken too.
+        """
         source, peer, succession = connection.source, connection.target.id, refusal.succession
         is_heard = connection.is_open and not self._is_cut(peer, source.id)
         if (

@@ -55,7 +55,7 @@ class SimNode(Machine):
         self._limits = replace(LIMITS, scrub_bytes_per_s=world.mode.scrub_bytes_per_s)
         self._paused_until = 0.0
         self._held: list[Step] = []
-        """The steps that wait for the paused process to run on."""
+        """Steps that are deferred until the paused process resumes."""
 
     @property
     def inbox(self) -> Inbox | None:
@@ -268,7 +268,11 @@ class SimNode(Machine):
         return stamp_ms
 
     def enter(self, step: Step, life: int | None = None) -> None:
-        """Run `step` inside the running process; with `life`, only if it is still that one."""
+        """Run `step` inside the node's process, or later if the process is paused.
+
+        The step is dropped if the node is down, or if `life` is given and the node has restarted
+        since.
+        """
         process, world = self.process, self._world
         if process is None or (life is not None and life != self.life):
             return

@@ -1,4 +1,4 @@
-"""The parts of one process of a simulated node."""
+"""The components of one process of a simulated node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .runtime import SimRuntime
 
 
 class Process:
-    """The parts of a replica that clients call, around an engine."""
+    """One process of a simulated node: its engine, event loop, and the APIs that clients call."""
 
     def __init__(
         self, recovered: Recovered, runtime: SimRuntime, engine: Engine, limits: Limits

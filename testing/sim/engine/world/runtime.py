@@ -19,9 +19,9 @@ from .scheduler import Scheduler, Step
 T = TypeVar("T")
 
 TIMER_LATE_S = 0.001
-"""The most seconds by which a timer fires late."""
+"""The maximum delay with which a timer fires, in seconds."""
 QUICK_SHARE = 0.5
-"""The chance that the loop waits for a quick job, and the chance that this ends in time."""
+"""The chance that `may_wait` returns True, and that `run_quickly` finishes a job at once."""
 
 
 class Host(Protocol):
@@ -30,10 +30,10 @@ class Host(Protocol):
     life: int
 
     def enter(self, step: Step, life: int) -> None:
-        """Run `step` in the process of that `life`, unless it is gone; later if it is paused."""
+        """Run `step` in the node's process number `life`; drop it if ended, defer it if paused."""
 
     def stopped_writing(self) -> None:
-        """End the process, which the disk stopped in the middle of a job."""
+        """End the process, because the disk injected a crash in the middle of a job."""
 
     def job_failed(self, error: BaseException) -> None:
         """Check an error that a job raised, after the loop was notified of it."""
@@ -59,7 +59,7 @@ class SimRuntime:
         self.disk_slow_s = 0.0
         """The seconds added to every job while the disk is slow."""
         self.soon: deque[Step] = deque()
-        """The steps that the process takes before anything else happens."""
+        """Callbacks from `call_soon`, which run before any other simulated event."""
         self._host = host
         self._life = host.life
         self._scheduler = scheduler
@@ -92,7 +92,7 @@ class SimRuntime:
             self._begin(thread)
 
     def may_wait(self, seconds: float) -> bool:
-        """Decide by chance: `seconds` come from the real clock, and would break determinism."""
+        """Return a random answer: `seconds` is real time, and would break determinism."""
         return self._rng.random() < QUICK_SHARE
 
     def run_quickly(
@@ -113,7 +113,7 @@ class SimRuntime:
         self._scheduler.after(self._latency(), step)
 
     def _latency(self) -> float:
-        """Draw half of a job's duration: its effect comes in the middle."""
+        """Return a random half of a job's duration; the job takes effect between two halves."""
         varying_s = -math.log(1.0 - self._rng.random()) * self._fsync_s / 2
         return 0.0001 + varying_s + self.disk_slow_s / 2
 

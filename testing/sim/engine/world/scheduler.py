@@ -59,10 +59,10 @@ class Scheduler:
 
 
 class Trace:
-    """A hash over everything that happened, and the newest lines of it in words.
+    """A hash of all events of a simulation, and the most recent events as text.
 
-    Most events are messages, and most lines are never read: so the hash takes a message's digest,
-    and its words are made only on demand.
+    Most events are messages, and most lines are never read. So a message is hashed by its digest,
+    and its text is formatted only on demand.
     """
 
     def __init__(self, scheduler: Scheduler, lines_max: int | None = LINES_KEPT) -> None:
@@ -76,7 +76,7 @@ class Trace:
         self._lines.append((now, text, None))
 
     def add_digest(self, text: str, digest: bytes, more: Callable[[], str]) -> None:
-        """Add an event that `digest` stands for; `more` puts it into words on demand."""
+        """Add an event that is hashed by `digest`; `more` formats its text on demand."""
         now = self._scheduler.now
         self._hash.update(STAMP.pack(now) + text.encode() + digest)
         self._lines.append((now, text, more))

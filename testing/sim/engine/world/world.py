@@ -34,15 +34,16 @@ class World:
         """The nodes that bootstrap the cluster."""
         self.checks: Watcher
         self.is_healing = False
-        """True once faults and new requests have ended."""
+        """True in the healing phase, when no more faults are injected and no new requests start."""
         self.is_set_back = False
-        """True in a restore, when clients remember more than the cluster does."""
+        """True once the restore scenario has begun, in which the cluster loses acknowledged data.
+        """
         self.wall_shift_ms = 0
-        """The ms by which all wall clocks have jumped together."""
+        """The total shift applied to all nodes' wall clocks together, in ms."""
         self.clocks_unsure_until = 0.0
         """The virtual time until which nodes may still trust a clock that has jumped."""
         self.clock = NodeClock(0.0, 1.0)
-        """The clock of the node that runs now: the time that the product's code sees."""
+        """The clock of the node that is currently running, which the product's code reads."""
 
     def monotonic(self) -> float:
         return self.clock.read(self.scheduler.now)
