@@ -1,1 +1,1 @@
-"""A node's main loop: each iteration makes waiting commands one entry, one write and one send."""
+"""A node's main loop: each iteration batches waiting commands into one entry, write and send."""

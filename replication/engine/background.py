@@ -48,10 +48,11 @@ PERIOD_S = 0.02
 KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
 _TICK_SOON_S = 0.2
-"""Period of those ticks while a transaction has timed out."""
+"""Interval between `Tick` entries while a timed-out Kafka transaction is still open."""
 RELIEVE_S = 3.0
-"""Time for which only the leader may be low on disk space before it transfers leadership. If the
-others were low too, they would have reported it by then.
+"""Time that the leader waits before it transfers leadership because its disk space is low.
+
+If the other nodes were low on space too, they would have reported it by then.
 """
 
 
@@ -80,11 +81,14 @@ class Background:
         self._jobs = context.jobs
         self._folder = context.folder
         self.kept_fence = self._keeps_fence = context.core.members.fenced_by
-        """The fence once it is stored in the data folder; it is not reported any earlier."""
+        """The fence against this node's cluster, set only once it is durable in the data folder."""
         self.poll_at = float("-inf")
         """Time of the next poll of all components; `persistence.write_at` may come first."""
         self.room_bytes = 0.0
-        """Bytes of appends that fit on this disk; negative if it or a majority is low on space."""
+        """Bytes of appends that still fit on this disk.
+
+        Negative if this node, or a majority of nodes, is low on disk space.
+        """
         self._relieve_at = 0.0
         self._escape_at = 0.0
         self._leave_at = 0.0
@@ -207,9 +211,9 @@ class Background:
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
 
     def _keep_time(self, now: float) -> None:
-        """Propose a `Tick` periodically: after a restart of all nodes only the log has the time.
+        """Propose a `Tick` periodically, so that log time survives a restart of all nodes.
 
-        A transaction times out by a `Tick`, too.
+        Open Kafka transactions also time out only when a `Tick` is applied.
         """
         table = self._machine.open_transactions
         if table.by_producer and table.due_at <= self._clocks.log_ms():
@@ -259,7 +263,7 @@ class Background:
 
 
 def _trimmed(stream: str, start: int, outcome: object) -> None:
-    """Log the records that retention removed from `start` on, unless another trim was first."""
+    """Log the offsets that a retention trim removed, if it moved the log start past `start`."""
     if isinstance(outcome, int) and outcome > start:
         extra = {"stream": stream, "first": start, "last": outcome - 1}
         logger.info("retention removed records", extra=extra)

@@ -1,4 +1,4 @@
-"""Commands that wait to become Raft entries, many to an entry.
+"""Batching of waiting commands into Raft entries.
 
 While an fsync runs, commands accumulate; when it ends, or enough have accumulated, they go into the
 log together. That is the group commit: the busier the node, the larger its entries.
@@ -57,7 +57,7 @@ class Pending:
 
 
 class Entry:
-    """The commands of one proposed entry: what `raft.core` calls a Proposal."""
+    """The commands in one proposed Raft entry; `raft.core` calls this a Proposal."""
 
     def __init__(
         self, parts: list[Pending], size: int, number: int, on_end: Callable[[Entry], None]
@@ -151,10 +151,12 @@ class Batcher:
         return encode_commands([part.command for part in parts]), entry
 
     def _may_go(self, pending: Pending, parts: list[Pending], closed: set[str]) -> bool:
-        """Return whether a command may follow `parts`; resolve it if its guard rejects it.
+        """Return whether `pending` may be added to the entry after `parts`.
 
-        `closed` collects the streams of guards that are behind, which would never catch up with a
-        bulk load. Later commands keep their order: only appends to other streams pass them.
+        A command whose guard has reached a final outcome is resolved here. `closed` collects the
+        streams of guards that are still checking earlier records, and that would never catch up
+        with a bulk load. Later commands keep their order: only appends to other streams may
+        overtake.
         """
         guard, command = pending.guard, pending.command
         if closed and not (isinstance(command, AppendBatch) and command.stream not in closed):

@@ -21,7 +21,7 @@ from ..state.machine import StateMachine
 
 CHECK_S = 1.0
 FORGET_S = 5.0
-"""Age at which a reading of another node's clock stops counting."""
+"""Age in seconds at which a reading of a peer's clock is discarded."""
 
 
 class Reading:
@@ -57,10 +57,13 @@ class Clocks:
         self._readings: dict[str, Reading] = {}
         self._low_ms = -math.inf
         self._high_ms = math.inf
-        """Bounds that clamp the own clock to the median, in ms ahead of the monotonic clock."""
+        """`_low_ms` and `_high_ms` bound the median: clamping this node's clock to them yields it.
+
+        Both are in ms ahead of the monotonic clock.
+        """
         self._check_at = float("-inf")
         self._reported_ms: int | None = None
-        """The log time that was applied last."""
+        """The state machine's log time when `log_ms` last read it."""
         self._log_ahead_ms = 0
         """Log time, as ms ahead of the monotonic clock."""
 

@@ -39,7 +39,10 @@ class Rejoined:
 
 
 def fence_of(folder: StoppedFolder) -> Succession:
-    """Return the succession that has fenced the folder's node. Raises NotConfirmed."""
+    """Return the record of the forced recovery that fenced this folder's node.
+
+    Raises NotConfirmed if the node is not fenced.
+    """
     fence, mark = _fence(folder), folder.mark
     if fence is None and mark is not None and mark.is_repairing and mark.cluster_id:
         raise NotConfirmed(
@@ -55,7 +58,10 @@ def fence_of(folder: StoppedFolder) -> Succession:
 
 
 def fence_in(path: str) -> Succession:
-    """Return `fence_of` the folder `path`. Also raises StorageError, OSError."""
+    """Open the data folder at `path` and return `fence_of` it.
+
+    Raises NotConfirmed, StorageError, OSError.
+    """
     with StoppedFolder.open(path) as folder:
         return fence_of(folder)
 
@@ -68,7 +74,7 @@ def _fence(folder: StoppedFolder) -> Succession | None:
 
 
 def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str:
-    """Lift the fence of the cluster `cluster_id` permanently, and return the node's id.
+    """Make the node permanently ignore fencing by cluster `cluster_id`; return the node's id.
 
     A node that was down and is not fenced yet will not be fenced by it. Blocks; raises
     NotConfirmed, StorageError, OSError.

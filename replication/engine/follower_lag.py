@@ -1,4 +1,4 @@
-"""How far each member's copy is behind: what would be lost if only that member were left.
+"""Replication lag of each member: what would be lost if only that member were left.
 
 Every node records when entries were committed and how far the others have replicated, so that a new
 leader can report the lag of a member that has been unreachable since before its election. A node
@@ -16,15 +16,18 @@ from ..raft.messages import Behind, Reach
 from ..runtime import clock
 
 MARKS_MAX = 4096
-"""Number of marks at which they are thinned; a year's marks then take about half as many."""
+"""Number of commit time samples (`Mark`) at which they are thinned out.
+
+About half as many remain for a year of history.
+"""
 PRECISION = 0.01
-"""Fraction by which thinning may make a copy seem older than it is."""
+"""Maximum relative error that thinning the samples adds to a member's lag in time."""
 LATE_S = 1.0
-"""Time by which a mark has to be later than the leader's to be corrected."""
+"""Seconds by which a local commit time must exceed the leader's before it is corrected."""
 
 
 class Mark(NamedTuple):
-    """The point at which the entries from a Raft index on, up to the next mark, were committed."""
+    """A sample of when the entries from `first_index` up to the next sample were committed."""
 
     first_index: int
     at: float
@@ -40,9 +43,9 @@ class FollowerLag:
         self._core = core
         self._marks: list[Mark] = []
         self._commit = core.applied_index()
-        """Raft index up to which there are marks."""
+        """Raft index up to which commit times have been sampled."""
         self._bytes = core.applied_bytes
-        """The core's count of bytes at that index."""
+        """The Raft core's `applied_bytes` at index `_commit`."""
         self._has: dict[str, int] = {}
         """Raft index up to which each peer was last known to have the log."""
 
@@ -56,9 +59,10 @@ class FollowerLag:
                 self._marks = _thinned(self._marks, now)
 
     def behind(self, peer: str) -> Behind | None:
-        """Return what `peer` lacks; None if this node does not lead, or never learned of it.
+        """Return the replication lag of `peer`; None if unknown, or if this node is not the leader.
 
-        For a copy that is older than any member remembers, the values are lower bounds.
+        If the peer is further behind than the oldest commit time sample, the values are lower
+        bounds.
         """
         core = self._core
         has = core.match_index(peer) or self._has.get(peer)
@@ -73,7 +77,7 @@ class FollowerLag:
         return Behind(has, int((clock.now() - mark.at) * 1000), size)
 
     def own_reach(self) -> Reach:
-        """Return this node's part of a report."""
+        """Return the replication progress that this node sends in its health report."""
         core = self._core
         found = {member.id: self.behind(member.id) for member in core.members.newest.members}
         behind = {peer: each for peer, each in found.items() if each is not None}
@@ -96,7 +100,7 @@ class FollowerLag:
                 self._backdate(Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
 
     def _marks_until(self, index: int) -> int:
-        """Return the number of marks that begin at or before a Raft index."""
+        """Return the number of commit time samples that begin at or before Raft index `index`."""
         return bisect_right(self._marks, index, key=attrgetter("first_index"))
 
     def _backdate(self, reported: Mark) -> None:
@@ -108,7 +112,7 @@ class FollowerLag:
 
 
 def _thinned(marks: list[Mark], now: float) -> list[Mark]:
-    """Drop the marks that are close to their predecessor, relative to their age."""
+    """Drop the commit time samples that are close to their predecessor, relative to their age."""
     kept = marks[:1]
     for mark in marks[1:]:
         if mark.at - kept[-1].at > PRECISION * (now - mark.at):

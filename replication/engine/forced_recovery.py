@@ -39,16 +39,19 @@ from .job_delays import correct_delays, wall_time_of
 from .recovery import Recovered, open_folder
 
 EVENTS = "_recoveries"
-"""The stream that tells readers of the new cluster what happened."""
+"""Name of the system stream that has one record for each forced recovery or restore."""
 _COPY_BYTES = 1 << 20
 _READ_BYTES = 1 << 20
 GIVEN_SINCE = 1_000_000
-"""Producer ids and leases to skip: the old cluster may have issued that many after this data."""
+"""Number of producer ids and lease ids that a recovered cluster skips.
+
+The old cluster may have issued up to this many after the recovered state.
+"""
 WRITE_BYTES = 16 << 20
-"""Bytes of applied batches at which they are written to the streams' files."""
+"""Size of the unwritten batches at which `apply_all` writes them to the streams' files."""
 _SPARE_BYTES = 1 << 20
 _STREAM_BYTES = 16 << 10
-"""Allowance per stream for its folder and partly filled blocks."""
+"""Disk space reserved per stream for its folder and partly filled blocks."""
 
 
 class NoSpace(StorageError):
@@ -76,11 +79,11 @@ class Recovery:
     kept_in: str
     """Folder inside the data folder with the old checkpoint and log, or the backup's address."""
     fences: bool = False
-    """True if nodes of the old cluster stop when they meet the new one."""
+    """True if nodes of the old cluster stop serving when they contact the new cluster."""
     shared_index: int = 0
     """Raft index up to which no record of the copied log is missing."""
     committed_index: int = 0
-    """Raft index up to which that log is known to be committed; 0 in records of 0.3.0 and older."""
+    """Raft index up to which the copied log is known to be committed; 0 up to version 0.3.0."""
 
     def shared_until(self, term: int | None) -> int:
         """Return the last Raft index shared with an old node that had applied up to `term`.
@@ -196,7 +199,7 @@ def write_applied(recovered: Recovered) -> None:
 
 
 def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery) -> None:
-    """Apply one more entry, in a term of its own, with which the new cluster begins."""
+    """Apply the new cluster's first entry, in a new term: its members and the recovery record."""
     machine, folder = recovered.machine, recovered.folder
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1

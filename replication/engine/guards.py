@@ -48,9 +48,12 @@ class Verdict(Enum):
     WAIT = auto()
     """A command in flight may violate the condition, or may itself be refused."""
     BEHIND = auto()
-    """Records before the command are not checked yet; no more may be queued ahead of it."""
+    """Earlier records are not checked yet; later appends to the stream must not overtake."""
     RECHECK = auto()
-    """The stream, its partitions or an index changed, or memory lacks newly applied records."""
+    """The conditions must be evaluated again from the start.
+
+    The stream, its partitions or an index changed, or newly applied records are not cached.
+    """
 
 
 class AppendCondition(NamedTuple):
@@ -62,7 +65,7 @@ class AppendCondition(NamedTuple):
 
 
 class Watch:
-    """One command's conditions on one stream."""
+    """One command's append conditions on one stream, and how far they have been checked."""
 
     __slots__ = ("checked_to", "conditions", "indexes", "next_partition", "stream")
 
@@ -95,7 +98,10 @@ class Guard:
         *,
         knows_all: Callable[[], bool],
     ) -> None:
-        """`knows_all` returns whether this node proposed every entry that is not applied yet."""
+        """Create the guard.
+
+        `knows_all` returns whether this node proposed every entry that is not applied yet.
+        """
         self._command = command
         self.watches = {watch.stream.name: watch for watch in watches}
         self._machine = machine
@@ -106,13 +112,16 @@ class Guard:
         self._group: Group
 
     def join(self, matcher: Matcher) -> None:
-        """Share the matching with the other waiting commands; call it before `check`."""
+        """Register the conditions with the shared `matcher`; must be called before `check`."""
         self._matcher = matcher
         watches = self.watches.values()
         self._group = matcher.join({watch.stream.id: [*watch.conditions] for watch in watches})
 
     def check(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
-        """Check the command against the state and `ahead`, the commands after `cleared`."""
+        """Check the conditions against the applied records and the commands in flight.
+
+        `ahead` yields the commands in flight whose numbers are above `cleared`.
+        """
         if not self._knows_all():
             return Verdict.WAIT  # the entries of an earlier leader are not in `ahead`
         # Duplicates are not left to apply, nor is a refused key or sequence: the commands ahead may
@@ -157,7 +166,7 @@ class Guard:
         return Verdict.HOLDS
 
     def _precede(self, number: int, command: Command) -> Verdict:
-        """Check a command that is in flight."""
+        """Check whether an earlier command that is still in flight may violate the conditions."""
         if not self._matcher.spend(1):
             return Verdict.BEHIND
         if isinstance(command, AppendBatch):
@@ -205,7 +214,7 @@ class UnlessDuplicate:
         *,
         knows_all: Callable[[], bool],
     ) -> None:
-        """`check_new` returns the current verdict on the command, if it is not a duplicate."""
+        """Create the guard; `check_new` decides on the command if it is not a duplicate."""
         self._command = command
         self._check_new = check_new
         self._machine = machine
@@ -244,9 +253,10 @@ def condition_failed(stream: str, offset: int, part_index: int | None) -> Refuse
 
 
 def unproven(detail: str, part_index: int | None, **facts: int | str) -> Refused:
-    """Return the refusal of a condition that no record violates, but that cannot be proved.
+    """Return the refusal for a condition that can be neither proved nor disproved.
 
-    `actual` is -1: released clients take an offset for proof that an earlier attempt fails too.
+    `actual` is -1, because released clients treat a real offset as proof that an earlier attempt of
+    the append failed too.
     """
     return _attributed(ConditionFailed(detail, actual=-1, **facts), part_index)
 

@@ -1,4 +1,4 @@
-"""Correction of the jobs' delays in a cluster that is made from an old copy.
+"""Correction of job delays in a cluster that is restored or recovered from old data.
 
 Delays count in log time, which stopped when the copy was made. Log time itself must not jump, or
 retention would empty an old copy, so each waiting job gets a new time. Leases keep the time that
@@ -21,7 +21,7 @@ _READ_BYTES = 1 << 16
 
 
 def wall_time_of(machine: StateMachine, at_least_ms: int = 0) -> int:
-    """Return the wall time at which the state had its log time, in ms since the epoch.
+    """Estimate the wall time, in ms since the epoch, that matches the state's log time.
 
     It is derived from the newest append, so it is too early by any outage since then.
     """
@@ -35,7 +35,7 @@ def wall_time_of(machine: StateMachine, at_least_ms: int = 0) -> int:
 
 
 def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now_ms: int) -> None:
-    """Reschedule the waiting jobs of a state from wall time `state_ms` for wall time `now_ms`.
+    """Reschedule delayed jobs for the time that passed between `state_ms` and `now_ms`.
 
     A job that was never handed out gets the time in its record. A retry has none, so its wait is
     shortened by the state's age. `files` must have all applied batches. Blocks.
@@ -55,7 +55,10 @@ def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now
 def _due_times(
     files: StreamFiles, stream_id: int, offsets: Sequence[int]
 ) -> Iterator[tuple[int, int]]:
-    """Yield the ascending `offsets` with their due times, except for unreadable records."""
+    """Yield (offset, due time) for the records at the ascending `offsets`.
+
+    Records that are unreadable or have no due time header are skipped.
+    """
     done = 0
     while done < len(offsets):
         first = done

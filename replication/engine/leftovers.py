@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 KEEP_S: Final = 86_400.0
 """Time from the node's start, or from its last fetch of a snapshot, until leftovers are removed."""
 RETRY_S: Final = 60.0
-"""Time until the next attempt, while a copy remains."""
+"""Interval between attempts to remove a leftover that could not be removed."""
 _REPLACED: Final = re.compile(r"replaced-[0-9a-f]{32}")
 
 
@@ -39,7 +39,7 @@ class Leftovers:
         self._stream_files = context.stream_files
         self._due_at = clock.now() + KEEP_S
         self.overdue: dict[str, str] = {}
-        """Copies that are still there after `KEEP_S`: the reason for each, by path."""
+        """Leftovers that still exist after `KEEP_S`: the reason for each, by path."""
 
     def poll(self, now: float, *, is_fetching: bool) -> None:
         if is_fetching:

@@ -1,4 +1,4 @@
-"""The log writer: flushes the write-ahead log, and reads back entries that have left memory.
+"""The log writer: flushes the write-ahead log, and reloads entries evicted from its cache.
 
 One flush runs at a time, on the log's own thread; later writes wait for the next one. The event
 loop blocks for a small flush on a fast disk, because switching to other work and back would take
@@ -22,9 +22,9 @@ from ..streams.disk.work_context import WorkContext
 logger = logging.getLogger(__name__)
 
 SMALL_BYTES = 4 << 10
-"""Size of the largest flush that the event loop waits for, on a quick disk."""
+"""Size of the largest flush that the event loop blocks on, if the disk is fast."""
 MARK_DURABLE_S = 0.05
-"""Idle time after which one more frame marks the whole log as durable."""
+"""Idle time after which a WAL frame is written to mark all earlier frames as durable."""
 HANG_S = 2.0
 LOAD_BYTES = 1 << 20
 
@@ -46,10 +46,10 @@ class LogWriter:
         on_flushed: Callable[[], bool],
         on_damaged: Callable[[int], None],
     ) -> None:
-        """`guard(step, *args)` runs a step of the engine.
+        """Create the writer; `guard(step, *args)` calls `step` and stops the engine if it raises.
 
-        `on_flushed`: a flush that was not waited for has ended; True if an iteration is due.
-        `on_damaged`: the log cannot be read from this entry on.
+        `on_flushed` is called after an asynchronous flush, and returns whether an iteration is
+        needed. `on_damaged` is called with the Raft index from which the log cannot be read.
         """
         self.is_flushing = False
         self.mark_durable_at = float("inf")
@@ -73,7 +73,7 @@ class LogWriter:
         self._loading: set[int] = set()
 
     def is_quick(self, size: int) -> bool:
-        """Return whether the event loop waits for a flush of `size` bytes."""
+        """Return whether the event loop should block on a flush of `size` bytes."""
         return (
             size <= SMALL_BYTES
             # With more entries in flight, a leader has requests and responses to read meanwhile.
@@ -82,11 +82,11 @@ class LogWriter:
         )
 
     def hangs(self, now: float) -> bool:
-        """Return whether a flush has taken so long that another node should lead."""
+        """Return whether the running flush has taken over `HANG_S`, so another node should lead."""
         return self.is_flushing and now - self._began_at > HANG_S
 
     def flush(self) -> bool:
-        """Begin a flush if one is due; return True if it has ended already."""
+        """Start a WAL flush if one is needed; return True if it completed synchronously."""
         if self.is_flushing or not self._wal.pending_bytes:
             return False
         flush = self._wal.begin_flush()

@@ -27,16 +27,22 @@ from ..runtime.runtime import Jobs, WorkerThread
 from ..state.commands import AppendBatch
 
 INLINE_BYTES: Final = 32 << 10
-"""Largest expanded batch that the loop decodes, counted once for each source of values."""
+"""Largest uncompressed batch that is decoded on the event loop.
+
+The limit is divided by the number of sources (the key, or indexed values) to extract.
+"""
 BUDGET: Final = 64 << 10
-"""Work between two yields to the loop. The unit is the decoding of one byte, about 1 µs at most."""
+"""Matching work allowed before yielding to the event loop.
+
+One unit is the decoding of one byte, about 1 µs at most.
+"""
 GROUP_VALUES_MAX: Final = 4096
-"""Values in a group's conditions above which no further command joins it."""
+"""Number of values in a group's conditions above which the next command starts a new group."""
 _BATCH_COST: Final = 32
 _LOOKUPS_MAX: Final = 1 << 20
-"""Largest product of records and wanted values that the loop matches."""
+"""Largest product of record count and condition values that is matched on the event loop."""
 _SEARCHED_BYTES_MAX: Final = 8 << 20
-"""Largest product of a plain body's size and wanted values that the loop searches as bytes."""
+"""Largest product of uncompressed size and condition values for a byte search on the loop."""
 _UNASSIGNED_OFFSET: Final = 1 << 63
 """Stand-in for the offset of a record that is not applied yet; it follows all real offsets."""
 
@@ -49,7 +55,7 @@ class Term(Protocol):
 class Query(Protocol):
     @property
     def items(self) -> Sequence[Sequence[Term]]:
-        """Items joined by OR, each of terms joined by AND."""
+        """The query in disjunctive normal form: items joined by OR, their terms joined by AND."""
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
@@ -76,13 +82,13 @@ kept it from being checked.
 
 
 class Table:
-    """A group's conditions on one stream, by the values that they name."""
+    """A lookup table from values to the conditions that name them, for one `Group` and stream."""
 
     def __init__(self, conditions: Sequence[Excluded]) -> None:
         self.conditions = conditions
         self.value_count = sum(each.value_count for each in conditions)
         self.sources: dict[int, tuple[Source, defaultdict[Value, list[Excluded]]]] = {}
-        """Each source and the conditions that want its values, by the source's `id`."""
+        """Each value source, with the conditions that name each of its values; by `id(source)`."""
         self.results: dict[Hashable, Matches | None] = {}
         """Matches by batch; None while a worker thread computes them."""
         self._match_all = [each for each in conditions if not all(each.query.items)]
@@ -100,7 +106,7 @@ class Table:
         return not any(each.query.may_be_in(data) for each in self.conditions)
 
     def match(self, records: Sequence[StoredRecord]) -> tuple[Matches, int]:
-        """Return the matches, and the number of values in the conditions that were evaluated."""
+        """Return the conditions that `records` violate, and the work done, in condition values."""
         matches: dict[Excluded, int | Exception] = {}
         candidates = dict.fromkeys(self._match_all)
         offsets: dict[int, defaultdict[Value, set[int]]] = {}
@@ -136,7 +142,10 @@ def _first(
     records: Sequence[StoredRecord],
     offsets: Mapping[int, Mapping[Value, set[int]]],
 ) -> int | None:
-    """Return the first offset that violates the condition; `offsets` are by source and value."""
+    """Return the first offset that violates the condition, or None.
+
+    `offsets` has the records' offsets by `id(source)` and value.
+    """
     matching: set[int] = set()
     for item in condition.query.items:
         common: set[int] | None = None
@@ -158,7 +167,10 @@ class Group:
 
 
 class Matcher:
-    """The matcher of one engine. Its methods return None if they must be called again later."""
+    """Matches batches against append conditions, within a work budget per event loop iteration.
+
+    `matches` returns None if it must be called again later.
+    """
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
@@ -166,7 +178,10 @@ class Matcher:
         self._budget = BUDGET
 
     def join(self, conditions: Mapping[int, Sequence[Excluded]]) -> Group:
-        """Add one command's conditions, by stream id, to a group that has matched nothing yet."""
+        """Add one command's conditions, by stream id, to a `Group`, and return that group.
+
+        A new group is started if the current one is full or has begun matching.
+        """
         group = self._open
         if group is None or group.tables or group.value_count > GROUP_VALUES_MAX:
             group = self._open = Group()
@@ -176,11 +191,11 @@ class Matcher:
         return group
 
     def close_group(self) -> None:
-        """Start a new group with the next command, as no earlier one waits any more."""
+        """Make the next command start a new `Group`; called when no command is waiting."""
         self._open = None
 
     def spend(self, work: int) -> bool:
-        """Charge `work` to the budget; return False if that was spent before."""
+        """Charge `work` to the budget; return False if the budget was already exhausted."""
         if self._budget <= 0:
             return False
         self._budget -= work
@@ -194,9 +209,10 @@ class Matcher:
     def matches(
         self, group: Group, stream_id: int, key: Hashable, batch: Batch | AppendBatch
     ) -> Matches | None:
-        """Return the group's matches in an applied batch, or in an append that is in flight.
+        """Return the conditions of `group` that `batch` violates; None if not known yet.
 
-        `key` identifies it within the stream. A large append is not matched before it is applied.
+        `batch` is applied or in flight, and `key` identifies it within the stream. A large append
+        is not matched before it is applied.
         """
         if not self.spend(1):
             return None
@@ -219,7 +235,7 @@ class Matcher:
         return matches
 
     def _inline(self, table: Table, batch: Batch | AppendBatch) -> Matches | None:
-        """Return the matches; None if finding them is too much work for the loop."""
+        """Match the batch on the event loop; return None if that would take too long."""
         searched = table.value_count * len(batch.body)
         is_few = table.value_count <= 4 * batch.count
         if not batch.codec and is_few and searched <= _SEARCHED_BYTES_MAX:

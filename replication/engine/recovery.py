@@ -1,4 +1,4 @@
-"""Recovery, the only way from a data folder to a state: the checkpoint, and the log after it."""
+"""Startup recovery: rebuilds a node's state from its checkpoint and write-ahead log."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def _check_log_is_there(folder: DataFolder, files: FileSystem) -> None:
 
 
 def _cluster_named(payload: bytes) -> str | None:
-    """Return the cluster id if the entry has an `InitCluster`, as one of the log's first does."""
+    """Return the cluster id from the entry's `InitCluster` command; None if it has none."""
     commands = decode_commands(memoryview(payload)[1:])
     return next((each.cluster_id for each in commands if isinstance(each, InitCluster)), None)
 

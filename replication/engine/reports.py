@@ -25,9 +25,9 @@ REPORT_S = 1.0
 SILENT_S = 3.0
 """Time without a report after which a node is silent."""
 LEADERLESS_S = 5.0
-"""Time without a leader after which this node's list of members may miss every possible leader."""
+"""Time without a leader after which this node suspects that its member list is outdated."""
 STEADY = 8
-"""Smoothing of round trips: a new one has the weight 1 / STEADY."""
+"""Smoothing factor of round-trip times: a new sample has the weight 1 / STEADY."""
 
 
 @dataclass(slots=True)
@@ -35,7 +35,7 @@ class Heard:
     """The latest information from one peer."""
 
     at: float
-    """Time of its last report or hello; infinity for builds that send no reports."""
+    """Time of the peer's last report or `Hello`; infinity for builds that send no reports."""
     report: Report | None = None
     round_trip_s: float | None = None
     round_trip_s_min: float = math.inf
@@ -58,7 +58,7 @@ class Reports:
         lag: FollowerLag,
         settings: dict[str, int],
     ) -> None:
-        """`settings` are the node settings that should be equal on all nodes."""
+        """Create the reporter; `settings` are the node settings that should match on all nodes."""
         self._core = core
         self._clocks = clocks
         self._capacity = capacity
@@ -97,7 +97,7 @@ class Reports:
         return None if round_trip_s is None else round(round_trip_s * 1000, 3)
 
     def distances(self) -> dict[str, Distant]:
-        """Return the peers that are not silent and have echoed a report, by id."""
+        """Return the minimum round-trip time and replication progress of each responsive peer."""
         return {
             peer: Distant(heard.round_trip_s_min, heard.report.reach)
             for peer, heard in sorted(self._heard.items())

@@ -1,4 +1,7 @@
-"""Errors in work that is derived from stored records: counted and logged, never fatal."""
+"""Errors in derived work (indexing, compaction, job dispatch, format conversion).
+
+They are counted and logged, and never stop the node.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from .measures import DerivedWork, Measures
 logger = logging.getLogger(__name__)
 
 DISK_ERRORS: Final = (OSError, Damaged, Poisoned)
-"""Errors that concern the disk, not the records on it; derived work does not absorb them."""
+"""Disk errors, as opposed to errors caused by a record; derived work must not swallow them."""
 FAILED: Final = "%s of stream %s failed: %s"
 UNDECODABLE: Final = (
     "index %s of stream %s is missing records: the batch at offset %s cannot be decoded (%s)"
@@ -23,7 +26,7 @@ _NAMES: Final = {"jobs": "job dispatch", "conversion": "format conversion"}
 
 
 def report(measures: Measures, work: DerivedWork, stream: str, error: Exception) -> None:
-    """Count and log an error; on the event loop."""
+    """Count and log an error in derived work. Call it on the event loop."""
     measures.derived_work_errors[work] += 1
     reason = f"{type(error).__name__}: {error!s:.200}"
     logger.error(
@@ -33,7 +36,7 @@ def report(measures: Measures, work: DerivedWork, stream: str, error: Exception)
 
 @contextmanager
 def reported(measures: Measures, work: DerivedWork, stream: str) -> Iterator[None]:
-    """Report an error of the block, and raise it: the request that needed the result fails."""
+    """Count and log any exception raised in the `with` block, then re-raise it."""
     try:
         yield
     except Exception as error:

@@ -25,12 +25,18 @@ UNSET: Final = 0
 """An epoch that no stream has, as terms begin at 1. Go's clients send it when they know none."""
 EPOCH_MAX: Final = 2**31 - 1
 TERMS_KEPT: Final = 16
-"""Terms whose first offset a stream remembers. An older epoch seems to end later than it did."""
+"""Number of recent Raft terms for which a stream stores the first offset.
+
+For an older epoch, the reported end offset may be later than the real one.
+"""
 AHEAD_MAX: Final = 1_000
-"""Limit of the deleted streams that `FirstEpochs` knows by name."""
+"""Maximum number of deleted streams whose last epoch `FirstEpochs` stores by name."""
 _CLOCK_ZERO_MS: Final = 1_735_689_600_000
 _CLOCK_MAX: Final = 2_000_000_000
-"""The last second that counts, in 2088: a wrong clock must leave room for elections."""
+"""Cap on the clock's seconds since 2025, reached in 2088.
+
+Even with a wrong clock, this leaves epochs below `EPOCH_MAX` for later elections.
+"""
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -45,10 +51,10 @@ class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A stream's epochs. Immutable, so that a snapshot may share it."""
+    """A stream's leader epoch history. Immutable, so that a snapshot may share it."""
 
     forks: Annotated[tuple[Start, ...], msgspec.Meta(min_length=1)] = (Start(0, 0, 0),)
-    """The stream's creation, and each fork since."""
+    """The first epoch of the stream, and of each fork (restore or forced recovery) since."""
     terms: tuple[Start, ...] = ()
     """The newest terms in which records were appended."""
 
@@ -69,18 +75,21 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Epochs(self.forks, (*self.terms, Start(term, self.of(term), offset))[-TERMS_KEPT:])
 
     def forked(self, term: int, epoch: int, offset: int) -> Epochs:
-        """Return the epochs after a fork at `offset`; `term` gets `epoch`, or a higher one."""
+        """Return the epoch history after a fork (a restore or forced recovery) at `offset`.
+
+        Raft term `term` gets `epoch`, unless its epoch is already higher.
+        """
         return Epochs((*self.forks, Start(term, max(epoch, self.of(term)), offset)), self.terms)
 
     def is_former(self, epoch: int) -> bool:
-        """Return whether `epoch` is of an earlier stream of this name, or from before a fork."""
+        """Return whether `epoch` predates this stream's creation or its latest fork."""
         return UNSET < epoch < self.first
 
     def end_of(self, epoch: int, term: int, offsets: range) -> tuple[int, int] | None:
-        """Return the newest epoch up to `epoch` and its end offset; None for a future one.
+        """Return the newest epoch up to `epoch` and its end offset; None if `epoch` is too high.
 
-        `offsets` are those that the stream keeps in the current `term`. As in Kafka, an epoch from
-        before the stream ends at the first of them.
+        `offsets` is the stream's retained range, and `term` the current Raft term. As in Kafka, an
+        epoch from before the stream ends at the start of that range.
         """
         if epoch == UNSET:
             return epoch, offsets.stop
@@ -94,9 +103,10 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return epoch, end
 
     def is_foreign(self, epoch: int, offset: int, term: int, log_start_offset: int) -> bool:
-        """Return whether the position follows records that are not this stream's, in `term`.
+        """Return whether a consumer's `epoch` and `offset` come from a divergent history.
 
-        An election does not count: some clients commit with one epoch for as long as they run.
+        `term` is the current Raft term. An epoch that is outdated only by elections is accepted:
+        some clients commit with one epoch for as long as they run.
         """
         if epoch == UNSET or offset <= log_start_offset:
             return False
@@ -106,12 +116,19 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FirstEpochs(msgspec.Struct, array_like=True):
-    """The source of new streams' first epochs: the clock, unless a deleted stream got further."""
+    """Chooses the first leader epoch of each new stream.
+
+    The epoch comes from the clock, but always exceeds the epochs of any deleted stream with the
+    same name.
+    """
 
     floor: Number = 1
     """An epoch above those of all deleted streams, except the ones in `ahead`."""
     ahead: dict[str, Number] = {}
-    """Last epoch by name. Without names, frequent deletions would push all epochs off the clock."""
+    """Last epoch of each deleted stream that reached `floor`, by stream name.
+
+    With only a shared floor, frequent deletions would push all epochs ahead of the clock.
+    """
 
     def of(self, name: str, timestamp: int) -> int:
         """Return the first epoch of a stream that is created, or forked, at this time."""

@@ -1,4 +1,4 @@
-"""Kafka consumer group metadata (*rosters*), as kept in the replicated state."""
+"""Kafka consumer group metadata, as kept in the replicated state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class MemberRow(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def size(self) -> int:
-        """Bytes that the member counts against the limit of all members."""
+        """Size of this member in bytes, as counted against the `kafka_members` limit."""
         said = sum(len(name.encode()) + len(data) for name, data in self.protocols.items())
         instance = 2 * len((self.instance or "").encode())  # the member id begins with it
         return MEMBER_BYTES + instance + said + len(self.assignment)
@@ -55,4 +55,4 @@ class Committer(msgspec.Struct, frozen=True, array_like=True):
     member: str
     instance: str | None
     generation: int
-    """Below 0 for a client outside the group, which may commit while the group is empty."""
+    """The group generation; negative for a non-member, which may commit only to an empty group."""

@@ -1,4 +1,4 @@
-"""The ids of Kafka's producers, which differ from cluster to cluster from feature level 6 on."""
+"""Kafka producer ids and sequence numbers; from feature level 6 on, ids are cluster-specific."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 KAFKA_IDS: Final = 2**51
-"""The lowest id that is specific to a cluster. All stay below 2**53, which JSON keeps exactly."""
+"""The lowest cluster-specific producer id. All ids stay below 2**53, so JSON keeps them exact."""
 KAFKA_SEQUENCES: Final = 2**31
-"""Number of sequences of a Kafka producer; after the last it wraps around to 0."""
+"""Number of distinct Kafka sequence numbers; after the last, the sequence wraps around to 0."""
 
 
 def kafka_base(cluster_id: str | None) -> int:
-    """Return the number from which a cluster counts the ids of Kafka's producers."""
+    """Return the base from which this cluster allocates Kafka producer ids."""
     return KAFKA_IDS + xxh3_64_intdigest(str(cluster_id).encode()) % KAFKA_IDS
 
 

@@ -22,16 +22,16 @@ NEAR: Final = 0.8
 
 
 Owner: TypeAlias = Mapping[str, str]
-"""The owner with the highest use, for a per-owner limit: `{"stream": "orders"}`."""
+"""The stream, group or producer that a limit applies to, such as `{"stream": "orders"}`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
     most: int
     things: str
-    """The things counted, in words; names of owners are in braces."""
+    """Description of what is counted, as a format string with fields such as `{stream}`."""
     beyond: str
-    """The effect of reaching the limit, in words."""
+    """Description of what happens once the limit is reached."""
     remedy: str
     most_before: int | None = None
     """The limit below feature level 6, if it differs."""

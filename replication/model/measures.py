@@ -1,4 +1,4 @@
-"""A node's counters about itself: cheap enough to be always on, and read on demand."""
+"""A node's internal metrics: cheap enough to be always on, and read on demand."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Durations:
         return seconds[int(share * len(seconds))] if seconds else None
 
     def cumulated(self) -> Iterator[tuple[float, int]]:
-        """Yield each bound, infinity last, with the number of durations up to it."""
+        """Yield each bucket's upper bound with its cumulative count, ending with infinity."""
         count = 0
         for bound_s, inside in zip((*self.bounds_s, float("inf")), self._counts, strict=True):
             count += inside
@@ -70,7 +70,7 @@ class Measures:
     checkpoint_s: float | None = None
     """Duration of the last checkpoint."""
     repaired_bytes: int = 0
-    """Bytes written in place of damaged ones."""
+    """Bytes written by repairs to replace damaged data."""
     scrubbed_bytes: int = 0
     """Bytes read in the background to look for damage."""
     compacted_bytes: int = 0
@@ -78,7 +78,7 @@ class Measures:
     compaction_written_bytes: int = 0
     """Bytes of the segments that compaction wrote on this node."""
     compactions: int = 0
-    """Number of runs of segments that compaction merged on this node."""
+    """Number of compaction runs (merges of consecutive segments) performed on this node."""
     compaction_removed_records: int = 0
     compaction_s: float = 0.0
     """Total duration of compaction's steps, including their wait for the streams' worker thread."""

@@ -19,7 +19,7 @@ def partition_name(whole: str, number: int) -> str:
 
 
 def whole_of(name: str) -> str:
-    """Return the name of the stream of which `name` is a partition."""
+    """Return the stream name without its partition suffix: `orders` for `orders@2`."""
     return name.partition(_MARK)[0]
 
 

@@ -26,7 +26,7 @@ class Patterns:
         self.text = text
         given = text.split(",")
         self.names = frozenset(each for each in given if "*" not in each)
-        """The patterns that are plain names."""
+        """The patterns that contain no wildcard."""
         wild = [
             ("" if each.startswith("_") else "(?!_)")
             + fnmatch.translate(each if "@" in each else f"{each}@*")
@@ -42,9 +42,9 @@ class Patterns:
 
 
 patterns_of = lru_cache(64)(Patterns)
-"""`Patterns`, cached: compiling them takes longer than reading a page."""
+"""A cached `Patterns` constructor: compiling takes longer than reading a page of records."""
 
 
 def is_order(name: str) -> bool:
-    """Return whether the name in a group's position refers to the global order of some streams."""
+    """Return whether `name` denotes a global order (`@` and patterns) rather than a stream."""
     return name.startswith(ORDER_MARK)

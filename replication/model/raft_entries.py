@@ -14,7 +14,7 @@ _CHECKSUM_BYTES = 16
 class RaftEntries(msgspec.Struct):
     cluster_id: str
     timestamp: int
-    """Wall time in ms before which everything acknowledged is at or below `applied_index`."""
+    """Wall time in ms; every write acknowledged before it is at or below `applied_index`."""
     applied_index: int
     first: int
     """Raft index of the first entry. If the node's log does not contain the requested index, this

@@ -44,17 +44,23 @@ class NoRecord:
 
     items: AskedItems
     after: int
-    """The offset; -1 requires that there is no such record at all."""
+    """Only records after this offset count; -1 covers the whole stream."""
     is_query: bool = True
-    """False for a key or a single value, which need no feature level."""
+    """False for a condition on one key or index value, which works at every feature level."""
     stream_id: str | None = None
-    """The identity that the stream must have; None for any. Without items, only this is checked."""
+    """The id that the stream must have; None for any.
+
+    If `items` is empty, only the id is checked.
+    """
 
     @classmethod
     def with_value(
         cls, value: bytes, after: int, index: str | None = None, type_: TermType = "auto"
     ) -> NoRecord:
-        """Return the condition on one value of a secondary index, or without one on a key."""
+        """Return the condition that no record after offset `after` has `value`.
+
+        The value is looked up in the secondary index `index`, or in the key if `index` is None.
+        """
         return cls([[AskedTerm(index, [(value, type_)])]], after, is_query=False)
 
 
@@ -75,7 +81,10 @@ class Append(msgspec.Struct, frozen=True):
     idempotency_key: str | None = None
     codec: int = CODEC_NONE
     digest: bytes | None = None
-    """`body_digest` of the uncompressed body (None if `body` is that), or a Kafka batch's own."""
+    """Digest for duplicate detection: `body_digest` of the uncompressed body, or `kafka_digest`.
+
+    None if `body` is uncompressed, so that the digest can be computed from it.
+    """
     keyless: int = 0
     """Number of records without a key: a compacted stream refuses a batch that has any."""
 
@@ -236,7 +245,7 @@ class ReturnedJobs(msgspec.Struct, frozen=True, array_like=True):
     delay_ms: Number
     """Time for which no worker gets the jobs."""
     is_tried: bool
-    """True if the attempt counts."""
+    """True if the worker tried the jobs, so that their attempt count stays incremented."""
 
 
 class DoneJobs(msgspec.Struct, frozen=True, array_like=True):
@@ -265,16 +274,17 @@ class JobsWork:
     """Jobs that the worker is still working on."""
     returned: list[ReturnedJobs]
     begun: Sequence[LeasedJobs] = ()
-    """Prefetched jobs that the worker begins now."""
+    """Prefetched jobs that the worker starts processing now."""
     is_ahead: bool = False
-    """True if the new jobs are prefetched, and reported as begun later. Below feature level 6 they
-    all count as begun at once.
+    """True if the worker prefetches the new jobs, and reports later which ones it starts.
+
+    Below feature level 6, all jobs count as started as soon as they are handed out.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class TakenJobs:
-    """The response to a worker's request: its new jobs, and those that it lost."""
+    """The response to a worker's request: its new jobs, and the jobs whose lease it lost."""
 
     group: str
     stream: str
@@ -291,7 +301,10 @@ class TakenJobs:
     term: int
     index: int
     suspects: list[int] | None = None
-    """Offsets of the new jobs that a worker held when it went silent; None below level 6."""
+    """Offsets of the new jobs that were held by a worker whose lease expired.
+
+    One of them may have crashed that worker. None below feature level 6.
+    """
 
 
 @dataclass(frozen=True, slots=True)

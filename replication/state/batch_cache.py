@@ -19,7 +19,7 @@ from ...storage.batches.batch import Batch
 from ...storage.batches.segment_reference import is_reference
 
 OBJECTS_BYTES = 450
-"""Memory overhead of a batch's Python objects; a stretch has the same overhead once more."""
+"""Memory overhead in bytes, counted for each cached batch and each cached file read."""
 
 
 class BatchCache:
@@ -37,7 +37,7 @@ class BatchCache:
         self.swaps = 0
         """Number of times that compaction has replaced a file."""
         self._bytes = 0
-        """Memory that the newest batches take."""
+        """Memory used by the streams' newest batches, excluding batches read from files."""
         self._stretches = Stretches()
         self._order: deque[tuple[int, Batch]] = deque()
         self._streams: dict[int, deque[Batch]] = {}
@@ -59,7 +59,7 @@ class BatchCache:
         self._evict()
 
     def written(self, stream_id: int, end_offset: int) -> None:
-        """Note that the stream's file holds everything below `end_offset`."""
+        """Record that the batches below `end_offset` are written, so that they may be evicted."""
         if stream_id in self._streams:
             self._written[stream_id] = end_offset
             self._evict()
@@ -74,7 +74,7 @@ class BatchCache:
                 stretches.drop_oldest()
 
     def _drop_oldest(self) -> bool:
-        """Evict the oldest of the newest batches; return False if it is not written yet."""
+        """Evict the oldest appended batch; return False if there is none, or it is unwritten."""
         if not self._order:
             return False
         stream_id, batch = self._order[0]
@@ -91,7 +91,8 @@ class BatchCache:
     def keep(self, stream_id: int, batches: list[Batch], swaps: int) -> None:
         """Cache batches read from a file, unless they exceed a quarter of the budget.
 
-        `swaps` is the count from before the read: if it has changed, the file may be outdated.
+        `swaps` is the value of `self.swaps` before the read. If it has changed, compaction may have
+        replaced the file, and nothing is cached.
         """
         stretch = _Stretch.of(batches)
         if batches and swaps == self.swaps and stretch.size_bytes <= self._bytes_max // 4:
@@ -139,7 +140,7 @@ class BatchCache:
         return found if continues or is_half else None
 
     def filled(self, stream_id: int, found: list[Batch], bytes_max: int) -> list[Batch]:
-        """Return `found`, read from a file, with the newest batches that follow and fit."""
+        """Extend `found` with the newly appended batches that follow it, up to `bytes_max`."""
         room = bytes_max - sum(batch.size for batch in found)
         end, newest = found[-1].next_offset, self._streams.get(stream_id)
         if not newest or end >= newest[-1].next_offset:
@@ -154,7 +155,7 @@ class BatchCache:
         return self._streams.get(stream_id, ())
 
     def newest(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """Like `read`, but only from the newest batches. The result ends before a reference."""
+        """Like `read`, but use only newly appended batches, and stop before a segment reference."""
         batches = self._streams.get(stream_id)
         if not batches or offset < batches[0].base_offset:
             return None
@@ -183,16 +184,16 @@ class _Stretch(NamedTuple):
 
 
 class Stretches:
-    """Batches read from files, by stream id and first offset, least recently used first."""
+    """An LRU cache of stretches (consecutive batches read from a file), by stream id and offset."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
         self._stretches: OrderedDict[tuple[int, int], _Stretch] = OrderedDict()
         self._offsets: defaultdict[int, list[int]] = defaultdict(list)
-        """First offsets, ascending, by stream id."""
+        """Base offsets of the cached stretches, ascending, by stream id."""
 
     def add(self, stream_id: int, stretch: _Stretch) -> None:
-        """Keep a read's batches, replacing a stretch that begins at the same offset."""
+        """Cache the batches of one file read, replacing any that begin at the same offset."""
         key = stream_id, stretch.batches[0].base_offset
         self._forget(key)
         self._stretches[key] = stretch
@@ -200,7 +201,7 @@ class Stretches:
         self.size_bytes += stretch.size_bytes
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
-        """Return whole batches from the one that holds `offset`, across adjacent stretches."""
+        """Return consecutive cached batches from the one that holds `offset`, up to `bytes_max`."""
         found: list[Batch] = []
         room = bytes_max
         while room > 0 and (key := self._covering(stream_id, offset)) is not None:

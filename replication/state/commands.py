@@ -31,14 +31,17 @@ _Body: TypeAlias = Annotated[bytes, Meta(max_length=BODY_BYTES_MAX)]
 _Count: TypeAlias = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 _Epoch: TypeAlias = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 _Codec: TypeAlias = Annotated[int, Meta(ge=0, le=2**8 - 1)]
-"""These types have the bounds of the batch fields, so any command that decodes can be applied."""
+"""The aliases above enforce a batch header's bounds, so any decodable command can be applied."""
 
 
 _Partitions: TypeAlias = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
 _Holder: TypeAlias = tuple[Number, _Epoch]
 """A producer's id and epoch."""
 WriteId: TypeAlias = tuple[str, int | str]
-"""A batch's stream and sequence, or a group and the stream in which it commits an offset."""
+"""Identifies a write in a Kafka transaction: (stream, sequence) or (group, stream).
+
+The first form is for a batch, the second for an offset commit.
+"""
 
 
 class AppendBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -82,7 +85,10 @@ class RegisterProducer(msgspec.Struct, frozen=True, array_like=True, tag=4):
     name: str | None
     timestamp: Timestamp
     held: _Holder | None = None
-    """Id and epoch that must still be current to get the next epoch. From feature level 5 on."""
+    """The producer's present id and epoch; if given, they must be current for an epoch bump.
+
+    From feature level 5 on.
+    """
     is_kafka: bool = False
     """True if a new id must be specific to this cluster. From feature level 6 on."""
     transaction_ms: Number = 0
@@ -178,7 +184,7 @@ class CompactStream(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """Id of the intended stream, to detect a recreated one."""
     run: CompactedRun | None
     cleaned_until: Number
-    """Offset below which each key occurs once, if this ends a pass; else 0."""
+    """If this command ends a compaction pass, the offset below which keys are unique; else 0."""
     timestamp: Timestamp
 
 
@@ -191,7 +197,10 @@ class CreateIndex(msgspec.Struct, frozen=True, array_like=True, tag=14):
     on: str
     timestamp: Timestamp
     replaces: bool = True
-    """True to replace a same-named index on another value. False is honoured from level 6 on."""
+    """True to replace an existing index that has this name but indexes a different value.
+
+    False is honoured from feature level 6 on.
+    """
 
 
 class DropIndex(msgspec.Struct, frozen=True, array_like=True, tag=15):
@@ -211,7 +220,7 @@ class Tick(msgspec.Struct, frozen=True, array_like=True, tag=17):
     """Set log time for all later commands."""
 
     timestamp: Timestamp
-    """Log time in ms; only the difference from the previous tick is meaningful."""
+    """Log time in ms; only the difference from the previous `Tick` is meaningful."""
 
 
 class CreateToken(msgspec.Struct, frozen=True, array_like=True, tag=18):
@@ -238,7 +247,10 @@ class EndSegment(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class OfferJobs(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Offer records that the leader read to a group's workers. This and `WorkJobs` need level 4."""
+    """Add records that the leader has read to a group's job queue.
+
+    This command and `WorkJobs` need feature level 4.
+    """
 
     group: str
     stream: str
@@ -246,7 +258,7 @@ class OfferJobs(msgspec.Struct, frozen=True, array_like=True, tag=22):
     """Id of the intended stream, to detect a recreated one."""
     start: Number
     end: Number
-    """End of the range `[start, end)`, all of whose records are listed."""
+    """End of the offset range `[start, end)`; `records` lists every record in that range."""
     records: list[tuple[Number, Number, Number]]
     """Each record's offset, key digest (0: no key), and delay in ms."""
     timestamp: Timestamp

@@ -23,7 +23,7 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
 
     inputs: Annotated[list[SegmentName], Meta(min_length=1)]
     end_offset: Number
-    """Offset at which the last input ends."""
+    """End offset (exclusive) of the last input segment."""
     bitmap: bytes = msgspec.field(name="mask")  # the name in dumps
     """Bitmap of kept records, packed by `storage.compaction.bitmap`."""
     size_bytes: Annotated[int, Meta(ge=BATCH_HEADER_SIZE, le=POSITION_MAX)]
@@ -31,13 +31,16 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     digest: Digest
     """Digest of the new segment's last batch."""
     bridge: Digest
-    """Chain digest that the batch after the run carries."""
+    """The chain digest (of the preceding batch) stored in the first batch after these segments."""
     first_offset: Number = 0
     """Offset of the first kept record; 0 if there is none, or an older build omitted it."""
     keeps_positions: bool = msgspec.field(default=False, name="keeps_places")
     """True if merged records keep their global order positions. From feature level 6 on."""
     staging_id: Number = msgspec.field(default=0, name="side")
-    """Id of the staging stream if the run materializes a reference (no bitmap). From level 6 on."""
+    """Id of the staging stream whose batches replace a segment reference; 0 for a compaction.
+
+    Such a run has no bitmap. From feature level 6 on.
+    """
 
     @property
     def base_offset(self) -> int:

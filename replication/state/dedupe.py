@@ -22,7 +22,7 @@ def body_digest(body: Buffer) -> bytes:
 
 
 def kafka_digest(count: int) -> bytes:
-    """Return a Kafka batch's digest: just its count, since a retry may be packed differently."""
+    """Return a Kafka batch's digest: its record count, as a retry may be packed differently."""
     return count.to_bytes(16, "big")
 
 
@@ -60,7 +60,7 @@ class KeyTable:
         return next(iter(self._entries.values())).log_time
 
     def resize(self, window_ms: int, entries_max: int, log_time: int) -> None:
-        """Change the bounds. A longer window does not restore keys that have already expired."""
+        """Change the deduplication window and the key limit; expired keys stay expired."""
         if window_ms > self.window_ms:
             self.forgotten_until = self.window_start(log_time)
         self.window_ms, self.entries_max = window_ms, entries_max
@@ -76,7 +76,7 @@ class KeyTable:
         return known
 
     def find_duplicate(self, key: str, digest: bytes, log_time: int) -> Appended | Refused | None:
-        """Return the first use of `key`, a refusal if that was another batch, or None if new."""
+        """Return the original append with `key`, a refusal if its records differ, or None."""
         known = self.find(key, log_time)
         if known is not None and known.digest != digest:
             return IdempotencyConflict(

@@ -14,7 +14,9 @@ from .stream import Stream
 PendingRun: TypeAlias = tuple[int, CompactedRun]
 """A stream's id, and a compaction run that is not yet applied to its files."""
 COMPACTIONS_MAX = 64
-"""Number of pending compaction runs at which apply pauses; materializations are exempt.
+"""Number of pending compaction runs at which apply pauses.
+
+Runs that copy a staged segment into its partition do not count.
 """
 
 
@@ -51,7 +53,7 @@ class DiskBacklog:
         """Applied batches and trims that are not yet written, by stream id."""
         self.unwritten_bytes = 0
         self.has_unwritten_reference = False
-        """True if an unwritten batch is a reference, which can only be resolved from the files."""
+        """True if a segment reference is unwritten; it can be resolved only from the files."""
         self.created: list[Stream] = []
         self.deleted: list[int] = []
         """Ids of deleted streams whose files still exist."""
@@ -69,7 +71,7 @@ class DiskBacklog:
 
     @property
     def has_too_many_runs(self) -> bool:
-        """True if so many compaction runs are pending that apply must pause."""
+        """True if `COMPACTIONS_MAX` or more compaction runs are pending, so apply must pause."""
         # Materializing a reference may wait for disk space, which only an applied trim or deletion
         # frees.
         runs = self.compactions
@@ -116,14 +118,17 @@ class DiskBacklog:
         return taken
 
     def written(self, taken: dict[int, Unwritten]) -> None:
-        """Note that the streams' files hold these batches."""
+        """Record that the batches returned by `take_unwritten` are now in the streams' files."""
         for stream_id, written in taken.items():
             self.unwritten_bytes -= written.size_bytes
             if written.end_offset is not None:
                 self._cache.written(stream_id, written.end_offset)
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
-        """Drop a stream's runs that are `done`; the next checkpoint deletes the old files."""
+        """Remove a stream's pending compaction runs for which `done` returns True.
+
+        The next checkpoint deletes the files that they replaced.
+        """
         left: deque[PendingRun] = deque()
         end_offset = 0
         for of, run in self.compactions:

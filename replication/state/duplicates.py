@@ -81,7 +81,7 @@ def receipt(stream: str, stream_id: str | None, appended: Appended, *, duplicate
 def transaction_receipt(
     command: Transact, done: Transacted, cluster_id: str | None, *, duplicate: bool
 ) -> TransactionReceipt:
-    """Return the receipt of `done`; `command` has its digest, so the same streams and counts."""
+    """Build the receipt of transaction `command` from its recorded result, `done`."""
     term, index = done.term, done.index
     identities: list[str | None] = [identity_of(cluster_id, each) for each in done.stream_ids]
     identities = identities or [None] * len(command.appends)

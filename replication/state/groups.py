@@ -48,7 +48,7 @@ IN_STREAM_SURE = 1_000
 
 
 class GroupMeta(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The groups' clock and lease counter, as stored in a checkpoint."""
+    """The lease clock and the next lease id, as stored in a checkpoint."""
 
     time_ms: Number
     last_timestamp: Timestamp | None
@@ -73,7 +73,7 @@ class GroupTable:
         self._next_lease = 1
         self.position_table = PositionTable()
         self.jobs = JobTable()
-        """The job queues of the positions that workers share."""
+        """The job queue of each group and stream that is consumed by workers."""
 
     def __len__(self) -> int:
         """Return the number of groups."""
@@ -102,7 +102,7 @@ class GroupTable:
         return group in self.position_table.groups()
 
     def left_ms(self, lease: Lease, since_ms: int = 0) -> int:
-        """Return the ms until `lease` expires, seen `since_ms` after the last `tick`."""
+        """Return the ms left on `lease` at a time `since_ms` after the last `tick`."""
         return max(0, lease.expires_at - self.time_ms - since_ms)
 
     def since_ms(self, now: int) -> int:
@@ -110,7 +110,7 @@ class GroupTable:
         return 0 if self._last_timestamp is None else max(0, now - self._last_timestamp)
 
     def now(self, log_ms: int) -> int:
-        """Return the leases' clock at this log time."""
+        """Return the value of the lease clock at log time `log_ms`."""
         return self.time_ms + self.since_ms(log_ms)
 
     def lag_max(self, streams: Mapping[str, Stream], now: int) -> int:
@@ -236,7 +236,7 @@ class GroupTable:
     # ---- jobs
 
     def _shared(self, group: str, stream: str) -> LeaseLost | None:
-        """Return a refusal for the whole position while a worker holds any of its records."""
+        """Return a LeaseLost refusal if a worker of the group holds a job in the stream."""
         queue = self.jobs.find(group, stream)
         held = queue.held(self.time_ms) if queue is not None else None
         if held is None:
@@ -246,7 +246,10 @@ class GroupTable:
         return LeaseLost(detail, member=held.member, expires_in_ms=left_ms)
 
     def queue(self, group: str, stream: Stream) -> JobQueue | Refused:
-        """Return the group's job queue, up to date; a new one begins at its committed offset."""
+        """Return the group's job queue, after dropping trimmed jobs and freeing due ones.
+
+        A new queue starts at the group's committed offset.
+        """
         position = self.find(group, stream.name)
         if position is None and (full := self._full(stream.name)) is not None:
             return full
@@ -278,7 +281,7 @@ class GroupTable:
         return groups
 
     def worked(self, group: str, stream: str, queue: JobQueue, timestamp: int) -> None:
-        """Set the group's offset to the queue's first open job."""
+        """Set the group's committed offset to that of the first unfinished job in `queue`."""
         position = self.find(group, stream)
         if position is None or position.lease is not None or position.offset != queue.done_to:
             self.position_table.put(group, stream, Position(queue.done_to, timestamp))
@@ -319,7 +322,10 @@ class GroupTable:
         self.position_table.remove(group, stream)
 
     def _full(self, stream: str) -> Refused | None:
-        """Return the refusal of a new position, after evicting those with only an expired lease."""
+        """Return a refusal if a limit prevents a new position in the stream.
+
+        At the limit, positions without a committed offset or a live lease are evicted first.
+        """
         if self._reached(stream) is None:
             return None
         for group, name, position in self.position_table.uncommitted():
@@ -356,7 +362,10 @@ class GroupTable:
 
 
 def _goes_back(commit: CommitOffset, offset: int, metadata: str) -> bool:
-    """Return whether a commit rewinds; in the global order, metadata breaks ties in an entry."""
+    """Return whether `commit` would move the committed offset backwards.
+
+    In the global order, equal offsets (Raft indexes) are compared by their metadata.
+    """
     if commit.offset == offset and is_order(commit.stream):
         return commit.metadata < metadata
     return commit.offset < offset

@@ -25,15 +25,18 @@ class IndexDefinition:
     """A unique id, reassigned whenever the definition changes and never reused."""
     kind: str
     on: str
-    """The indexed value, parsed by `storage.indexes.values.source_of`; invalid means no entries."""
+    """Specification of the indexed value, parsed by `storage.indexes.values.source_of`.
+
+    An index with an invalid specification has no entries.
+    """
 
 
 def refusal_to_replace(
     stream: str, name: str, known: IndexDefinition | None, on: str
 ) -> InvalidRequest | None:
-    """Return a refusal if the `known` secondary index is on a value other than `on`.
+    """Return a refusal if the existing index `known` indexes a value other than `on`.
 
-    Conditions may rely on it, so it is replaced only on request.
+    Append conditions may rely on that index, so it is replaced only on request.
     """
     if known is None or known.on == on:
         return None

@@ -117,9 +117,9 @@ from .tokens import TokenTable
 from .transactions import DryRun, Transacted, TransactionTable
 
 STEP_BACK_MS_MAX = 10_000
-"""Largest lag of a new leader's clock for which a stream's timestamps are held constant.
+"""Largest backward step of the leader's clock that a stream hides by repeating its last timestamp.
 
-With a larger lag a clock was wrong, and the timestamps do go back.
+A larger step means that a clock was wrong, so the timestamps do go back.
 """
 REFERENCE_BYTES_MIN = 4 << 20
 """Lower bound on a staging stream's segment size: commit time grows with the segment count."""
@@ -144,14 +144,14 @@ class StateMachine:
         self.staging_streams: dict[int, Stream] = {}
         """The staging streams of large transactions, by id."""
         self.feature_level = levels.FIRST_LEVEL
-        """The level that bounds what apply does and the leader proposes (`levels.py`)."""
+        """The cluster's feature level, which limits what is applied and proposed (`levels.py`)."""
         self.log_time = 0
         """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
         self.groups = GroupTable()
         self.group_metadata = GroupMetadataTable()
         self.producers = ProducerTable()
         self.changed: set[str] = set()
-        """Names of streams, and `jobs_name`s, that changed since the engine last woke readers."""
+        """Names of streams and job queues (`jobs_name`) changed since readers were woken."""
         self.cluster_id: str | None = None
         self.next_stream_id = 1
         self.first_epochs = FirstEpochs()
@@ -201,7 +201,11 @@ class StateMachine:
         self.members, self.members_index = config, index
 
     def fork(self, index: int, term: int, timestamp: int) -> None:
-        """Note that another cluster's history may diverge from here; `index` is applied next."""
+        """Record a restore or forced recovery, after which the old cluster's history may diverge.
+
+        Open Kafka transactions and group metadata are dropped, and leader epochs advance. `index`
+        is the Raft index that is applied next.
+        """
         if self.feature_level < levels.STREAM_EPOCHS:
             return
         self.producers.fork(index)
@@ -305,7 +309,11 @@ class StateMachine:
     def _transact(
         self, command: Transact, index: int, term: int, staging_ids: Mapping[str, int] = _NO_STAGING
     ) -> TransactionReceipt | Refused:
-        """Write all or nothing. For a stream in `staging_ids`, an append is only a summary."""
+        """Apply a transaction atomically.
+
+        For a stream in `staging_ids`, the append has no body: its batches are in that staging
+        stream.
+        """
         self.groups.tick(self._lease_time(command))
         refusal = self.refusal_of_transaction(command, term)
         if refusal is not None:
@@ -369,7 +377,7 @@ class StateMachine:
         self.append_bytes_max = max(self.append_bytes_max, policy.append_bytes(config))
 
     def _add_partitions(self, command: AddPartitions, index: int, term: int) -> int | Refused:
-        """Add partitions, and return their number."""
+        """Add partitions to a stream, and return the new total."""
         names = partitions_of(self.streams, command.name)
         if not names:
             return unknown_stream(command.name)
@@ -434,7 +442,7 @@ class StateMachine:
     def _create_index(
         self, command: CreateIndex, index: int, term: int
     ) -> tuple[IndexDefinition, bool] | Refused:
-        """Define a secondary index; return it, and whether there was none of that name."""
+        """Define a secondary index; return its definition, and whether the name is new."""
         stream = self.streams.get(command.stream)
         if stream is None:
             return unknown_stream(command.stream)
@@ -510,7 +518,7 @@ class StateMachine:
             self.backlog.end_segment(stream)
 
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:
-        """Replace the run's segments; return False if they changed since the leader read them."""
+        """Apply a compaction run; return False if its inputs changed since it was planned."""
         stream = self.streams.get(command.name)
         if stream is None or command.stream_id != stream.id:
             return unknown_stream(command.name)
@@ -529,7 +537,7 @@ class StateMachine:
         return True
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
-        """Note that the runs that are `done` have been applied to a stream's files.
+        """Record that the compaction runs selected by `done` are applied to a stream's files.
 
         Those runs no longer block trims of the files, or the removal of staging streams.
         """
@@ -542,11 +550,14 @@ class StateMachine:
     # ---- groups
 
     def _lease_time(self, command: Command) -> int:
-        """Return the time of `command` on the lease clock's time base."""
+        """Return the time to which `command` advances the lease clock.
+
+        That is log time, or the command's timestamp at feature level 1.
+        """
         return command.timestamp if self.feature_level < levels.LOG_TIME else self.log_time
 
     def positioned(self, name: str) -> Stream | None:
-        """Return the stream that a position refers to; for the global order, a pseudo-stream."""
+        """Return the stream named in a group's position; for the global order, a pseudo-stream."""
         if is_order(name) and self.feature_level >= levels.GLOBAL_ORDER:
             return order_as_stream(name, self.applied_index, self.cluster_id)
         return self.streams.get(name)
@@ -651,7 +662,7 @@ class StateMachine:
                 self._worked(part.group, self.streams[part.stream], queue, timestamp)
 
     def _worked(self, group: str, stream: Stream, queue: JobQueue, timestamp: int) -> None:
-        """Move the group's offset with its queue, and wake the workers that wait for jobs."""
+        """Update the group's committed offset from its job queue, and wake waiting workers."""
         queue.free_due(self.groups.time_ms)
         self.groups.worked(group, stream.name, queue, timestamp)
         if queue.has_news():
@@ -740,7 +751,10 @@ class StateMachine:
         return replace(written[0], count=summary.count)
 
     def _materialize(self, stream: Stream, run: CompactedRun) -> bool:
-        """Materialize the stream's oldest reference; return False if the run does not match it."""
+        """Replace the stream's oldest segment reference with the segment that `run` describes.
+
+        Return False if the run does not match that reference.
+        """
         reference = SegmentReference(
             run.base_offset, run.end_offset, run.staging_id, run.size_bytes
         )
@@ -754,7 +768,10 @@ class StateMachine:
         self._has_unused_staging = True
 
     def needed_staging_ids(self) -> set[int]:
-        """Return the staging stream ids of open transactions, references and pending runs."""
+        """Return the ids of the staging streams that are still in use.
+
+        Open transactions, segment references and pending compaction runs all use them.
+        """
         referenced = {
             reference.staging_id
             for stream in self.streams.values()
@@ -801,7 +818,10 @@ class StateMachine:
             self.open_transactions.expire(self.log_time)
 
     def _begin_log_time(self, now: int) -> None:
-        """Start log time at `now`, and clamp later times from a fast clock so that they expire."""
+        """Start log time at `now`, when the feature level is raised above 1.
+
+        Stored times later than `now` came from a fast clock; they are clamped so that they expire.
+        """
         self.log_time = now
         self.producers.clamp_times(now)
         self.transactions.clamp_times(now)
@@ -873,7 +893,7 @@ class StateMachine:
 
 
 def jobs_name(group: str, stream: str) -> str:
-    """Return the name under which a group's workers wait; no stream has such a name."""
+    """Return the name in `changed` that wakes a group's workers; never a valid stream name."""
     return f"{group}/{stream}"
 
 

@@ -29,7 +29,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
     committed_at: int | None = None
     lease: Lease | None = None
     metadata: str = ""
-    """Text supplied with the commit, like `leader_epoch`."""
+    """Client-defined text that was supplied with the offset commit."""
     leader_epoch: int | None = None
     negative_offset: int | None = None
     """A negative offset committed by a Kafka client; other clients see no offset."""
@@ -49,7 +49,7 @@ class LowestOffset:
 
     def __init__(self) -> None:
         self._below = 0
-        """Offset below which every group is in `_known`."""
+        """Every group whose committed offset is below this value is in `_known`."""
         self._known: dict[str, int] = {}
 
     def note(self, group: str, offset: int | None) -> None:

@@ -42,11 +42,11 @@ PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
 WINDOW_BATCHES: Final = 8
 """Newest receipts kept per producer and stream; a producer has fewer batches in flight."""
 IMPLICIT_ID_LEAD: Final = 1_000_000
-"""Distance ahead of the counter within which a producer may choose its own id."""
+"""How far above `next_id` a producer may choose its own id, without registering."""
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
 
 Sent: TypeAlias = tuple[tuple[int, Appended], ...]
-"""Sequences and receipts of the newest batches for one stream, the oldest first."""
+"""(sequence, result) of a producer's newest batches in one stream, oldest first."""
 
 
 class TransactionState(IntEnum):
@@ -64,7 +64,10 @@ _IMPOSSIBLE: Final = frozenset(
         (TransactionState.COMMITTED, TransactionState.ABORTED),
     }
 )
-"""Refused state transitions. A second begin means lost records, so the producer must abort."""
+"""Forbidden (from, to) transitions of a transaction's state.
+
+Beginning an open transaction again means that records were lost, so the producer must abort.
+"""
 
 
 class Producer:
@@ -91,23 +94,27 @@ class Producer:
         self.timeout_ms = 0
         """Transaction timeout; 0 if not specified, or if it registered below feature level 6."""
         self.has_writes: bool | None = False
-        """True from a transaction's first part until the producer ends it; None if unknown."""
+        """True from a transaction's first write until the producer ends it; None if unknown."""
         self.is_renewed = False
         """True if the current epoch was requested by the holder of the previous one."""
         self.gaps_before = 0
-        """Raft index before which batches may be missing here; 1 if only whole streams may be."""
+        """Raft index before which the producer's batches may be missing from this state.
+
+        A sequence gap is accepted in a stream whose last known batch is older. The value 1 covers
+        only streams without a known batch; 0 covers none.
+        """
 
     def next_sequence(self, stream_id: int) -> int:
         sent = self.streams.get(stream_id)
         return sent[-1][0] + 1 if sent else 0
 
     def may_skip(self, stream_id: int) -> bool:
-        """Return whether it may have sent batches to the stream since the last one known here."""
+        """Return whether the producer's sequence may have a gap in this stream (`gaps_before`)."""
         sent = self.streams.get(stream_id)
         return self.gaps_before > (sent[-1][1].index if sent else 0)
 
     def is_full(self, stream_id: int, feature_level: int) -> bool:
-        """Return whether the producer is at its limit of streams, and this is another one."""
+        """Return whether appending to this stream would exceed the producer's limit of streams."""
         most = LIMITS["producer_streams"].most_at(feature_level)
         return len(self.streams) >= most and stream_id not in self.streams
 
@@ -139,7 +146,10 @@ class ProducerTable:
         return next((each.last_seen for each in self._producers.values()), 0)
 
     def widest(self) -> tuple[int, int]:
-        """Return the largest stream count among producers with a stream limit, and the id."""
+        """Return the most streams that any one producer appends to, and that producer's id.
+
+        Kafka producers with cluster-specific ids have no stream limit, and are left out.
+        """
         limited = (each for each in self._producers.items() if each[0] < KAFKA_IDS)
         return max(((len(each.streams), number) for number, each in limited), default=(0, 0))
 
@@ -218,7 +228,10 @@ class ProducerTable:
     def find_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, digest: bytes
     ) -> Appended | Refused | None:
-        """Return the earlier batch with this stamp, a refusal, or None if it is the next one."""
+        """Check a batch's (producer id, epoch, sequence) against the producer's earlier batches.
+
+        Return the original append for a duplicate, None for the expected sequence, or a refusal.
+        """
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
@@ -268,7 +281,11 @@ class ProducerTable:
         return out_of_order(producer_id, expected)
 
     def _check_unknown(self, producer_id: int, sequence: int) -> Refused | None:
-        """Accept an id that was never issued; refuse an expired one, which may send duplicates."""
+        """Check the batch of an unknown producer; return a refusal unless its id is new.
+
+        A new id must start at sequence 0. An expired producer is refused, as it may send
+        duplicates.
+        """
         fresh = self.next_id <= producer_id < self.next_id + IMPLICIT_ID_LEAD
         if fresh and sequence == 0:
             return None
@@ -313,7 +330,7 @@ class ProducerTable:
         return producer.transaction
 
     def refusal_of_end(self, holder: tuple[int, int]) -> Refused | None:
-        """Return the refusal to commit the producer's transaction, unless it is open."""
+        """Return a refusal if the producer has no open transaction to commit."""
         state = self.transaction(holder)
         if isinstance(state, Refused) or state is TransactionState.OPEN:
             return state if isinstance(state, Refused) else None
@@ -350,7 +367,10 @@ class ProducerTable:
                     producer.gaps_before = max(producer.gaps_before, 1)
 
     def fork(self, index: int) -> None:
-        """Note that Kafka producers may have sent batches that the log before `index` lacks."""
+        """Record a restore or forced recovery at Raft index `index`.
+
+        Producers may have sent batches that this log lacks, so their sequences may have gaps.
+        """
         for producer in self._producers.values():
             producer.gaps_before = index
             if producer.name is not None:  # it may be in a later transaction, which must abort
@@ -406,10 +426,10 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]
-"""Each producer's row, still without streams, and a copy of its streams."""
+"""A shallow copy of the producer table: each row without `streams`, and those separately."""
 
 
 def producer_rows(dumped: Copy) -> Iterator[ProducerRow]:
-    """Yield the checkpoint's rows. With up to 200,000 streams this takes a while."""
+    """Yield the producers' checkpoint rows; slow with up to 200,000 producer-stream pairs."""
     for row, streams in dumped:
         yield msgspec.structs.replace(row, streams=list(streams.items()))

@@ -60,7 +60,10 @@ def kept_from(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
 
 
 def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float, float]]:
-    """Yield, for each stream that retention will cap, the seconds until then and its bytes/s."""
+    """Yield (seconds until retention stops its growth, bytes per second) for growing streams.
+
+    Streams that retention does not limit, or limits already, are left out.
+    """
     for stream in streams:
         if not policy.deletes(stream.config) or policy.is_immutable(stream.config):
             continue
@@ -71,7 +74,7 @@ def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float,
 
 
 def _ends(stream: Stream, now_ms: int, pace: float) -> Iterator[float]:
-    """Yield the ms until each retention setting caps the stream, at `pace` bytes a ms."""
+    """Yield the ms until each retention limit is reached, at a growth of `pace` bytes per ms."""
     segments = stream.segments
     if (age_ms_max := stream.number("retention.ms")) >= 0:
         yield next(iter(segments)).last_at + age_ms_max - now_ms
@@ -82,7 +85,7 @@ def _ends(stream: Stream, now_ms: int, pace: float) -> Iterator[float]:
 
 
 def _recent_bytes(row: SegmentRow, now_ms: int) -> float:
-    """Estimate the segment's bytes of the last `RECENT_MS`, assuming an even pace."""
+    """Estimate the bytes appended to the segment in the last `RECENT_MS`, at a constant rate."""
     recent_ms = row.last_at - max(row.first_at, now_ms - RECENT_MS)
     if recent_ms < 0:
         return 0.0

@@ -90,7 +90,7 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     cleaned_until: Number = 0
     cleanings: list[tuple[Number, Timestamp]] = []
     compactions: list[CompactedRun] = []
-    """Runs that `segments` already reflects, but that are not yet applied to the files."""
+    """Compaction runs that `segments` already reflects, but the files do not yet."""
     first_config: dict[str, int | str | bool] | None = None
     epochs: Epochs = Epochs()
     references: list[SegmentReference] = msgspec.field(default_factory=list, name="links")
@@ -116,11 +116,11 @@ class TransactionRows(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class IndexRows(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """All secondary indexes' definitions; a checkpoint without this row never had one."""
+    """Checkpoint section of secondary index definitions; omitted if no index was ever created."""
 
     next_index_id: Number
     rows: list[tuple[str, str, Number, str, str]]
-    """Stream, name, id, kind and `on` of each."""
+    """Each index's stream, name, id, kind and indexed value (`on`)."""
 
 
 class TokenRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
@@ -227,7 +227,10 @@ class Snapshot:
 
 
 def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogState]:
-    """Fill a fresh machine from a checkpoint; return its files' extents. Raises BadCheckpoint."""
+    """Load a checkpoint into a new state machine. Raises BadCheckpoint.
+
+    Return the recorded state of each stream's files, by stream id.
+    """
     logs: dict[int, LogState] = {}
     keys: dict[str, list[tuple[str, Appended]]] = {}
     producers: list[ProducerRow] = []
@@ -331,7 +334,7 @@ def meta_of(sections: Iterable[bytes]) -> Meta:
 
 
 def log_states(sections: Iterable[bytes]) -> dict[int, LogState]:
-    """Return the extent of each stream's files, by stream id. Raises BadCheckpoint."""
+    """Return the recorded state of each stream's files, by stream id. Raises BadCheckpoint."""
     rows = (section for section in _decoded(sections) if isinstance(section, StreamRow))
     return {row.id: _log_state(row) for row in rows}
 

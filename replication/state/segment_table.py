@@ -23,7 +23,7 @@ from .compacted_run import CompactedRun
 
 
 class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The batches of `[base_offset, end_offset)`."""
+    """Metadata of one segment, which holds the offsets `[base_offset, end_offset)`."""
 
     base_offset: int
     end_offset: int
@@ -31,14 +31,20 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_at: int
     """Log time of the first append, ms."""
     last_at: int
-    """Log time of the newest append, ms. At feature level 1 both are the appends' timestamps."""
+    """Log time of the newest append, ms.
+
+    At feature level 1, `first_at` and `last_at` are the appends' timestamps instead.
+    """
     generation: int = 0
-    """Number of compactions that produced this segment; the next fields are set only above 0."""
+    """Compaction generation: 0 if never compacted, else one above the highest of its inputs.
+
+    `records`, `digest`, `bridge` and `first_offset` are set only if it is above 0.
+    """
     records: int = 0
     digest: bytes = b""
     """Digest of the last batch."""
     bridge: bytes = b""
-    """Chain digest that the batch after this segment carries."""
+    """The chain digest (of the preceding batch) stored in the first batch after this segment."""
     first_offset: int = 0
     """Offset of the first record, if known."""
     last_index: int = 0
@@ -98,7 +104,7 @@ class Segments:
         return islice(self._rows, max(0, len(self._rows) - 1))
 
     def sealed_from(self, offset: int, *, is_down: bool) -> Iterator[SegmentRow]:
-        """Return the sealed segments from the one that holds `offset` on, upwards or downwards."""
+        """Return the sealed segments from the one that holds `offset`; descending if `is_down`."""
         rows = list(self.sealed())
         number = bisect_right(rows, offset, key=_base_offset) - 1
         if number < 0 or rows[number].end_offset <= offset:
@@ -106,7 +112,7 @@ class Segments:
         return iter(rows[number::-1] if is_down else rows[number:])
 
     def base_of(self, offset: int) -> int:
-        """Return the base offset of the segment that holds `offset`, or would; 0 if none."""
+        """Return the highest base offset of a segment that is at most `offset`; 0 if none."""
         number = bisect_right(self._rows, offset, key=_base_offset) - 1
         return self._rows[number].base_offset if number >= 0 else 0
 
@@ -223,7 +229,7 @@ def _base_offset(row: SegmentRow) -> int:
 
 
 def undone(runs: list[CompactedRun], state: LogState) -> list[CompactedRun]:
-    """Return the runs whose inputs are among the files, or are made by an earlier run."""
+    """Return the compaction runs that are not yet applied to the files listed in `state`."""
     names, left = set(state.names()), []
     for run in runs:
         if run.inputs[0] in names:
@@ -235,9 +241,10 @@ def undone(runs: list[CompactedRun], state: LogState) -> list[CompactedRun]:
 def files_match(
     state: LogState, runs: list[CompactedRun], segments: list[SegmentRow], offsets: range
 ) -> bool:
-    """Return whether the files match the segments of a stream's `offsets`, once `runs` are done.
+    """Return whether the files in `state` will match `segments` once `runs` are applied.
 
-    Trimmed segments may still be in the list of files: a compaction needed them.
+    `offsets` is the stream's retained range. Trimmed segments may still be among the files, because
+    a compaction needed them.
     """
     sizes = (size for _, size in state.segments)
     files = list(zip(state.names(), sizes, strict=True))

@@ -44,7 +44,7 @@ def is_immutable(config: StreamConfig) -> bool:
 
 
 def append_bytes(config: StreamConfig) -> int:
-    """Return the limit of appends that a stream with these settings needs."""
+    """Return the maximum append size in bytes that a stream with these settings requires."""
     record_bytes = config.get("max.message.bytes")
     if not isinstance(record_bytes, int) or record_bytes <= APPEND_BYTES:
         return APPEND_BYTES

@@ -36,7 +36,7 @@ SEGMENT_BYTES_MAX = LogConfig().segment_bytes_max
 
 
 class SegmentReference(NamedTuple):
-    """A segment that holds only a reference: its records are still in a staging stream."""
+    """A placeholder segment for committed records that are still in a staging stream."""
 
     base_offset: Number
     end_offset: Number
@@ -73,7 +73,7 @@ class Stream:
         self.epochs = Epochs()
         self.segments = Segments()
         self.references: list[SegmentReference] = []
-        """The references that are not yet materialized, by ascending offset."""
+        """The segment references not yet replaced by their records, by ascending offset."""
         self.cleaned_until = 0
         """Offset below which each key has one record, once the pending compactions are done."""
         self.cleanings: list[tuple[int, int]] = []
@@ -126,7 +126,7 @@ class Stream:
         return None
 
     def refusal_if_not(self, stream_id: int | None) -> Refused | None:
-        """Return a refusal if `stream_id` belongs to another stream; None matches any."""
+        """Return a refusal unless `stream_id` is this stream's id or None."""
         if stream_id in (None, self.id):
             return None
         wanted = identity_of(self._cluster_id, stream_id)
@@ -147,7 +147,7 @@ class Stream:
         )
 
     def add(self, batch: Batch, at: int, last_index: int = 0) -> bool:
-        """Add a batch of log time `at` at the end; return whether it begins a segment."""
+        """Account for a batch appended at log time `at`; return whether it starts a new segment."""
         begins_segment = not self.segments.takes(
             batch,
             at,
@@ -164,7 +164,7 @@ class Stream:
         return begins_segment
 
     def has_overdue_segment(self, now_ms: int) -> bool:
-        """Return whether the newest segment is so old that the next batch would begin another."""
+        """Return whether the active segment has reached its maximum age and is due to be sealed."""
         newest = self.segments.newest()
         limit_ms = self._segment_ms_max
         return newest is not None and 0 <= limit_ms <= now_ms - newest.first_at
@@ -188,7 +188,10 @@ class Stream:
         return min((limit for limit in limits if limit >= 0), default=-1)
 
     def cleaned(self, until: int, log_time: int) -> None:
-        """Note the end of a compaction pass, keeping some of the times for `tombstones_below`."""
+        """Record that a compaction pass reached offset `until`.
+
+        A sample of the passes' times is kept for `tombstones_below`.
+        """
         if until <= self.cleaned_until or until > self.next_offset:
             return
         self.cleaned_until = until
@@ -218,11 +221,11 @@ class Stream:
 
     @property
     def materialized_until(self) -> int:
-        """Offset below which there is no reference."""
+        """Offset of the first segment reference, or the high watermark if there is none."""
         return self.references[0].base_offset if self.references else self.next_offset
 
     def has_reference_edge(self, offset: int) -> bool:
-        """Return whether a reference begins or ends at `offset`."""
+        """Return whether a segment reference begins or ends at `offset`."""
         return any(
             offset in (reference.base_offset, reference.end_offset) for reference in self.references
         )
@@ -254,7 +257,10 @@ def identity_of(cluster_id: str | None, stream_id: int) -> str:
 
 
 def stream_number(identity: str, cluster_id: str | None) -> int:
-    """Return the number in a stream's identity; 0, which no stream has, for another cluster's."""
+    """Return the numeric stream id within `identity`, the id that clients see.
+
+    Return 0, which no stream has, if `identity` is malformed or belongs to another cluster.
+    """
     cluster, _, number = identity.rpartition("-")
     return int(number) if cluster == cluster_id and re.fullmatch("[0-9]{1,18}", number) else 0
 

@@ -29,7 +29,7 @@ from .stream import Stream
 
 WINDOW_MS = 24 * 3600 * 1000
 REMEMBERED_PARTS_MAX = LIMITS["transactions"].most
-"""Weight of all remembered transactions (`Transacted.weight`): 100,000 of the smallest."""
+"""Maximum total `Transacted.weight` kept for deduplication: 100,000 one-part transactions."""
 
 
 class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -45,7 +45,7 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     high_watermarks: tuple[int, ...]
     """High watermark of each commit's stream, right after the transaction."""
     stream_ids: tuple[int, ...] = ()
-    """Number of each append's stream; empty in the checkpoints of older builds."""
+    """Id of each append's stream; empty in the checkpoints of older builds."""
 
     @classmethod
     def of(
@@ -88,10 +88,13 @@ class TransactionTable:
     def __init__(self) -> None:
         self._entries: OrderedDict[str, Transacted] = OrderedDict()
         self.weight = 0
-        """Sum of the transactions' weights: each one's parts plus two."""
+        """Total weight of the stored transactions: their appends and commits, plus two each."""
 
     def find_duplicate(self, command: Transact, log_time: int) -> Transacted | Refused | None:
-        """Return the first use of the key, a refusal if that differed, or None if it is new."""
+        """Return the earlier transaction with this idempotency key; None if the key is new.
+
+        Return a refusal if the key was used for a different transaction.
+        """
         known = self._entries.get(command.key) if command.key is not None else None
         if known is None or known.log_time < log_time - WINDOW_MS:
             return None
@@ -177,7 +180,10 @@ class DryRun:
         return None
 
     def _jobs(self, done: DoneJobs, *, is_restarted: bool) -> Refused | None:
-        """Validate finished jobs; `is_restarted`: an earlier commit dropped their queue."""
+        """Validate the jobs that the transaction marks as done.
+
+        `is_restarted` is True if an offset commit in the same transaction resets their queue.
+        """
         if done.stream not in self._streams:
             return unknown_stream(done.stream)
         queue = self._groups.jobs.find(done.group, done.stream)

@@ -19,7 +19,7 @@ from ..stream import Stream
 P = TypeVar("P", GroupPosition, CommitReceipt)
 
 ORDER_ID: Final = 10**18 - 1
-"""Id of the pseudo-stream; no real stream reaches it. Its identity includes the cluster id."""
+"""Id of the pseudo-stream that stands for the global order; above any real stream's id."""
 
 
 def order_as_stream(name: str, applied_index: int, cluster_id: str | None) -> Stream:
@@ -29,7 +29,9 @@ def order_as_stream(name: str, applied_index: int, cluster_id: str | None) -> St
 
 
 def with_lag(position: P, last_index: Callable[[Patterns], int]) -> P:
-    """Return the position with the newest entry of its streams as the high watermark.
+    """Return a global order position with its high watermark and lag filled in.
+
+    The high watermark is the Raft index of the newest append to the matching streams.
 
     With the applied index the lag would never reach 0, since every commit is itself an entry.
     """

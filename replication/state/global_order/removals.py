@@ -29,11 +29,14 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     through: Number
     """Raft index of the last removed record; for a trim, of the last record in that segment."""
     at: Number
-    """Raft index of the entry that removed that record."""
+    """Raft index of the entry that removed the records."""
     since: Number = 0
-    """The stream's `first_index`."""
+    """Raft index of the stream's first append (`Stream.first_index`)."""
     deleted_at: Number = 0
-    """Raft index of the stream's deletion, 0 while it exists; after `at` if trims emptied it."""
+    """Raft index of the stream's deletion; 0 while it exists.
+
+    It is later than `at` if trims had already emptied the stream.
+    """
 
 
 _Rows: TypeAlias = tuple[list[Removal], list[Removal], Removal | None]
@@ -55,13 +58,13 @@ class Removals:
         """All deletions evicted from the table, merged into one unnamed removal."""
 
     def note_trim(self, stream: Stream, before: int, index: int) -> None:
-        """Note that entry `index` is about to remove the records below offset `before`."""
+        """Record that the Raft entry at `index` is about to trim the stream to offset `before`."""
         row = stream.segments.row_at(before - 1)
         through = stream.segments.last_index if row is None else row.last_index
         self.trims[stream.id] = Removal(stream.name, stream.id, through, index, stream.first_index)
 
     def note_deletion(self, stream: Stream, index: int) -> None:
-        """Note that entry `index` deletes the stream."""
+        """Record that the Raft entry at `index` deletes the stream."""
         if stream.log_start_offset < stream.next_offset:
             self.note_trim(stream, stream.next_offset, index)
         lost = self.trims.pop(stream.id, None)
@@ -79,7 +82,7 @@ class Removals:
         return (each for each in since if each.through > index)
 
     def dump(self) -> RemovalRows | None:
-        """Return the checkpoint's section; None if empty, as older builds do not know it."""
+        """Return the checkpoint section; None if it is empty, as older builds cannot decode it."""
         if not (self.trims or self._deletions):
             return None
         return RemovalRows(([*self.trims.values()], [*self._deletions], self.forgotten))

@@ -41,11 +41,11 @@ ROWS_PER_SECTION = 1_000
 
 
 QueueRow: TypeAlias = tuple[str, str, Number, list[tuple[Number, OpenJob]]]
-"""Group, stream, next offset to read, and open records."""
+"""A job queue in a checkpoint: group, stream, next offset to read, and unfinished jobs."""
 
 
 class JobRows(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Checkpoint section of open records; omitted if empty, as builds below level 4 reject it."""
+    """Checkpoint section of unfinished jobs; omitted if empty, as levels below 4 reject it."""
 
     rows: list[QueueRow]
 
@@ -72,7 +72,7 @@ class JobTable:
             self.removed.forget(group, stream)
 
     def counts(self, now: int) -> JobCounts:
-        """Return the counts of all queues together."""
+        """Return the number of jobs in each state, summed over all queues."""
         found = [astuple(queue.counts(now)) for queue in self._queues.values()]
         return JobCounts(*map(sum, zip(*found, strict=True))) if found else JobCounts(0, 0, 0, 0)
 
@@ -87,7 +87,7 @@ class JobTable:
         return [stream for _, stream in self._queues]
 
     def room(self, queue: JobQueue, feature_level: int) -> int:
-        """Return how many more jobs `queue` may have open."""
+        """Return how many more jobs can be added to `queue` before it reaches a limit."""
         own = LIMITS["open_jobs"].most_at(feature_level) - len(queue.open)
         in_all = LIMITS["open_jobs_in_all"].most_at(feature_level) - self.open_count
         if feature_level >= levels.HIGHER_LIMITS:
@@ -96,7 +96,7 @@ class JobTable:
 
     @property
     def open_count(self) -> int:
-        """Open records of all queues."""
+        """Number of unfinished jobs in all queues."""
         return sum(len(each.open) for each in self._queues.values())
 
     def fullest(self) -> tuple[int, tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""A group's open jobs of one stream; the rules are in `__init__.py`."""
+"""The job queue of one group in one stream; `__init__.py` describes the rules."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from ..commands import OfferJobs, Timestamp, WorkJobs
 STALE_MAX = 1_000
 """Number of stale offsets that the heaps may hold, in addition to one per open job."""
 LIST_MAX = 100
-"""Jobs of one key at which a list becomes a deque, which takes 600 bytes but pops in O(1)."""
+"""Length at which a key's list of jobs becomes a deque, which takes 600 bytes but pops in O(1)."""
 COUNTED_AT_ONCE = 20_000
-"""Free and blocked jobs up to which every query recounts them, which takes about 20 ms."""
+"""Largest number of free and blocked jobs that is recounted on every query (about 20 ms)."""
 COUNTED_PER_MS = 20
-"""Above that, a count is cached for 1 ms per this many jobs, so counting takes 2% of the time."""
+"""Jobs per ms for which counts above `COUNTED_AT_ONCE` are cached; recounts take 2% of the time."""
 NO_DOUBT = 0
 UNCOUNTED = 1
 """Value of `doubt` after a worker timed out before starting the job; no attempt is counted."""
 COUNTED = 2
-"""Value of `doubt` once every worker that timed out with the job is counted in its attempts."""
+"""Value of `doubt` after a worker timed out on a started job, which counts as an attempt."""
 
 
 class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An open record. Immutable, so that a snapshot may share it."""
+    """A job that is queued but not finished. Immutable, so that a snapshot may share it."""
 
     key: Number
     """Digest of the record's key; 0 if it has none."""
@@ -62,7 +62,7 @@ class _Counted(NamedTuple):
 
 
 class JobQueue:
-    """A group's open records of one stream, and their assignment to workers.
+    """A group's unfinished jobs in one stream, and their assignment to workers.
 
     Only `read_to` and `open` are replicated; the heaps and per-key queues are derived from them. Of
     the jobs with the same key, only the oldest can be handed out.
@@ -70,14 +70,14 @@ class JobQueue:
 
     def __init__(self, start: int) -> None:
         self.read_to = start
-        """Offset below which every record is open or done."""
+        """Offset of the next record to enqueue; every earlier one is in `open` or finished."""
         self.open: dict[int, OpenJob] = {}
         """The open jobs by ascending offset."""
         # The other fields are derived from `open`. The heaps may hold stale offsets too.
         self._free: list[int] = []
         """Heap of the offsets that may be handed out."""
         self._later: list[tuple[int, list[int]]] = []
-        """Heap of times, each with the offsets that may be handed out from then on."""
+        """Min-heap of (time, offsets): the jobs that become available at that time."""
         self._later_count = 0
         """Number of offsets in `_later`."""
         self._lines: dict[int, list[int] | deque[int]] = {}
@@ -100,11 +100,14 @@ class JobQueue:
         return len(self._free)
 
     def free_at(self) -> int | None:
-        """Return the earliest time at which another job may become free."""
+        """Return the earliest time at which a delayed or leased job may become available."""
         return self._later[0][0] if self._later else None
 
     def has_news(self) -> bool:
-        """Return whether a job is free, or becomes free sooner than at the last call."""
+        """Return whether waiting workers should be woken.
+
+        That is the case if a job is available, or becomes available sooner than at the last call.
+        """
         at, reported_at = self.free_at(), self._reported_at
         self._reported_at = at
         return bool(self._free) or (at is not None and (reported_at is None or at < reported_at))
@@ -116,7 +119,7 @@ class JobQueue:
     # ---- changes
 
     def offer(self, offer: OfferJobs, room: int, now: int) -> None:
-        """Open up to `room` of the offered records that are new."""
+        """Enqueue up to `room` of the offered records, skipping those enqueued before."""
         if offer.start > self.read_to:
             return  # an earlier offer was lost: this one would leave a gap
         for offset, key, delay_ms in offer.records:
@@ -135,7 +138,7 @@ class JobQueue:
         self.read_to = max(self.read_to, offer.end)
 
     def _add(self, offset: int, job: OpenJob) -> bool:
-        """Open a job, and return whether it is the first of its key."""
+        """Add a job; return False if it is blocked by an earlier job with the same key."""
         self.open[offset] = job
         self._leased_count += job.lease > 0
         if not job.key:
@@ -149,7 +152,7 @@ class JobQueue:
         return len(line) == 1
 
     def _defer(self, free_at: int, offsets: list[int]) -> None:
-        """Schedule these offsets to be freed by `free_due` at `free_at`."""
+        """Schedule the jobs at `offsets` to become available at time `free_at`."""
         if offsets:
             heappush(self._later, (free_at, offsets))
             self._later_count += len(offsets)
@@ -157,7 +160,7 @@ class JobQueue:
     def take(
         self, command: WorkJobs, lease: int, now: int, until: int, *, has_suspects: bool
     ) -> dict[int, OpenJob]:
-        """Hand out up to as many jobs as the worker wants, and return them by offset."""
+        """Lease up to `command.take` available jobs to the worker, and return them by offset."""
         taken: dict[int, OpenJob] = {}
         while len(taken) < command.take and self._free:
             offset = heappop(self._free)
@@ -208,7 +211,7 @@ class JobQueue:
         return lost
 
     def begin(self, begun: LeasedJobs) -> list[int]:
-        """Mark jobs as begun, and return the offsets that the worker has lost and must skip."""
+        """Mark prefetched jobs as started; return the offsets that the worker no longer holds."""
         lost = []
         for offset in begun.offsets:
             if self.has(begun.lease, offset):
@@ -234,13 +237,16 @@ class JobQueue:
         self._defer(free_at, own)
 
     def reschedule(self, times: Mapping[int, int]) -> None:
-        """Set `free_at` of open jobs, by offset; for a recovery, never in apply."""
+        """Change when jobs become available; `times` is by offset.
+
+        For recovery, never for apply.
+        """
         for offset, free_at in times.items():
             self.open[offset] = msgspec.structs.replace(self.open[offset], free_at=free_at)
         self._resort()
 
     def _remove(self, offset: int) -> None:
-        """Close a job that is first of its key, and unblock the next one."""
+        """Remove a job, and unblock the next job with the same key."""
         job = self.open.pop(offset)
         self._leased_count -= job.lease > 0
         if not job.key:
@@ -255,7 +261,7 @@ class JobQueue:
             del self._lines[job.key]
 
     def refresh(self, now: int, log_start_offset: int) -> None:
-        """Drop trimmed jobs and free the due ones; called before any other change."""
+        """Drop trimmed jobs and make due ones available; called before any other change."""
         for offset in [*takewhile(lambda each: each < log_start_offset, self.open)]:
             self._remove(offset)
         self.read_to = max(self.read_to, log_start_offset)
@@ -264,7 +270,7 @@ class JobQueue:
         self.free_due(now)
 
     def free_due(self, now: int) -> None:
-        """Free the jobs that are due by `now`, and drop stale times from the head of `_later`."""
+        """Make the jobs that are due by `now` available, and pop stale entries from `_later`."""
         while self._later:
             at, offsets = self._later[0]
             while offsets:
@@ -292,7 +298,10 @@ class JobQueue:
     # ---- queries
 
     def unfinished(self, start: int, end: int) -> tuple[int, int, int] | None:
-        """Return the bounds and number of the open or unread offsets in `[start, end)`, if any."""
+        """Return (start, end, count) of the unfinished offsets in `[start, end)`; None if none.
+
+        Offsets that are not enqueued yet count as unfinished.
+        """
         if self.done_to >= end:
             return None
         below = takewhile(lambda offset: offset < end, self.open)
@@ -306,7 +315,10 @@ class JobQueue:
         return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
 
     def lag(self, next_offset: int, now: int) -> int:
-        """Count due, unassigned records, except those after a delayed one with the same key."""
+        """Return the number of records that are due but not assigned to a worker.
+
+        Jobs that are blocked by a delayed job with the same key do not count.
+        """
         counted = self._count(now)
         return max(0, next_offset - counted.read_to) + counted.waiting
 
@@ -329,7 +341,7 @@ class JobQueue:
         return self._counted
 
     def _count_states(self, now: int) -> JobCounts:
-        """Count in time that grows only with the free and blocked jobs."""
+        """Count the jobs by state, in time proportional to the free and blocked jobs only."""
         due = {*self._free}
         heads = [0]
         while heads:
@@ -362,7 +374,7 @@ class JobQueue:
 
 
 def _attempts_of(job: OpenJob) -> tuple[int, int]:
-    """Return a job's attempts, including the one that starts now, and its `doubt`."""
+    """Return a job's attempt count and `doubt` value for the assignment that starts now."""
     if not job.lease:  # its last worker gave it back, if there was one
         return job.attempts + 1, job.doubt
     if not job.is_begun:

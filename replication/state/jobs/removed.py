@@ -23,7 +23,7 @@ _Reports: TypeAlias = dict[tuple[str, str, str], RemovedJobs]
 
 
 class RemovalReports:
-    """Removals that are not yet reported to the operator, or to a worker of the group."""
+    """Reports of jobs removed before they were done, pending delivery to operators and workers."""
 
     def __init__(self) -> None:
         self.totals: dict[str, int] = dict.fromkeys(CAUSES, 0)
@@ -59,7 +59,7 @@ class RemovalReports:
         return [each for each in found if each is not None]
 
     def forget(self, group: str, stream: str) -> None:
-        """Drop the reports on a queue that has ended; those queued for the log are still logged."""
+        """Drop the reports on a deleted job queue; those queued for the log are still logged."""
         for reason in self.totals:
             self._for_workers.pop((group, stream, reason), None)
             self.recent.pop((group, stream, reason), None)

@@ -1,4 +1,4 @@
-"""Metadata (*rosters*) of Kafka consumer groups, and the rule for who may commit their offsets.
+"""Metadata of Kafka consumer groups, and the rule for who may commit their offsets.
 
 The leader's coordinator runs the rebalances, and writes each result here before any member learns
 of it. Commits are therefore validated in log order: once a partition has a new owner, no commit

@@ -60,9 +60,12 @@ from .transaction import (
 MEMORY_BYTES = 4 << 20
 """Size of a transaction beyond which batches spill to staging streams."""
 BATCHES_SHARE = 0.75
-"""Share of all transactions' memory beyond which batches spill; offsets cannot spill."""
+"""Fraction of the `kafka_transactions` memory limit above which batches spill to disk.
+
+The rest is left for offset commits, which cannot spill.
+"""
 TRANSACTION_BYTES_MAX = 8 << 20
-"""Maximum size of a transaction in memory, where its offsets must stay."""
+"""Maximum bytes of one transaction in memory; its offset commits cannot spill to disk."""
 STAGING_RECORDS_MAX = 2**31
 """Maximum number of records in a staging stream; a batch counts them in 32 bits."""
 REFUSED_MAX = 1_000
@@ -72,7 +75,10 @@ TIMEOUT_MS = 60_000
 
 
 WriteStaged: TypeAlias = Callable[[int | None, AppendBatch, int, int], int]
-"""Appends to the given staging stream, or a new one, at a Raft index and term; returns its id."""
+"""Callback that appends a batch to a staging stream, and returns that stream's id.
+
+Arguments: the staging stream's id (None creates one), the batch, the Raft index and the term.
+"""
 
 
 class OpenTransactionTable:
@@ -152,7 +158,10 @@ class OpenTransactionTable:
     # ---- writes
 
     def hold_batch(self, command: HoldBatch, index: int, term: int, now: int) -> Refused | None:
-        """Hold a batch, unless it is a duplicate. `now` is the log time."""
+        """Add a batch to the producer's open transaction, unless it is a duplicate.
+
+        `now` is the log time.
+        """
         holder, append = command.producer, command.append
         stream = self._streams.get(append.stream)
         if (refused := self._refusal_of_write(holder)) is not None:
@@ -225,7 +234,7 @@ class OpenTransactionTable:
         self.size -= size_of(append)
 
     def hold_offsets(self, command: HoldOffsets, now: int) -> Refused | None:
-        """Hold all of the offsets or none.
+        """Add offset commits to the producer's open transaction, either all of them or none.
 
         The committing member is validated now, and not again at the commit: a member that takes
         over its partitions meanwhile waits for the transaction to end (KIP-447).
@@ -244,7 +253,10 @@ class OpenTransactionTable:
         return None
 
     def refuse(self, command: RefuseParts, now: int) -> None:
-        """Make the transaction fail unless the writes are sent again; if final, unconditionally."""
+        """Record refused writes: the transaction cannot commit until they are sent again.
+
+        If `command.is_final`, the transaction can only be aborted.
+        """
         holder = command.producer
         state = self._producers.transaction(holder)
         if state is TransactionState.COMMITTED and all(
@@ -336,7 +348,7 @@ class OpenTransactionTable:
         return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
 
     def _clear_refused(self, producer_id: int, writes: set[WriteId]) -> None:
-        """Note that these writes are held now, in case they were refused before."""
+        """Remove `writes`, which are now accepted, from the transaction's refused writes."""
         transaction = self.by_producer.get(producer_id)
         if transaction is not None and transaction.refused:
             transaction.refused = [write for write in transaction.refused if write not in writes]
@@ -344,7 +356,7 @@ class OpenTransactionTable:
     # ---- commit and abort
 
     def end(self, command: EndTransaction, index: int, now: int) -> Commit | Refused | None:
-        """End the transaction, and return the command that writes it, if any."""
+        """Commit or abort the transaction; for a commit, return the `Transact` command to apply."""
         holder = command.producer
         state = self._producers.transaction(holder)
         if isinstance(state, Refused):
@@ -390,7 +402,7 @@ class OpenTransactionTable:
                 self.drop(transaction.producer_id)
 
     def lose_all(self) -> None:
-        """Drop every open transaction, since this data may lack some of its writes."""
+        """Drop every open transaction: a restored or recovered state may lack some writes."""
         for producer_id in list(self.by_producer):
             self.drop(producer_id)
 

@@ -26,7 +26,7 @@ class StagedWrites(NamedTuple):
 class Commit(NamedTuple):
     command: Transact
     staging_ids: dict[str, int]
-    """Staging stream ids by stream name, for those of the command's appends that are summaries."""
+    """Staging stream ids by stream name, for the appends of `command` that have no body."""
 
 
 class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
@@ -34,13 +34,13 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
 
     producer_id: int
     ends_at: int
-    """Log time at which it times out."""
+    """Log time at which the transaction times out."""
     size: int = 0
-    """Bytes in memory."""
+    """Bytes of the transaction's writes in memory, excluding batches in staging streams."""
     appends: list[AppendBatch] = []
     commits: list[CommitOffset] = []
     refused: list[WriteId] = []
-    """Writes that were refused and not yet sent again; it cannot commit without them."""
+    """Writes that were refused and not yet sent again; until they are, the commit fails."""
     failure: tuple[int, str] | None = None
     """Kafka's error code and text for a permanently refused write; later writes get it too."""
     staged: dict[str, StagedWrites] = msgspec.field(default_factory=dict, name="asides")
@@ -59,7 +59,7 @@ def size_of(append: AppendBatch) -> int:
 
 
 def joined(summary: AppendBatch, append: AppendBatch) -> AppendBatch:
-    """Return the summary with one more batch."""
+    """Return `summary` (see `StagedWrites`) with the totals of `append` added."""
     stamps = (each.max_timestamp for each in (summary, append) if each.max_timestamp is not None)
     return replace(
         summary,
