@@ -6,6 +6,7 @@ from pathlib import Path
 
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
+from support.archives import following, until_archived
 from support.ports import free_ports
 from support.runbooks import Runbook
 
@@ -51,6 +52,33 @@ async def test_restore_drill_and_recovery_of_a_deleted_stream(
             "payments": [b"older"],
             "payments.trimmed": [b"old"],
             "invoices": [b"old", b"older", b"new"],
+        }
+        for name, values in wanted.items():
+            assert [record.value for record in await client.read(name)] == values
+
+
+async def test_recovery_of_a_deleted_stream_from_the_archive_alone(
+    cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    await cluster.leader()
+    location, variables = tmp_path / "backups", {"CUTE_SERVER": ",".join(cluster.urls)}
+    async with AsyncClient(cluster.urls) as client:
+        with following(location, tmp_path / "follow.txt", variables, "--every=100ms"):
+            await until_archived(location, client)
+            for name in ("orders", "payments", "invoices"):
+                await client.produce(name, ["one", "two"], create=True)
+            await client.delete_stream("orders")
+            await client.trim("payments", 1)
+            await client.delete_stream("invoices")
+            await client.produce("invoices", "new", create=True)
+            book = Runbook("wrong-deletion", cluster, {"/mnt/backups": str(location)})
+            assert "warning" not in await book.do(4)
+            book.here["TIME"] = (await book.do(code=1)).partition("--until ")[2].split()[0]
+            await book.do()
+        wanted = {
+            "orders": [b"one", b"two"],
+            "payments.trimmed": [b"one"],
+            "invoices": [b"one", b"two", b"new"],
         }
         for name, values in wanted.items():
             assert [record.value for record in await client.read(name)] == values

@@ -21,7 +21,7 @@ from data_folders.backups import facts
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.cli.backup import catalog, following
+from cute_logger.node.cli.backup import catalog, following, stream_return_command
 from cute_logger.node.cli.backup.archive import Archive, write_piece
 from cute_logger.node.cli.backup.following import Archiver, Diverged
 from cute_logger.node.cli.backup.location import Folder, UnreachableLocation
@@ -663,3 +663,86 @@ async def test_archive_of_a_release_is_verified_and_replayed(site: Site, version
     for until_ms, expected in facts_of(f"archive-{version}"):
         async with site.restored(f"--until={until_ms}") as new:
             assert await kept_archives.facts(new.client) == expected
+
+
+async def values_of(site: Site, stream: str) -> list[str]:
+    return [each.value.decode() async for each in site.client.read_iter(stream)]
+
+
+@pytest.mark.parametrize("backups", [(), ("before",), ("after",), ("before", "after")], ids=str)
+async def test_deleted_stream_is_restored_from_the_archive(site: Site, backups) -> None:
+    async with site.following():
+        await site.produce("a")
+        if "before" in backups:
+            await site.cute("create")
+        await site.produce("b")
+        early = await moment()
+        await site.produce("c")
+        await site.client.commit_offset("billing", "orders", 2)
+        await site.client.delete_stream("orders")
+        if "after" in backups:
+            await site.cute("create")
+        await site.archived()
+        for name, point, count in (("x", early, 2), ("y", "orders:1", 1)):
+            await site.cute("restore-stream", "orders", f"--as={name}", f"--until={point}")
+            assert await values_of(site, name) == ["a", "b"][:count]
+        assert "warning" not in await site.cute("restore-stream", "orders")
+        assert await values_of(site, "orders") == ["a", "b", "c"]
+        assert await site.client.committed_offset("billing", "orders") == 2
+        await site.archived()
+        assert "nothing was changed" in await site.cute("restore-stream", "orders")
+    if "before" in backups:
+        await site.cute("restore-stream", "orders", "--as=z", "--no-archive")
+        assert await values_of(site, "z") == ["a"]
+
+
+async def test_trimmed_records_are_restored_from_the_archive(site: Site) -> None:
+    async with site.following():
+        await site.produce("a", "b", "c")
+        await site.client.trim("orders", 2)
+    await site.cute("restore-stream", "orders", "--as=trimmed")
+    assert await values_of(site, "trimmed") == ["a", "b"]
+
+
+async def test_archived_streams_of_one_name_are_listed_with_their_times(site: Site) -> None:
+    async with site.following():
+        for values in ("ab", "c"):
+            await site.produce(*values)
+            await site.client.delete_stream("orders")
+            await site.cute("create")
+    choices = (await site.cute("restore-stream", "orders", code=2)).split("  --until ")[1:]
+    for choice, values in zip(choices, ("c", "ab"), strict=True):
+        await site.cute("restore-stream", "orders", f"--as={values}", "--until", choice.split()[0])
+        assert await values_of(site, values) == [*values]
+
+
+async def test_large_kafka_transaction_of_a_deleted_stream_is_restored(site: Site) -> None:
+    async with site.following(), kafka(site.node.config.http) as end:
+        await site.client.create_stream("large")
+        await level_6.commit_large(end, await level_6.write_large(end, "large"))
+        await site.client.delete_stream("large")
+    await site.cute("restore-stream", "large")
+    assert [each.value async for each in site.client.read_iter("large")] == [*level_6.LARGE]
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+async def test_restore_of_a_stream_waits_for_its_deletion_to_be_archived_or_warns(
+    site: Site, monkeypatch: pytest.MonkeyPatch, arrives: bool
+) -> None:
+    async with site.following():
+        await site.produce("a")
+    await site.client.produce("orders", "b")
+    await site.client.delete_stream("orders")
+    wait, url = stream_return_command._await_archive, site.node.config.http_url
+
+    async def archive_meanwhile(*arguments: Any) -> Any:
+        async with AsyncClient(url) as client, Site(site.node, client, site.folder).following():
+            return await wait(*arguments)
+
+    if arrives:
+        monkeypatch.setattr(stream_return_command, "_await_archive", archive_meanwhile)
+    else:
+        monkeypatch.setattr(stream_return_command, "ARCHIVE_WAIT_S", 0)
+    printed = await site.cute("restore-stream", "orders")
+    assert ("may be missing" in printed) != arrives
+    assert await values_of(site, "orders") == ["a", "b"][: 1 + arrives]

@@ -14,7 +14,7 @@ from ..output import ByteBar
 from .archive import Archive, BackupFile
 from .catalog import BadBackup, load, state_of, time_text
 from .point_in_time import RestorePoint
-from .replaying import Replay, replay_in_memory, wall_time
+from .replaying import Replay, replay_in_memory, time_at
 
 _APPROXIMATE = ". --no-archive restores it approximately, from the backups alone"
 
@@ -56,27 +56,13 @@ def _to_time(archive: Archive, until_ms: int, bar: ByteBar) -> Replay | None:
     # A backup may contain changes from shortly after its time, such as the deletion to undo.
     for previous in reversed(earlier[:-1]):
         is_connected = archive.range_from(previous).last_index >= base.raft_index
-        if not (is_connected and _is_later(archive, base.raft_index, until_ms)):
+        if not (is_connected and (time_at(archive, base.raft_index) or 0) > until_ms):
             break
         base = previous
     replay = Replay(archive, base, bar, until_ms=until_ms)
     if replay.is_at_end and replay.holes:
         raise BadBackup(f"{replay.holes[0]}. The last restorable moment is {replay.range.end}")
     return replay
-
-
-def _is_later(archive: Archive, index: int, until_ms: int) -> bool:
-    """Return whether the last entry with a wall time up to `index` is after `until_ms`."""
-    for file in reversed(archive.pieces):
-        if file.first <= index:
-            try:
-                entries = archive.read(file).numbered()[: index + 1 - file.first]
-            except BadBackup:
-                return False  # the backup does not need this piece
-            for entry in reversed(entries):
-                if (timestamp := wall_time(entry)) is not None:
-                    return timestamp > until_ms
-    return False
 
 
 def _to_offset(archive: Archive, point: RestorePoint, stream: str, bar: ByteBar) -> Replay | None:

@@ -82,6 +82,11 @@ class Replay:
                 _update_files(recovered)
         _update_files(recovered)
 
+    def end_index(self) -> int:
+        """Return the Raft index of the last entry that `append_to` applies. Raises BadBackup."""
+        term = state_of(self._archive.location, self.backup).machine.applied_term
+        return max((entry.index for entry in self._entries(term)), default=self.backup.index)
+
     def _bytes(self) -> int:
         total = 0
         for file in self._archive.chain(self.backup.index):
@@ -138,6 +143,20 @@ def wall_time(entry: Entry) -> int | None:
     except BadEntry as error:
         raise _unsupported(entry, error) from None
     return max((each.timestamp for each in commands if _has_wall_time(each)), default=None)
+
+
+def time_at(archive: Archive, index: int) -> int | None:
+    """Return the wall time of the last entry up to `index` that has one, if it can be read."""
+    for file in reversed(archive.pieces):
+        if file.first <= index:
+            try:
+                entries = archive.read(file).numbered()[: index + 1 - file.first]
+            except BadBackup:
+                return None  # a backup does not need this piece
+            for entry in reversed(entries):
+                if (timestamp := wall_time(entry)) is not None:
+                    return timestamp
+    return None
 
 
 def _has_wall_time(command: Command) -> bool:

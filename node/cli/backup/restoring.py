@@ -10,13 +10,14 @@ from __future__ import annotations
 import posixpath
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
+from tempfile import TemporaryDirectory
 
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import Recovery, rebootstrap
 from cute_logger.replication.engine.job_delays import wall_time_of
-from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.engine.recovery import Recovered, open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
@@ -60,14 +61,9 @@ def build(
     files.sync_folder(posixpath.dirname(posixpath.normpath(path)) or ".")
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
         _clear(files, path)
-        with DataFolder.open(building, node, files) as folder:
-            state = state_of(location, backup)
-            for stream, segment, data in contents(location, backup, state.logs, bar, {}):
-                _append(files, folder.stream_folder(stream), segment, data)
-            Wal.open(folder.wal_folder, files=files).close()
-            checkpoint.save(files, building, state.sections)
-        config = ReplicaConfig(id=node, data=building, raft_address=cluster[node], peers={})
-        with closing(open_folder(config, files)) as recovered:
+        with closing(
+            _unpack(location, backup, building, node, cluster[node], bar, files)
+        ) as recovered:
             state_ms = wall_time_of(recovered.machine, backup.timestamp)
             if roll_forward is not None:
                 roll_forward.append_to(recovered)
@@ -84,6 +80,37 @@ def build(
             files.sync_folder(path)
         files.remove_folder(building)
     return done
+
+
+@contextmanager
+def replayed(location: BackupLocation, replay: Replay, bar: ByteBar) -> Iterator[Recovered]:
+    """Restore into a temporary folder, which is open during the block. Raises as `build` does."""
+    with TemporaryDirectory(prefix="cute-restore-") as path:
+        bar.restart("unpacking", replay.backup.bytes)
+        unused = ("127.0.0.1", 0)
+        opened = _unpack(location, replay.backup, f"{path}/data", "n1", unused, bar, OS_FILES)
+        with closing(opened) as recovered:
+            replay.append_to(recovered)
+            yield recovered
+
+
+def _unpack(
+    location: BackupLocation,
+    backup: Backup,
+    path: str,
+    node: str,
+    address: Address,
+    bar: ByteBar,
+    files: FileSystem,
+) -> Recovered:
+    """Write the backup as a data folder, and open that."""
+    with DataFolder.open(path, node, files) as folder:
+        state = state_of(location, backup)
+        for stream, segment, data in contents(location, backup, state.logs, bar, {}):
+            _append(files, folder.stream_folder(stream), segment, data)
+        Wal.open(folder.wal_folder, files=files).close()
+        checkpoint.save(files, path, state.sections)
+    return open_folder(ReplicaConfig(id=node, data=path, raft_address=address, peers={}), files)
 
 
 def _clear(files: FileSystem, path: str) -> None:

@@ -25,18 +25,16 @@ from cute_logger.client.api.backups import BackupCalls
 from cute_logger.common.headers import from_stored
 from cute_logger.replication.model.partitions import whole_of
 from cute_logger.replication.state import settings as policy
+from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 from cute_logger.storage.batches.record import StoredRecord, row_size
 from cute_logger.storage.errors import StorageError
-from cute_logger.storage.segments.store import parse_all
 
 from ...stream_settings import whole_stream_config
-from ..output import ByteBar
-from .catalog import Backup, State, digest, with_links_resolved
-from .location import BackupLocation
-from .restoring import contents
+from .catalog import digest
+from .stream_source import Source
 
 BATCH_RECORDS = 1_000
 BATCH_BYTES = 1 << 20
@@ -115,18 +113,13 @@ class StreamReturn:
     def __init__(
         self,
         client: AsyncClient,
-        location: BackupLocation,
-        backup: Backup,
-        state: State,
-        bar: ByteBar,
+        source: Source,
         *,
         below: Mapping[str, int],
     ) -> None:
         self._client = client
-        self._location = location
-        self._backup = backup
-        self._state = state
-        self._bar = bar
+        self._source = source
+        self._machine = source.machine
         self._below = below
         self._renewing = asyncio.Lock()
         """The lock for renewing or ending a lease: one that was ended must not come back."""
@@ -139,7 +132,7 @@ class StreamReturn:
         `partitions`: the streams to fill, by their names in the backup. Raises NotBrought,
         BadBackup, and what the client raises: LeaseLost if a consumer is already active.
         """
-        groups = _progress(self._state)
+        groups = _progress(self._machine)
         counts = {old: await self._count_if_filled(old, new) for old, new in partitions.items()}
         left = {name: groups[name] for name in partitions}
         for name, target in partitions.items():
@@ -173,7 +166,7 @@ class StreamReturn:
 
     async def _count_if_filled(self, name: str, target: str) -> int | None:
         """Return the count of records if `target` has them all, else None."""
-        stream = self._state.machine.streams[name]
+        stream = self._machine.streams[name]
         if not (await self._client.stream(target)).high_watermark:
             end = min(stream.next_offset, self._below.get(name, stream.next_offset))
             return 0 if end <= stream.log_start_offset else None
@@ -210,7 +203,7 @@ class StreamReturn:
         if self._relaxed:
             there = (await self._client.stream(target)).config
             if all(there.get(key) == value for key, value in self._relaxed.items()):
-                config = whole_stream_config(self._state.machine.streams[name].config)
+                config = whole_stream_config(self._machine.streams[name].config)
                 await self._client.alter_stream(target, {key: config[key] for key in self._relaxed})
 
     async def _has_batch(self, name: str, target: str, offset: int) -> bool:
@@ -222,7 +215,7 @@ class StreamReturn:
 
     def _key(self, name: str, offset: int) -> str:
         """Return the key under which the records from a new offset on are appended."""
-        said = f"{self._backup.label} {name} {self._below.get(name)} {offset}"
+        said = f"{self._source.backup.label} {name} {self._below.get(name)} {offset}"
         return f"returned-{digest(said.encode())}"
 
     @asynccontextmanager
@@ -261,7 +254,7 @@ class StreamReturn:
     ) -> tuple[int, list[GroupProgress]]:
         """Append the records; return how many, and where the groups are among them."""
         offsets = _NewOffsets(offset for each in groups for offset in (each.offset, *each.open))
-        stream = self._state.machine.streams[name]
+        stream = self._machine.streams[name]
         at, left = 0, batches(self._records(stream))
         applied: dict[str, int | str] = {}
         while batch := await asyncio.to_thread(next, left, None):
@@ -289,14 +282,11 @@ class StreamReturn:
     def _records(self, stream: Stream) -> Iterator[StoredRecord]:
         """Yield the stream's wanted records, in order. Blocks; raises BadBackup."""
         end = self._below.get(stream.name, stream.next_offset)
-        logs = {stream.id: self._state.logs[stream.id]}
-        for _, _, data in contents(self._location, self._backup, logs, self._bar, {}):
-            kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
-            for batch in with_links_resolved(self._location, self._backup, kept):
-                if batch.base_offset < end:
-                    for record in batch.records():
-                        if stream.log_start_offset <= record.offset < end:
-                            yield record
+        for batch in self._source.batches(stream):
+            if batch.base_offset < end:
+                for record in batch.records():
+                    if stream.log_start_offset <= record.offset < end:
+                        yield record
 
     async def _set(self, lease: Lease, progress: GroupProgress) -> None:
         """Commit the group's progress, unless it has advanced since, and release the lease."""
@@ -310,9 +300,9 @@ class StreamReturn:
         await self._client.release_lease(lease)
 
 
-def _progress(state: State) -> Mapping[str, list[GroupProgress]]:
+def _progress(machine: StateMachine) -> Mapping[str, list[GroupProgress]]:
     """Return the groups' progress in the backup, by stream."""
-    groups = state.machine.groups
+    groups = machine.groups
     jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
     found = defaultdict[str, list[GroupProgress]](list)
     for group, stream, position in groups.position_table.rows():
