@@ -55,28 +55,31 @@ STEP_BYTES_MIN = 16 << 10
 """Minimum number of bytes that a step is charged against the rate limit."""
 LATE_S_MAX = 1.0
 WAIT_S = 0.05
-"""Pause while the input segments are not yet written."""
+"""Retry interval while a run's input segments are not written to disk yet."""
 AGAIN_S = 1.0
-"""Pause after a failure."""
+"""Retry interval after a compaction run fails."""
 FAILED_PAUSE_S = 60.0
 """Time for which the leader skips a stream after one of its steps raised."""
 NO_ROOM_S = 60.0
-"""Pause after a pass that found the disk full."""
+"""Time for which compaction passes are postponed when the disk is nearly full."""
 BEHIND_MAX = 16
-"""Pending runs beyond which the rate limit is lifted; those waiting for disk space count."""
+"""Number of pending compaction runs above which the rate limit is lifted.
+
+Runs that wait for disk space count too.
+"""
 FIRST_REQUEST = 1 << 32
-"""Start of the compactor's request numbers, above those of repairs."""
+"""First request id for the compactor's segment fetches; lower ids belong to repairs."""
 
 
 @dataclass(eq=False)
 class _Draft:
-    """The leader's work on new segments: a compaction pass, or a reference's materialization."""
+    """Work in progress on the leader: a compaction pass, or the copy of a staged segment."""
 
     work: PassWork | MaterializationWork
     proposed: CompactedRun | None = None
-    """The run that must be applied and swapped in before the work continues."""
+    """The proposed compaction run; work resumes once it is applied and swapped in."""
     agreed: CompactedRun | None = None
-    """The newest of its runs that was applied."""
+    """The most recent compaction run of this draft that was committed and applied."""
 
 
 class Compactor:
@@ -112,12 +115,15 @@ class Compactor:
         self._check_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
         self._drafts: deque[_Draft] = deque()
-        """At most one pass and one reference; the one to step next comes first."""
+        """The leader's work in progress, in round-robin order.
+
+        It holds at most one compaction pass and one copy of a staged segment.
+        """
         self._materialize_at = 0.0
         self._materialized_last = 0
-        """Id of the stream whose reference this node most recently started to materialize."""
+        """Id of the stream whose staged segment this node most recently started to copy."""
         self._failed_at: dict[int, float] = {}
-        """Time of the last error in a step of the leader, by stream id."""
+        """Time at which a compaction step last failed on the leader, by stream id."""
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
@@ -126,7 +132,10 @@ class Compactor:
         return any(isinstance(each.work, PassWork) for each in self._drafts)
 
     def no_room(self) -> NoRoom | None:
-        """Return a reference whose materialization is waiting for disk space, or None."""
+        """Describe a segment copy or compaction that waits for disk space; None if none does.
+
+        A compaction is reported only if the backlog of runs has paused apply.
+        """
         machine = self._machine
         waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
         references = [
@@ -180,7 +189,7 @@ class Compactor:
         self._end(*self._drafts)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
-        """Handle a peer's copy; return False if it is the response to a repair request."""
+        """Handle segment data from a peer; return False if it answers a repair request."""
         if message.request < FIRST_REQUEST:
             return False
         self._fetcher.on_response(peer, message)
@@ -216,7 +225,7 @@ class Compactor:
                 yield stream_id, run
 
     def _waits(self, run: CompactedRun) -> bool:
-        """Return whether the run has not started and lacks disk space."""
+        """Return whether the compaction run cannot start for lack of disk space."""
         if self._work is not None and self._work.run is run:
             return False
         size = run.size_bytes
@@ -319,7 +328,10 @@ class Compactor:
         self._wake()
 
     def _repaired(self, work: RunWork, is_repaired: bool) -> None:
-        """Fetch the run's result if its inputs cannot be repaired: peers have compacted theirs."""
+        """Handle the end of an input's repair; if it failed, fetch the compacted segment.
+
+        Peers cannot supply an input segment that they have already compacted.
+        """
         if not is_repaired and self._is_next(work.run) and not self._is_busy:
             self._begin_fetch(work.stream_id, work.run)
 
@@ -394,7 +406,7 @@ class Compactor:
         return MaterializationWork(self._stream_files, plan)
 
     def _workable(self, now: float) -> Iterator[Stream]:
-        """Return the streams on which no step has failed recently."""
+        """Return the streams for which no compaction step failed within `FAILED_PAUSE_S`."""
         failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
         self._failed_at = failed
         return (each for each in self._machine.streams.values() if each.id not in failed)

@@ -28,7 +28,10 @@ class FetchedSegment:
         self._count = 0
 
     def add(self, data: bytes) -> Outcome:
-        """Add batches from `due_offset` on; swap the segment in once complete and verified."""
+        """Append a peer's batches, from `due_offset` on, and return the outcome.
+
+        The segment is swapped in once it is complete and verified.
+        """
         log = self._files.log(self._stream_id)
         if log is None:
             return Outcome.DIFFERS

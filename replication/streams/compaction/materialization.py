@@ -24,17 +24,17 @@ STEP_BYTES = 1 << 20
 PACE_FACTOR = 8
 """Copy rate as a multiple of `compaction_bytes_per_s`; it is higher as nothing is decoded."""
 ROOM_FACTOR = 2
-"""Free space needed, as a multiple of the reference's size: once for the copy, once for the log."""
+"""Free space needed, as a multiple of the staged segment's size: for the copy and the log."""
 
 
 class NoRoom(NamedTuple):
-    """A reference that waits for space on this node's disk."""
+    """A stream whose staged segment copy or compaction waits for space on this node's disk."""
 
     stream: str
     needed_bytes: int
     free_bytes: int
     holds_up_apply: bool
-    """True if so many runs are queued after it that apply is paused on this node."""
+    """True if the backlog of compaction runs is so long that apply is paused on this node."""
 
 
 class DueReference(NamedTuple):
@@ -44,9 +44,10 @@ class DueReference(NamedTuple):
 
 
 def due_reference(streams: Iterable[Stream], last_id: int) -> DueReference | None:
-    """Return the oldest reference, preferring a stream other than the one tried last.
+    """Return the next segment reference to materialize; None if there is none.
 
-    That way a reference that cannot be materialized does not block those of other streams.
+    The oldest comes first, but stream `last_id`, which was tried last, goes to the end. That way a
+    reference that cannot be materialized does not block those of other streams.
     """
     due = (
         DueReference(each.name, each.id, each.references[0]) for each in streams if each.references
@@ -57,13 +58,13 @@ def due_reference(streams: Iterable[Stream], last_id: int) -> DueReference | Non
 
 
 class Move:
-    """Writes the segment that replaces one reference; used in place of a `Merge`."""
+    """Copies staged batches into the segment that replaces a reference; analogous to `Merge`."""
 
     def __init__(self, files: StreamFiles, log: Log, base_offset: int) -> None:
         """Create the segment's temporary files. Raises DamagedBatch, OffsetOutOfRange, OSError."""
         (self._reference,) = log.read(base_offset, 0, below_start=True)
         self.made: Made | None = None
-        """The result, once everything is written and durable."""
+        """Size, record count and digests of the new segment, once it is complete and durable."""
         self.records_before = self._reference.span
         self._files = files
         self._staging_id, start = source_of(self._reference)
@@ -101,7 +102,7 @@ class Move:
 
 
 def run_for(reference: SegmentReference, made: Made) -> CompactedRun:
-    """Return the run that replaces the reference with the leader's segment."""
+    """Return the `CompactedRun` that replaces `reference` with the segment `made`."""
     inputs = [SegmentName(reference.base_offset, 0)]
     return CompactedRun(
         inputs,

@@ -40,7 +40,9 @@ class Outcome(Enum):
 
 
 def or_error(step: Callable[[], T]) -> T | Exception:
-    """Run a step; return damage and other exceptions as values, but raise disk errors.
+    """Call `step`, and return its result or its exception.
+
+    Disk errors other than DamagedBatch are raised instead.
 
     A failed swap poisons its log, so the node still stops at its next write to that stream.
     """
@@ -63,7 +65,11 @@ def made_of(run: CompactedRun) -> Made:
 
 
 class RunWork:
-    """One run on this node: reproduce the leader's segment, or use `made`, and swap it in."""
+    """Applies one committed compaction run to this node's files.
+
+    It reproduces the leader's segment and swaps it in. The leader passes the segment that it has
+    already written as `made`.
+    """
 
     def __init__(
         self,
@@ -79,7 +85,10 @@ class RunWork:
         self._bitmap: BitmapReader | None = None
 
     def step(self) -> tuple[int, Outcome]:
-        """Run a step; return the bytes read and the outcome. After DamagedBatch, start over."""
+        """Do one step of the run; return the bytes read and the outcome.
+
+        If it raises DamagedBatch, the run must be started again.
+        """
         log = self._files.log(self.stream_id)
         if log is None:
             return 0, Outcome.WAITS
@@ -121,7 +130,7 @@ class RunWork:
 
     @property
     def made(self) -> Made | None:
-        """The new segment that this node made, once it is complete."""
+        """Size, record count and digests of the new segment; None until it is complete."""
         return self._merge.made if self._merge is not None else None
 
     @property
@@ -153,7 +162,7 @@ def is_done(log: Log, name: SegmentName) -> bool:
 
 
 class Step(NamedTuple):
-    """The result of one step of a pass."""
+    """The result of one step of the leader's compaction pass or staged segment copy."""
 
     size: int
     run: CompactedRun | None = None
@@ -163,7 +172,7 @@ class Step(NamedTuple):
 
 
 class PassWork:
-    """One pass of the leader over a stream: selects the records to keep and writes segments."""
+    """The leader's compaction pass over a stream: selects records to keep and writes segments."""
 
     def __init__(self, files: StreamFiles, plan: Pass, keys_max: int) -> None:
         self.plan = plan
@@ -176,7 +185,10 @@ class PassWork:
         self._merge: Merge | None = None
 
     def step(self) -> Step | None:
-        """Take a step; None if the segments are gone, or not written yet. Raises DamagedBatch."""
+        """Do one step of the pass. Raises DamagedBatch.
+
+        Return None if the segments were removed, or are not written yet.
+        """
         log = self._files.log(self.plan.stream_id)
         if log is None:
             return None
@@ -250,7 +262,10 @@ class MaterializationWork:
         self._move: Move | None = None
 
     def step(self) -> Step | None:
-        """Take a step; None if the reference is gone, or not written yet. Raises DamagedBatch."""
+        """Do one step of the copy. Raises DamagedBatch.
+
+        Return None if the segment reference was removed, or is not written yet.
+        """
         log, reference = self._files.log(self.plan.stream_id), self.plan.reference
         if log is None or not log.first_offset <= reference.base_offset < log.log_end_offset:
             return None

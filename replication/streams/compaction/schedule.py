@@ -26,7 +26,7 @@ class Pass(NamedTuple):
     tombstones_below: int
     segment_bytes_max: int
     urgency: float
-    """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
+    """Priority: the fraction of bytes not yet compacted, plus 1 if compaction is overdue."""
     keeps_positions: bool = False
     """True if merged records keep their global order positions, as in `CompactedRun`."""
 
@@ -38,7 +38,10 @@ def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
 
 
 def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
-    """Yield an `EndSegment` for each idle stream: only sealed segments can be compacted."""
+    """Yield an `EndSegment` for each compacted stream whose active segment is too old.
+
+    Only sealed segments can be compacted.
+    """
     for stream in streams:
         is_compacted = policy.compacts(stream.config) and not policy.is_immutable(stream.config)
         if is_compacted and stream.has_overdue_segment(now_ms):

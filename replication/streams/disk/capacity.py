@@ -25,10 +25,10 @@ from .forecast import Forecast
 CHECK_S = 1.0
 COPIES = 2
 FULL_SHARE = 8
-"""Divisor of the reserve: with less than that share free, the disk counts as full."""
+"""The disk counts as full when free space is below the reserve divided by this number."""
 CRITICAL_SHARE = 32
 FLOOR_BYTES = 512 * 1024
-"""Space that entries must leave for votes, and for the write-ahead log's next extension."""
+"""Space that log entries must leave free, for Raft votes and the WAL's next preallocation."""
 
 
 class Capacity:
@@ -41,7 +41,11 @@ class Capacity:
         forecast: Forecast,
         deferred_bytes: Callable[[], int] = int,
     ) -> None:
-        """`deferred_bytes`, called on the streams thread, returns written but unallocated bytes."""
+        """Create the tracker of the disk that holds `path`.
+
+        `deferred_bytes` is called on the streams thread, and returns the size of the writes for
+        which disk space is not allocated yet.
+        """
         self._deferred_bytes = deferred_bytes
         self._ballast = files if isinstance(files, BallastFiles) else None
         self._files = files
@@ -86,27 +90,27 @@ class Capacity:
 
     @property
     def free_bytes(self) -> int | None:
-        """Free bytes as last measured, less those spent since; None until measured."""
+        """Free bytes as last measured, minus the estimated writes since; None until measured."""
         if self._free_bytes is None:
             return None
         return max(0, self._free_bytes - self._spent_bytes)
 
     def _own_bytes(self) -> float:
-        """Return the free bytes with the ballast, which is part of the reserve."""
+        """Return the free bytes plus the ballast file's, which count towards the reserve."""
         if self._free_bytes is None:
             return float("inf")
         ballast_bytes = min(self._ballast_bytes, self.reserve_bytes // RESERVE_SHARE)
         return max(0, self._free_bytes + ballast_bytes - self._spent_bytes)
 
     def full_in_ms(self) -> int | None:
-        """Return the ms until the disk's trend reaches the reserve; None without a trend."""
+        """Return the forecast ms until free space falls to the reserve; None without a trend."""
         if self._free_bytes is None:
             return None
         gone_in_s = self._forecast.gone_in_s(max(0, self._free_bytes - self.reserve_bytes))
         return None if gone_in_s is None else int(gone_in_s * 1000)
 
     def room_bytes(self) -> float:
-        """Return the bytes that may be appended above the reserve; negative below it."""
+        """Return the bytes that can be appended before the reserve is reached; may be negative."""
         return (self._own_bytes() - self.reserve_bytes) / COPIES
 
     def is_short(self) -> bool:
@@ -117,12 +121,15 @@ class Capacity:
         return self._own_bytes() < self.reserve_bytes // FULL_SHARE
 
     def is_critical(self, size: int = 0) -> bool:
-        """Return whether writing `size` bytes would leave only enough space to free more."""
+        """Return whether writing `size` bytes would leave free space critically low.
+
+        The remaining space is then needed for the commands that free space, such as trims.
+        """
         is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
         return is_below or self.last_room_bytes() - size < FLOOR_BYTES // 2
 
     def last_room_bytes(self) -> float:
-        """Return the bytes that fit above the floor, with the whole ballast; negative below it."""
+        """Return the free bytes above `FLOOR_BYTES`, counting the ballast file as free."""
         if self._free_bytes is None:
             return float("inf")
         return self._free_bytes + self._ballast_bytes - self._spent_bytes - FLOOR_BYTES

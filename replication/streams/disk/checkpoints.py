@@ -25,7 +25,7 @@ logger = logging.getLogger("cute_logger.replication.disk.checkpoints")  # the re
 
 WRITE_BYTES = 256 * 1024
 WRITE_DELAY_S = 0.02
-"""Size and delay at which applied batches are written together, since large writes are cheap.
+"""Applied batches are written once they reach `WRITE_BYTES`, or after this delay.
 
 Until then they are served from memory, and the write-ahead log has them.
 """
@@ -70,9 +70,9 @@ class Persistence:
         self._pinned_index: int | None = None
         self._log_ages_at = clock.now() + limits.wal_retain_s
         self._aging_index = journal.last_index
-        """The log's last Raft index when it was last rolled by age."""
+        """The WAL's last Raft index when `_age_log` last rolled it."""
         self._old_index = 0
-        """The log's last Raft index at the roll before that: entries up to it are old."""
+        """The previous `_aging_index`: entries up to it are older than `wal_retain_s`."""
 
     def poll(self, pinned_index: int | None, *, is_synced: bool) -> None:
         """Write batches and take a checkpoint, as they are due.
@@ -100,7 +100,10 @@ class Persistence:
             self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_cluster_id, cluster_id))
 
     def _is_counted_on(self) -> bool:
-        """Return whether this disk is a member in its final role, so damaged files can go."""
+        """Return whether this node's disk is a member that no longer awaits promotion.
+
+        The damaged files that were set aside can then be deleted.
+        """
         members, folder = self._machine.members, self._folder
         member = members.get(folder.node_id) if members is not None else None
         if member is None or member.disk_id != folder.disk_id:
@@ -172,14 +175,14 @@ class Persistence:
         return members.former if members is not None else ()
 
     def _bytes_since_checkpoint(self) -> int:
-        """Return the log's bytes since the checkpoint; cached, as it rarely changes."""
+        """Return the size of the log entries applied since the last checkpoint (cached)."""
         covered, applied = self._checkpoint_index, self._machine.applied_index
         if self._measured[:2] != (covered, applied):
             self._measured = (covered, applied, self._journal.bytes_between(covered, applied))
         return self._measured[2]
 
     def checkpoint(self, then: Callable[[], None]) -> None:
-        """Make the state as of now durable, so that the log before it is not needed to recover."""
+        """Start a checkpoint of the current state; call `then` when the attempt has ended."""
         self._checkpointing = True
         self._checkpoint_began = clock.now()
         self.write_now()
@@ -192,7 +195,7 @@ class Persistence:
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
     def _save(self, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
-        """Save a checkpoint; return False if the disk is full, which keeps the last one."""
+        """Save a checkpoint; return False if the disk is full, leaving the previous one."""
         states = self._stream_files.sync()
         try:
             checkpoint.save(self._files, self._folder.path, snapshot.sections(states))
@@ -234,7 +237,10 @@ class Persistence:
         return self._checkpoint_index
 
     def skip_damaged_log(self, index: int) -> None:
-        """Drop the log that is unreadable from Raft index `index` on, once a checkpoint covers it.
+        """Handle a WAL that is unreadable from Raft index `index` on.
+
+        If a checkpoint covers that entry, the WAL is dropped up to the checkpoint; otherwise a
+        checkpoint is started.
 
         A follower that lacks those entries fetches a snapshot.
         """

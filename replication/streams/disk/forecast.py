@@ -17,18 +17,18 @@ from ...runtime import clock
 
 HOUR_S: Final = 3600.0
 TRENDS: Final = ((1, 6), (24, 3))
-"""Periods that make a trend: the length of one in hours, and how many in a row."""
+"""Windows that establish a trend, each as (hours per period, consecutive periods)."""
 _LOOKS_MAX: Final = max(hours * times for hours, times in TRENDS) + 1
 
 Bounds: TypeAlias = Callable[[], Iterable[tuple[float, float]]]
-"""Returns, for each growth that will stop, the seconds until then and its bytes a second."""
+"""Callback that returns (seconds until retention caps it, bytes/s) for each growing stream."""
 
 
 class Forecast:
     def __init__(self, bounds: Bounds) -> None:
         self._bounds = bounds
         self._free: deque[int] = deque(maxlen=_LOOKS_MAX)
-        """Free bytes, an hour apart, the newest last."""
+        """Hourly samples of the free bytes, oldest first."""
         self._check_at = float("-inf")
         self._pace = 0.0
         """Bytes per second by which free space shrinks; at most 0 without a trend."""
@@ -44,14 +44,17 @@ class Forecast:
         self._ends = sorted(self._bounds()) if self._pace > 0 else []
 
     def _slowest(self, hours: int, times: int) -> float:
-        """Return the bytes a second lost in the slowest of these spans; 0 until all were seen."""
+        """Return the lowest fill rate, in bytes/s, of the last `times` periods of `hours` each.
+
+        Return 0 until that many periods have been sampled.
+        """
         seen = [*self._free][::-hours][: times + 1]
         if len(seen) <= times:
             return 0.0
         return min(before - after for after, before in pairwise(seen)) / (hours * HOUR_S)
 
     def gone_in_s(self, left_bytes: int) -> float | None:
-        """Return the seconds until `left_bytes` are used up; None if the trend never gets there."""
+        """Return the forecast seconds until `left_bytes` are used up; None if never."""
         pace, passed_s = self._pace, 0.0
         for end_s, less in self._ends:
             taken = pace * (end_s - passed_s)

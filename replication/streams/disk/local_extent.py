@@ -12,23 +12,23 @@ from cute_logger.storage.segments.names import SegmentName
 
 @dataclass(frozen=True, slots=True)
 class LocalExtent:
-    """The extent of this node's own log of a stream."""
+    """The part of a stream that this node already has in its segment files."""
 
     state: LogState
     digest: bytes
     """Digest of the log's newest batch."""
     chains: Mapping[int, bytes] = field(default_factory=dict)
-    """Chain digest that the next batch has to carry, by the end offset of a kept segment."""
+    """Chain digest expected in the first fetched batch after a local segment, by offset."""
 
     @property
     def newest(self) -> bytes | None:
-        """The digest; None if it is unknown, because that batch is damaged."""
+        """Digest of the log's newest batch; None if unknown because that batch is damaged."""
         is_known = self.digest != CHAIN_START or not self.state.log_end_offset
         return self.digest if is_known else None
 
 
 def kept_ends(wanted: LogState, local: LogState) -> list[int]:
-    """Return the offsets at which a kept segment is followed by one that has to be fetched."""
+    """Return the offsets in `wanted` where a local segment is followed by one to fetch."""
     here, ends, is_kept = segment_sizes(local), list[int](), False
     for name, size in segment_sizes(wanted).items():
         is_next_kept = here.get(name) == size

@@ -27,7 +27,7 @@ from .local_extent import LocalExtent, kept_ends
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
 """No size limit: apply decides when a segment is sealed."""
 OPEN_SEGMENTS_MAX = 128
-"""Sealed segments kept open, of all streams, with their indexes in memory.
+"""Maximum number of sealed segments kept open, over all streams, with indexes in memory.
 
 That is enough for random reads in ten million records in segments of 16 MiB.
 """
@@ -35,7 +35,7 @@ That is enough for random reads in ten million records in segments of 16 MiB.
 
 @contextmanager
 def attributed_to_staging(staging_id: int) -> Iterator[None]:
-    """Attribute damage found in the block to the staging stream, not to the linking stream."""
+    """Tag a DamagedBatch raised in the `with` block as belonging to the staging stream."""
     try:
         yield
     except DamagedBatch as damage:
@@ -60,7 +60,7 @@ class StreamFiles:
 
     @property
     def deferred_bytes(self) -> int:
-        """Disk space that written batches have yet to allocate."""
+        """Bytes of written batches for which disk space is not allocated yet."""
         return self._files.deferred_room_bytes
 
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
@@ -125,7 +125,11 @@ class StreamFiles:
         return found
 
     def _read_referenced(self, reference: Batch, offset: int, bytes_max: int) -> list[Batch]:
-        """Return a reference's staged batches: they are written no later, removed no earlier."""
+        """Read the staged batches that `reference` points to, with the partition's offsets.
+
+        They are always on disk: they are written no later than the reference, and removed no
+        earlier.
+        """
         staging_id, start = source_of(reference)
         with attributed_to_staging(staging_id):
             at, end = start + offset - reference.base_offset, start + reference.span
@@ -147,7 +151,7 @@ class StreamFiles:
     # ---- damage
 
     def holds(self, stream_id: int, offset: int) -> bool:
-        """Return whether there is a file for this offset, readable or not."""
+        """Return whether a segment file covers `offset`, even if it is damaged."""
         log = self._logs.get(stream_id)
         return log is not None and log.first_offset <= offset < log.log_end_offset
 
@@ -200,11 +204,14 @@ class StreamFiles:
         return VerifyCursor(self._logs[stream_id].segment_range(offset).stop)
 
     def sync(self) -> dict[int, LogState]:
-        """Make everything written durable, and return how far each log reaches."""
+        """Sync all streams' files, and return each log's durable state, by stream id."""
         return {stream_id: log.sync() for stream_id, log in self._logs.items()}
 
     def remove(self, stream_ids: Sequence[int]) -> None:
-        """Delete dropped streams and trimmed segments, once the last `sync` is checkpointed."""
+        """Delete the files of these streams, and all trimmed segments.
+
+        Call it only after a checkpoint has recorded the last `sync`.
+        """
         for stream_id in stream_ids:
             log = self._logs.pop(stream_id, None)
             if log is not None:

@@ -1,4 +1,4 @@
-"""The dependencies that all parts of a node's background work share, in one bundle."""
+"""The dependencies shared by a node's background components."""
 
 from __future__ import annotations
 
@@ -31,4 +31,4 @@ class WorkContext:
     propose: Callable[[Command, int, Callable[[Any], None]], None]
     """Proposes a command if this node leads; takes the command, its size, and a callback."""
     wake: Callable[[], None]
-    """Schedules an early poll of the background parts."""
+    """Schedules an immediate poll of the background components."""

@@ -23,7 +23,7 @@ Read: TypeAlias = Callable[[Stream, int, int], Awaitable[list[Batch]]]
 """Reads about the given number of bytes of a stream from an offset; at least one batch."""
 _Key: TypeAlias = tuple[int, int, int]
 _FIRST: Final = -(2**63)
-"""Sort number of a batch that is not read yet: it precedes all others of its entry."""
+"""Placeholder batch number for an unread batch; it sorts first within its Raft entry."""
 
 
 class Part(msgspec.Struct, frozen=True, gc=False):
@@ -54,7 +54,7 @@ class _Source:
     def __init__(self, stream: Stream, offset: int, piece_bytes: int) -> None:
         self.stream = stream
         self.offset = offset
-        """The offset up to which (or, descending, down to which) parts were returned."""
+        """Offset up to which records were returned; in a descending merge, down to which."""
         self.mark = 0, offset
         """The Raft index of the last part returned, and the value of `offset` before that entry."""
         self.piece_bytes = piece_bytes
@@ -65,7 +65,7 @@ class _Source:
 
 
 class Merge:
-    """A lazy merge of streams from a position on: a stream is read only when it may be next.
+    """A lazy merge of streams in global order: a stream is read only when it may be next.
 
     Entries applied after the merge began are excluded.
     """
@@ -80,7 +80,9 @@ class Merge:
         piece_bytes: int,
         is_down: bool,
     ) -> None:
-        """Start at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
+        """Merge from each stream's offset in `spots` up to Raft index `last_index`.
+
+        `piece_bytes` is the size of the first read of each stream.
 
         `cached` has the batches that the previous page read ahead, by stream id.
         """
@@ -108,12 +110,12 @@ class Merge:
 
     @property
     def next_index(self) -> int | None:
-        """A Raft index before which no more parts will be returned; None at the end."""
+        """A bound on the Raft index of the next part, lower if ascending; None at the end."""
         is_over = not self._heap or self._heap[0][0][0] > self._last
         return None if is_over else self._sign * self._heap[0][0][0]
 
     async def take(self) -> Part | None:
-        """Return the next part, None at the end. Raises what `read` raises."""
+        """Return the next part, or None at the end. Exceptions from `read` propagate."""
         heap = self._heap
         while heap and heap[0][0][0] <= self._last:
             source = heap[0][1]
@@ -131,7 +133,9 @@ class Merge:
         return None
 
     def spots(self, index: int) -> dict[int, Spot]:
-        """Return each stream's spot after entry `index` (before it, if descending), by stream id.
+        """Return each stream's offset after Raft entry `index`, as a `Spot` by stream id.
+
+        In a descending merge, return the offset before that entry.
 
         All parts of that entry must have been taken, and parts of at most one later entry.
         """
@@ -146,7 +150,7 @@ class Merge:
         return found
 
     def cached(self) -> dict[int, list[Batch]]:
-        """Return the batches that are read and not used up, by stream id."""
+        """Return the batches that were read ahead and are not fully consumed, by stream id."""
         return {each.stream.id: each.batches for each in self._sources if each.batches}
 
     def _has_more(self, source: _Source) -> bool:
@@ -155,7 +159,7 @@ class Merge:
         return source.offset > source.stream.log_start_offset
 
     def _reorder(self, source: _Source) -> None:
-        """Move the heap's first source to where its next part belongs."""
+        """Restore the heap order after its first stream has advanced; drop an exhausted one."""
         heap, head, sign = self._heap, source.head, self._sign
         if head is None:
             self._release(source)
@@ -192,7 +196,7 @@ class Merge:
         self.held_bytes += source.held_bytes
 
     async def _read_below(self, stream: Stream, end: int, size: int) -> list[Batch]:
-        """Return about `size` bytes of batches that reach up to offset `end`."""
+        """Return about `size` bytes of the batches just below offset `end`."""
         offsets = stream.next_offset - stream.log_start_offset
         count = size * offsets // max(1, stream.size_bytes)
         while True:

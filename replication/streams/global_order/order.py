@@ -27,17 +27,17 @@ T = TypeVar("T")
 K = TypeVar("K")
 
 REMEMBERED: Final = 64
-"""Number of positions whose spots are cached, and of patterns whose streams are."""
+"""Capacity of each LRU cache: offsets by global position, read-ahead, streams by pattern."""
 _AHEAD_PAGES: Final = 5
 """Pages to read ahead for a sequential reader: each file read costs a thread switch."""
 _AHEAD_BYTES_MAX: Final = 24 * MiB
 """Maximum bytes of read-ahead, for all readers together."""
 _SEEKS_AT_A_TIME: Final = 100
-"""Streams searched in one job, during which the worker thread writes nothing."""
+"""Streams searched per job on the streams thread, which can write nothing meanwhile."""
 
 
 class Reader(Protocol):
-    """Reads of single streams; implemented in `api/batch_reads.py`."""
+    """The interface for reading single streams; implemented in `api/batch_reads.py`."""
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]: ...
 
@@ -54,17 +54,17 @@ class LogGap(NamedTuple):
     """Records that were removed before the reader reached them."""
 
     stream: str | None
-    """Name of their stream; None if `why` is `forgotten`."""
+    """Name of the stream that lost the records; None if `why` is `forgotten`."""
     id: str | None
     through: int
     """Raft index of the last removed record."""
     at: int
-    """Raft index of the entry that removed them."""
+    """Raft index of the entry that removed the records."""
     why: Literal["trim", "deleted", "forgotten"]
 
 
 class _Ahead(NamedTuple):
-    """The batches that a page has read and not used up."""
+    """Batches that were read ahead for one page, cached for the next one."""
 
     batches: dict[int, list[Batch]]
     size_bytes: int
@@ -85,17 +85,17 @@ class Order:
         self._machine: StateMachine
         self._files: StreamFiles
         self._spots: OrderedDict[GlobalPosition, dict[int, Spot]] = OrderedDict()
-        """The positions at which pages have ended, with their spots by stream id."""
+        """Each stream's offset, by stream id, for the global positions where pages ended."""
         self._ahead: OrderedDict[GlobalPosition, _Ahead] = OrderedDict()
         self._chosen: OrderedDict[str, tuple[int, list[Stream]]] = OrderedDict()
         """The streams that match each pattern, and the value of `index_changes` at the time."""
         self._trimmed: dict[int, tuple[int, int]] = {}
-        """A log start offset and the Raft index of the record below it, by stream id."""
+        """Cache for `_trimmed_through`: (log start offset, its result), by stream id."""
         self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
         """The readers that wait for records, by their patterns."""
 
     def attach(self, machine: StateMachine, files: StreamFiles) -> None:
-        """Read from this state and its files from now on."""
+        """Serve reads from `machine` and `files` from now on, and wake all waiting readers."""
         self._machine, self._files = machine, files
         self._chosen.clear()
         self._ahead.clear()
@@ -130,9 +130,10 @@ class Order:
         bytes_max: int,
         is_down: bool = False,
     ) -> Merge:
-        """Return the merge of `streams` from `position` to entry `last_index`, which is applied.
+        """Return a merge of `streams` from `position` to the applied Raft index `last_index`.
 
-        The caller will consume about `bytes_max`. This and the merge raise Overtaken, Unreadable.
+        The caller will consume about `bytes_max`. Both this method and the returned merge raise
+        Overtaken and Unreadable.
         """
         known = self._spots.get(position, {})
         wanted = streams if is_down else self._with_records_from(streams, position.entry)
@@ -154,7 +155,7 @@ class Order:
         return merge
 
     def remember(self, merge: Merge, index: int, *, is_down: bool = False) -> None:
-        """Note that a page of `merge` has ended with entry `index`: the next one need not seek."""
+        """Cache where a page ended, at Raft index `index`, so that the next one need not seek."""
         position = GlobalPosition(index if is_down else index + 1)
         _remember(self._spots, position, merge.spots(index))
         if merge.held_bytes and not is_down:
@@ -186,7 +187,10 @@ class Order:
     def _closed_all(
         self, some: list[tuple[Stream, Bracket]], position: GlobalPosition
     ) -> list[Bracket | None]:
-        """Search the files, on the streams thread; None for a stream that must be retried alone."""
+        """Narrow each bracket to the offset of `position`, on the streams thread.
+
+        The result is None for a stream whose read failed, and which must be retried separately.
+        """
         found: list[Bracket | None] = []
         for stream, bracket in some:
             try:
@@ -262,7 +266,10 @@ class Order:
         return LogGap(removal.name, identity, removal.through, removal.at, why)
 
     async def _trimmed_through(self, stream: Stream, trim: Removal, start: int) -> int:
-        """Return the Raft index of the record below `start`. Apply knows only its segment's."""
+        """Return the Raft index of the last trimmed record, the one at offset `start - 1`.
+
+        `trim` has only the Raft index of the last record in that segment.
+        """
         row = stream.segments.row_at(start - 1)
         if row is None or row.end_offset == start:
             return trim.through

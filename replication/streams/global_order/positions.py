@@ -12,7 +12,7 @@ from ...state.stream import Stream
 
 
 class GlobalPosition(NamedTuple):
-    """A position in the global order: just before the record that has these numbers.
+    """A position in the global order: just before the record that these fields identify.
 
     Batches from below feature level 6 all have the number 0, and so are ordered by stream id.
     """
@@ -37,13 +37,16 @@ class Spot(NamedTuple):
 
 
 class Bracket(NamedTuple):
-    """The offsets `[low, high]` among which a spot lies, with Raft indexes as in `Spot`."""
+    """The offset range `[low, high]` known to contain a global position, during a search.
+
+    `index_below` and `index_above` bound the Raft indexes outside it, as in `Spot`.
+    """
 
     low: int
     high: int
     index_below: int
     index_above: int
-    """Valid for the records from `high` on."""
+    """No record from offset `high` on has a smaller Raft index."""
 
     @property
     def spot(self) -> Spot:
@@ -54,7 +57,9 @@ class Bracket(NamedTuple):
 def bracket_of(
     stream: Stream, position: GlobalPosition, newest: Sequence[Batch], applied: int
 ) -> Bracket:
-    """Bracket the position using only memory: the segment table and the `newest` batches.
+    """Return the offset range that contains `position`, without reading from disk.
+
+    It uses only the segment table and the cached `newest` batches.
 
     `applied` is the Raft index that the stream's state reflects.
     """
@@ -80,7 +85,7 @@ def bracket_of(
 def closed(
     bracket: Bracket, stream_id: int, position: GlobalPosition, batch_at: Callable[[int], Batch]
 ) -> Bracket:
-    """Narrow the bracket down to one offset. Raises what `batch_at` raises.
+    """Narrow `bracket` to the single offset of `position`, reading batches with `batch_at`.
 
     This is an interpolation search, which takes three or four reads if the stream grew evenly.
     After two guesses in a row that fail to halve the bracket, it bisects.

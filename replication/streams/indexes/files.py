@@ -38,11 +38,14 @@ _FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})-(0|[1-9][0-9]*)\.bloo
 _REPLACEMENT: Final = ".new"
 
 IndexRef: TypeAlias = tuple[int, int | str]
-"""A stream's id, and a secondary index's id or a folder's name: KEY, or see `replacement_of`."""
+"""Identifies an index folder: a stream id, and an index id or a folder name.
+
+The folder name is `KEY`, or comes from `replacement_of`.
+"""
 
 
 class FilterName(NamedTuple):
-    """The segment that a filter belongs to."""
+    """Identifies a Bloom filter by the segment that it covers."""
 
     base_offset: int
     end_offset: int
@@ -100,7 +103,11 @@ class IndexFiles:
         return keyed
 
     def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
-        """Open a tree, without syncing if `is_far` says it lags far. Raises NoRoom, OSError."""
+        """Open a btree index's tree. Raises NoRoom, OSError.
+
+        If `is_far` returns True for the offset that the tree has reached, it is opened in backfill
+        mode, without fsync.
+        """
         folder, identity = self._folder(ref), self._identity(ref)
         open_it = partial(
             ValueIndex.open,
@@ -127,7 +134,7 @@ class IndexFiles:
             os.rmdir(os.path.dirname(folder))
 
     def kept_filters(self, ref: IndexRef) -> set[FilterName]:
-        """Return the filters that have a file, and remove other files: those of older builds."""
+        """Return the names of the index's saved filters, and delete any other files."""
         folder, kept = self._folder(ref), set()
         make_folders(folder)
         for name in _listed(folder):

@@ -23,7 +23,7 @@ from .steps import Do, Plan, Read, feed_records
 from .tree_content import find_source, is_compacting
 
 _PART_VALUES: Final = 4_000
-"""Values added to a filter at a time; one record may have millions."""
+"""Number of values added to a filter per call; one record may have millions."""
 
 
 class FilterContent:
@@ -95,7 +95,7 @@ class FilterContent:
         self.built, self._seen = built, None
 
     def _follow_segments(self) -> None:
-        """Compare the filters with the sealed segments, if those have changed."""
+        """Recompute which filters are missing or obsolete, if the segments have changed."""
         segments = self.stream.segments
         seen = (len(segments), segments.swaps, self.stream.log_start_offset)
         if seen != self._seen and self.built is not None:

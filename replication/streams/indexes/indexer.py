@@ -1,6 +1,6 @@
 """The indexer: builds this node's secondary indexes a step at a time, on its own thread.
 
-    loop    plan ──> Recent, or a job on the streams thread: a piece of the log
+    loop    plan ──> the batch cache, or a job on the streams thread: the next batches
     index   digest: decode, extract values     … or commit the extracted entries, or save a filter
     loop    digested, and the next plan
 
@@ -44,17 +44,20 @@ logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the rel
 
 PIECE_BYTES: Final = 256 << 10
 CHECK_S: Final = 0.01
-"""Time until the next check for work, after one that found none."""
+"""Polling interval of the indexer while it has no work."""
 LOOKS_MAX: Final = 64
 """Maximum number of secondary indexes checked for work in one poll."""
 AGAIN_S: Final = 5.0
-"""Pause after a full disk, or after damage in the log."""
+"""Retry interval after the indexer finds the disk full, or a segment damaged."""
 REST_BUILDING: Final = 3.0
-"""Pause after a step while the node writes, as a multiple of the step's time, until caught up."""
+"""Pause after each step of an index that is catching up, as a multiple of the step's time.
+
+It applies only while the node is writing.
+"""
 REST_LIVE: Final = 1.0
-"""Pause after a step once caught up: shorter, so that the index does not fall behind."""
+"""Like `REST_BUILDING`, for an index that has caught up; shorter, so that it keeps up."""
 PENDING_BYTES_MAX: Final = 64 << 20
-"""Memory of all trees' uncommitted entries, beyond which the largest share is committed."""
+"""Memory limit for uncommitted index entries; above it, the largest buffer is committed."""
 RETRY_S: Final = 1.0
 """Delay before the first retry after building a secondary index fails."""
 RETRY_S_MAX: Final = 600.0
@@ -102,7 +105,7 @@ class Indexer:
         self._logged: set[IndexRef] = set()
         self._now = 0.0
         self._failures: dict[IndexRef, _Failure] = {}
-        """The last error of each content that has not caught up since."""
+        """The retry backoff of each index that has failed and not caught up since."""
         self._pending_bytes: dict[IndexRef, int] = {}
         self._rebuild_check_at: dict[IndexRef, float] = {}
 
@@ -154,7 +157,11 @@ class Indexer:
     # ---- the work
 
     def poll(self, now: float, *, is_synced: bool) -> None:
-        """Start the next step once `is_synced`; until then, an index definition may be missing."""
+        """Start the next indexing step, if one is due.
+
+        Nothing runs until the node has caught up with the log (`is_synced`), because an index
+        definition may be missing until then.
+        """
         if self._is_busy or now < self._check_at or not is_synced:
             return
         self._now = now
@@ -225,7 +232,7 @@ class Indexer:
         self._order = deque(each for each in self._order if each.ref in self._contents)
 
     def _discard(self, content: Content) -> None:
-        """Delete the content's files; if it is still defined, it is rebuilt."""
+        """Delete an index's files; if the index is still defined, it is rebuilt."""
 
         def removed(done: Future[None]) -> None:
             if isinstance(error := done.exception(), Exception):
@@ -236,7 +243,10 @@ class Indexer:
         self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), removed)
 
     def _next(self) -> Content:
-        """Return the next content in rotation; if over the memory limit, one that must flush."""
+        """Return the next index to work on, round-robin.
+
+        Above `PENDING_BYTES_MAX`, flush and return the index that buffers the most instead.
+        """
         pending = self._pending_bytes
         if sum(pending.values()) > PENDING_BYTES_MAX:
             able = [ref for ref in pending if not self._is_paused(ref)]
@@ -375,7 +385,10 @@ class Indexer:
         return failure is not None and self._now < failure.retry_at
 
     def _fail(self, content: Content, error: Exception, *, is_usable: bool) -> None:
-        """Pause one secondary index, twice as long as last time; rebuild it unless `is_usable`."""
+        """Report an index's error, and pause it with exponential backoff.
+
+        Unless `is_usable`, its files are discarded and rebuilt.
+        """
         last = self._failures.get(content.ref)
         pause_s = RETRY_S if last is None else min(2 * last.pause_s, RETRY_S_MAX)
         self._failures[content.ref] = _Failure(pause_s, self._now + pause_s)

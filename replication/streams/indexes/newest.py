@@ -22,13 +22,13 @@ from cute_logger.storage.indexes.values import Source
 STEP_BYTES: Final = 64 << 10
 """Maximum uncompressed bytes that one search adds; they are decoded on the event loop."""
 ENTRIES_MAX: Final = 100_000
-"""Entries beyond which searches add none: the indexer has stopped, or cannot keep up."""
+"""Buffered entries above which searches add no more: the indexer is stopped or too slow."""
 _MERGED_MAX: Final = 4_000
-"""Maximum size of a run that is still merged with the next one."""
+"""Size limit, in entries, for merging adjacent sorted runs."""
 
 
 class Digested(NamedTuple):
-    """The entries of some consecutive records."""
+    """The index entries extracted from a range of consecutive records."""
 
     end: int
     """Offset after the last record."""
@@ -37,19 +37,22 @@ class Digested(NamedTuple):
 
 
 class Newest:
-    """Sorted runs of entries for the offsets from the tree's `through` to `end`."""
+    """A btree index's uncommitted entries, as sorted runs, for the offsets up to `end`."""
 
     def __init__(self, source: Source, through: int) -> None:
         self.runs: tuple[Run, ...] = ()
-        """Never changed in place: a search may be reading them on another thread."""
+        """The sorted runs. Never modified in place: a search may read them on another thread."""
         self.end = through
         self._source = source
         self._added: list[bytes] = []
-        """The entries that searches have added, kept until the indexer is past them."""
+        """Entries that searches extracted, kept until the indexer passes their offsets."""
         self._witness: Witness | None = None
 
     def add(self, start: int, end: int, entries: list[bytes]) -> None:
-        """Add the sorted entries of the records in `[start, end)`; earlier records are gone."""
+        """Add the sorted index entries of the records in `[start, end)`.
+
+        If `start` is above `self.end`, the records in between no longer exist.
+        """
         if end <= self.end:
             return
         runs = list(self.runs)
@@ -61,7 +64,7 @@ class Newest:
         self.runs, self.end = (*runs, Run(end, entries)), end
 
     def add_batches(self, batches: Sequence[Batch], bytes_max: int) -> None:
-        """Take the records from `end` on, up to `bytes_max` decompressed bytes."""
+        """Index the records from offset `self.end` on, up to `bytes_max` decompressed bytes."""
         if sum(len(run.entries) for run in self.runs) > ENTRIES_MAX:
             return
         records: list[StoredRecord] = []
@@ -92,13 +95,13 @@ class Newest:
         self.add(self.end, end, entries)
 
     def take_added(self, start: int) -> Digested | None:
-        """Return what searches have added from `start`, the indexer's offset, if anything."""
+        """Return the entries that searches extracted from offset `start` on; None if none did."""
         first = start.to_bytes(OFFSET_SIZE)
         self._added = [each for each in self._added if each[-OFFSET_SIZE:] >= first]
         return Digested(self.end, [*self._added], self._witness) if self.end > start else None
 
     def committed(self, through: int) -> None:
-        """Drop the runs that the tree has now."""
+        """Drop the runs that end at or below offset `through`: they are in the tree now."""
         self.runs = tuple(run for run in self.runs if run.end > through)
         self.end = max(self.end, through)
 

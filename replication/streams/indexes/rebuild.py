@@ -19,7 +19,7 @@ from .steps import Do, Plan, Read
 from .tree_content import TreeContent, is_compacting, origin_of
 
 REMOVED_RECORDS_MIN: Final = 1_000
-"""Removed records below which a tree is rebuilt only because of its age."""
+"""Minimum number of removed records that triggers a rebuild before `AGE_MS` has passed."""
 AGE_MS: Final = 24 * 3600 * 1000
 """Age, in log time, from which a tree is rebuilt if any of its records was removed."""
 
@@ -40,7 +40,7 @@ def is_rebuild_due(content: TreeContent, machine: StateMachine) -> bool:
 
 
 class Rebuild:
-    """The tree that will replace another one, once it covers the same offsets."""
+    """Builds a new tree for a btree index, and swaps it in once it has caught up with the old."""
 
     def __init__(
         self,
@@ -49,7 +49,10 @@ class Rebuild:
         old: TreeContent,
         on_end: Callable[[Rebuild], None],
     ) -> None:
-        """`on_end` is called once it has replaced `old`'s tree, or that tree is gone."""
+        """Prepare the rebuild of `old`.
+
+        `on_end` is called once the new tree has replaced the old one, or the old one is gone.
+        """
         self.stream = old.stream
         self.name = old.name
         self.ref = replacement_of(old.ref)
@@ -59,7 +62,7 @@ class Rebuild:
 
     @property
     def has_files(self) -> bool:
-        """True from the first step until `forget`."""
+        """True while the new tree has files: from the first step until `forget`."""
         return self._new.is_open
 
     @property

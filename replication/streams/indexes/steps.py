@@ -20,9 +20,9 @@ from .files import IndexRef
 STEP_BYTES: Final = 1 << 20
 """Decompressed bytes after which a step starts no further batch."""
 STEP_VALUES: Final = 32_000
-"""Values after which a step ends, even inside a batch."""
+"""Number of extracted values at which an indexing step ends, even inside a batch."""
 _SLICE_BYTES: Final = 16 << 10
-"""Bytes of records whose arrays are expanded at a time."""
+"""Size of the slices of records from which an array index extracts values at a time."""
 _YIELD_RECORDS: Final = 100
 
 
@@ -33,7 +33,7 @@ class Read:
     offset: int
     end: int
     undecodable: dict[int, str] = field(default_factory=dict, compare=False)
-    """Why batches gave no records, or only placeholders, by base offset; the step fills it."""
+    """The reason that each undecodable batch failed, by base offset; filled in by the step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,10 @@ Plan: TypeAlias = Read | Do | None
 
 
 class Content(Protocol):
-    """One set of index files. A `digest` or job that raises leaves it usable, and is retried."""
+    """One secondary index or set of key filters, as the indexer drives it.
+
+    If `digest` or a job raises, the index stays usable and the step is retried.
+    """
 
     stream: Stream
     ref: IndexRef
@@ -71,7 +74,7 @@ class Content(Protocol):
         """Make the next steps write the entries that are buffered in memory."""
 
     def forget(self) -> None:
-        """Restart from the stream's start: the files are removed, or about to be."""
+        """Reset the index to the start of the stream, because its files are being removed."""
 
 
 def feed_records(
@@ -80,9 +83,9 @@ def feed_records(
     source: Source,
     take: Callable[[Sequence[StoredRecord]], int],
 ) -> tuple[int, Witness | None]:
-    """Pass one step's records to `take`, which returns the number of their values.
+    """Pass one step's records to `take`, which returns how many values it extracted.
 
-    Returns the offset after the last record passed, and the witness of its batch.
+    Return the offset after the last record passed, and the term and Raft index of its batch.
     """
     size = values = 0
     reached = yielded_at = read.offset

@@ -29,28 +29,28 @@ from .steps import Do, Plan, Read, feed_records
 logger = logging.getLogger("cute_logger.replication.indexes.tree_content")  # the released name
 
 PART_ENTRIES: Final = 16_000
-"""Entries written in one transaction, which may hold a page for each."""
+"""Index entries written per LMDB transaction; each entry may dirty a page."""
 BUILDING_ENTRIES_MAX: Final = 300_000
-"""Entries (20 MB) to sort before writing, until caught up.
+"""Index entries (20 MB) that are buffered and sorted before a write, while catching up.
 
 Keys arrive in random order, and writing a page for ten of them costs the same as for one.
 """
 COMMIT_S: Final = 1.0
 """Period at which a tree that has caught up is committed; each commit is an fsync."""
 GATHER_S: Final = 0.1
-"""Time for which a caught-up tree lets fewer than FEW_RECORDS accumulate.
+"""Time that a caught-up index waits for more records if fewer than `FEW_RECORDS` are new.
 
 A step costs as much as decoding fifty records, and a search adds the newest ones itself.
 """
 FEW_RECORDS: Final = 100
 FAR_RECORDS: Final = 200_000
-"""Lag in records beyond which a tree is not synced until it has caught up."""
+"""Lag in records above which a tree is written without fsync until it has caught up."""
 NEAR_RECORDS: Final = 20_000
 CHECK_VISITS: Final = 2_000
 CHECK_STEP_S: Final = 0.1
 """Time between two steps of the integrity check: ten million entries take eight minutes."""
 CHECK_PAUSE_S: Final = 86_400.0
-"""Time between two checks; the first begins once the tree has caught up."""
+"""Time between integrity checks of a tree; the first begins once it has caught up."""
 _SORT_ENTRIES_MAX: Final = 64_000
 _ENTRY_OVERHEAD_BYTES: Final = 48
 
@@ -128,7 +128,7 @@ class TreeContent:
         return self.plan_up_to(self.stream.next_offset, now)
 
     def plan_up_to(self, end: int, now: float) -> Plan:
-        """Return the next step towards covering the offsets below `end`."""
+        """Return the next step needed to index the records below offset `end`."""
         start = self.stream.log_start_offset
         if self._opened is None:
             origin = origin_of(self._machine, self.stream)
@@ -197,12 +197,12 @@ class TreeContent:
         return Do(partial(self._files.remove, self.ref))
 
     def forget(self) -> None:
-        """Restart from the stream's start: the files are removed, or about to be."""
+        """Reset the index to the start of the stream, because its files are being removed."""
         self._opened = self.tree = self.newest = None
         self._restart_at(0, None)
 
     def was_replaced(self) -> None:
-        """Continue from the end of the file that the tree has taken over.
+        """Resume indexing from the end of the rebuilt tree that has replaced the old one.
 
         Uncommitted entries are dropped: they may be of records that were removed since.
         """
@@ -244,7 +244,7 @@ class TreeContent:
         return self._gather(Digested(reached, entries, witness))
 
     def _gather(self, digested: Digested) -> Digested:
-        """Keep entries for the next commit, on the index thread."""
+        """Sort extracted entries and buffer them for the next commit, on the index thread."""
         entries = _sorted(digested.entries)
         self._sum = self._sum.plus(TreeSum.of(entries))
         self._runs.append(entries)
@@ -274,7 +274,10 @@ class TreeContent:
             self.tree = self._opened
 
     def _commit(self, end: int) -> Do:
-        """Write the next part; the last one moves `through`."""
+        """Return a step that writes the next part of the buffered entries to the tree.
+
+        Only the last part advances `through`.
+        """
         tree, count = self.tree, self._count
         assert tree is not None
         reached, witness = self.reached, self._witness
@@ -311,7 +314,10 @@ class TreeContent:
     # ---- integrity check
 
     def _plan_check(self, now: float) -> Plan:
-        """Check all entries periodically, as searches miss lost ones. BadIndex rebuilds."""
+        """Return the next step of the tree's periodic integrity check, if one is due.
+
+        Searches cannot notice lost entries. If the check raises BadIndex, the index is rebuilt.
+        """
         tree = self.tree
         assert tree is not None
         if now < self._check_at:
@@ -360,7 +366,10 @@ def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
 
 @lru_cache(1024)
 def find_source(on: str) -> Source:
-    """Return the source that `on` names; one that finds nothing if this version lacks it."""
+    """Return the value extractor for the index specification `on`.
+
+    If this version cannot parse `on`, the extractor finds no values.
+    """
     try:
         return source_of(on)
     except ValueError:
@@ -368,14 +377,20 @@ def find_source(on: str) -> Source:
 
 
 def origin_of(machine: StateMachine, stream: Stream) -> Origin:
-    """Return the origin of a tree that begins to read the stream now."""
+    """Return the stream's removed record count, log start offset and log time for a new tree.
+
+    `is_rebuild_due` later compares against these.
+    """
     # The files may still have records that the list of segments counts as removed.
     removed = 0 if is_compacting(machine, stream) else stream.next_offset - stream.segments.count
     return Origin(removed, stream.log_start_offset, machine.log_time)
 
 
 def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = None) -> bool:
-    """Return whether a compaction of the stream, or of `offset`, has not reached the files yet."""
+    """Return whether a committed compaction of the stream is not applied to its files yet.
+
+    With `offset`, only a compaction that covers that offset counts.
+    """
     return any(
         stream_id == stream.id
         and not run.staging_id

@@ -51,10 +51,10 @@ class Selection:
     wal: bool = False
     checkpoint: bool = False
     streams: tuple[str, ...] = ()
-    """Streams by name, or by folder number: one that no checkpoint knows has no name."""
+    """Streams by name or by folder number; a stream not in the checkpoint has only a number."""
     start: int = 0
     end: int | None = None
-    """Raft indexes or offsets [start, end); ignored for checkpoints."""
+    """End of the selected range `[start, end)` of Raft indexes or offsets; not for checkpoints."""
 
     @property
     def is_everything(self) -> bool:
@@ -143,7 +143,7 @@ class Dump:
                 yield self._frame(seen)
 
     def _is_wanted(self, frame: WalFrame) -> bool:
-        """Return whether a frame is selected; a range selects entries only."""
+        """Return whether a WAL frame is selected; with a range, only entry frames can be."""
         selection = self._selection
         if not selection.is_range:
             return True
@@ -162,7 +162,7 @@ class Dump:
     # ---- the streams' segments
 
     def _stream_rows(self) -> dict[int, StreamRow]:
-        """Return the streams of the current checkpoint, by number."""
+        """Return the streams of the current checkpoint, by stream id."""
         files, path = self._folder.files, checkpoint.path_in(self._folder.path)
         try:
             sections = checkpoint.read(files, path) if files.exists(path) else []
@@ -276,6 +276,6 @@ def _value(value: Any) -> Any:
 
 
 def _words(name: str) -> str:
-    """`CreateStream` → `create_stream`."""
+    """Convert a class name to snake case: `CreateStream` → `create_stream`."""
     parts = "".join(f" {letter.lower()}" if letter.isupper() else letter for letter in name)
     return "_".join(parts.split())

@@ -27,7 +27,7 @@ from .survey import log_after_checkpoint, replay
 
 
 class Export:
-    """A folder's streams up to the end of the log, whether or not a majority had their records."""
+    """Reads a stopped node's streams up to the end of its Raft log, committed or not."""
 
     def __init__(self, folder: StoppedFolder) -> None:
         """Replay the log after the checkpoint in memory. Blocks; raises StorageError."""
@@ -72,7 +72,7 @@ class Export:
             raise Damaged(self._folder.wal_folder, 0, self._damages[0])
 
     def _batches(self, stream_id: int, start: int) -> Iterator[Batch]:
-        """Yield a stream's batches; those in files from the segment with the offset `start` on."""
+        """Yield a stream's batches, beginning with the segment that holds offset `start`."""
         log = self._logs.get(stream_id, LogState())
         first = max((base for base, _ in log.segments if base <= start), default=0)
         yield from _of_files(self._folder, stream_id, log, first)
@@ -86,7 +86,9 @@ class Export:
 
 
 def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
-    """Return the offset up to which the new cluster has the old one's batch; 0 if not at all.
+    """Return the offset up to which the old cluster's `batch` is also in the new cluster.
+
+    Return 0 if the clusters share none of its records.
 
     Compaction merges batches from before and after the site failover. Their global positions give
     the Raft indexes, and the stream's epochs give the terms. Raises CorruptBatch.

@@ -48,16 +48,19 @@ class Survey:
     """Raft addresses by node id."""
     voters: list[str]
     unwritten_bytes: int
-    """Size of the batches that the log has after the checkpoint."""
+    """Size of the batches that are only in the WAL, after the checkpoint."""
 
     @property
     def reach(self) -> tuple[int, int]:
-        """Sort key: of two nodes, the greater has all acknowledged entries if either does."""
+        """The last term and Raft index: a sort key by which the greater log is more up to date."""
         return self.last_term, self.last_index
 
 
 def survey(folder: StoppedFolder) -> Survey:
-    """Survey a folder. Blocks, and holds the log's tail in memory. Raises StorageError, OSError."""
+    """Summarize the data in a stopped node's folder. Raises StorageError, OSError.
+
+    Blocks, and holds the WAL entries after the checkpoint in memory.
+    """
     machine = StateMachine(BatchCache(0), 0)
     damages = [str(finding.reason) for finding in folder.findings if finding.is_damage]
     path = checkpoint.path_in(folder.path)

@@ -37,7 +37,7 @@ from ..snapshots.staging import FETCHED, FETCHING, PIECE_SUFFIX, parse_piece_nam
 
 @dataclass(slots=True)
 class Tally:
-    """Counts of everything read."""
+    """Counts of the bytes, WAL frames, streams, batches and records that were verified."""
 
     bytes: int = 0
     frames: int = 0
@@ -64,7 +64,10 @@ class Verification:
     def __init__(
         self, folder: StoppedFolder, advance: Callable[[int], None] = lambda size: None
     ) -> None:
-        """`advance` is called with the bytes read, out of `bytes_total`. Raises OSError."""
+        """Read the checkpoint, and compute `bytes_total`. Raises OSError.
+
+        `advance` is a progress callback that gets the size of each read.
+        """
         self.tally = Tally()
         self._folder = folder
         self._advance = advance
@@ -229,7 +232,7 @@ class Verification:
     # ---- bytes that are not known durable
 
     def _check_staging(self) -> Iterator[Finding]:
-        """Report on an interrupted fetch, whose pieces are verified before they count."""
+        """Report on the files of an interrupted snapshot fetch, as remarks rather than damage."""
         folder = self._folder
         fetching = checkpoint.path_in(folder.path) + FETCHING
         if not folder.files.exists(fetching) or self._checkpointed.is_fetched:
@@ -258,7 +261,7 @@ class Verification:
         return Finding(path, good, reason, is_damage=False)
 
     def _report_surplus(self) -> Iterator[Finding]:
-        """Report the bytes and files beyond the checkpoint, all streams in one remark."""
+        """Report the segment bytes that the checkpoint does not cover, as a single remark."""
         folder = self._folder
         if not self._checkpointed.is_readable:
             reason = "not verified: the checkpoint, which lists the expected files, is unreadable"

@@ -41,11 +41,11 @@ AGAIN_S = 1.0
 """Pause after no node had a usable copy; it doubles up to `AGAIN_S_MAX`."""
 AGAIN_S_MAX = 10.0
 AWAY = "away"
-"""State of a copy whose node cannot be reached, or did not respond."""
+"""State of a peer's copy if the peer cannot be reached, or did not respond."""
 DAMAGED = "damaged"
-"""State of a copy that is damaged or missing on its node too."""
+"""State of a peer's copy that is also damaged or missing."""
 UNFIT = "unfit"
-"""State of a copy that does not fit between this node's batches."""
+"""State of a peer's copy that was rejected, as it does not match the neighbouring batches."""
 
 Then = Callable[[bool], None]
 
@@ -83,7 +83,7 @@ class PendingRepair:
 
 
 class Repaired(NamedTuple):
-    """The outcome of writing one copy."""
+    """The outcome of overwriting damaged batches with a peer's copy."""
 
     written_bytes: int = 0
     end_offset: int | None = None
@@ -197,7 +197,7 @@ class Repairs:
         self._fetcher.begin(self._repair(pending, peers))
 
     def _repair(self, pending: PendingRepair, peers: list[str]) -> Steps:
-        """Ask one node after the other, until one has a copy that fits."""
+        """Request the damaged batches from each peer in turn, until one sends a valid copy."""
         generation = yield partial(self._stream_files.generation_at, *pending.key)
         if generation != pending.generation:
             self._end(pending, "the damaged segment is gone")

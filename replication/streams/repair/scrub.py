@@ -29,9 +29,9 @@ PIECE_BYTES = 64 << 10
 STEP_BYTES_MIN = 16 << 10
 """Minimum number of bytes that a job is charged against the rate limit."""
 FIRST_S = 10.0
-"""Time from the start to the first round."""
+"""Time from the node's start to the first scrub round."""
 LATE_S_MAX = 1.0
-"""Maximum delay that the rate limiter catches up on."""
+"""Maximum time by which the scrub may fall behind its rate limit and still make up for it."""
 REPAIR_S = 10.0
 
 
@@ -104,7 +104,7 @@ class Scrub:
         self._next(size or 0)
 
     def _next(self, size: int) -> None:
-        """Schedule the next step from the bytes just read, or the next round after the last."""
+        """Schedule the next step after `size` bytes were read, or the next round if finished."""
         assert self._next_at is not None
         if self._streams or self._is_at_checkpoint:
             self._next_at += max(size, STEP_BYTES_MIN) / self._limits.scrub_bytes_per_s
@@ -181,7 +181,7 @@ class CheckpointScrub:
         return None
 
     def stepped(self, found: checkpoint.SectionCursor | Damaged | None) -> int | None:
-        """Take the result of `step`, and return the bytes it checked; None at the end."""
+        """Process the result of `step`; return the bytes verified, or None when finished."""
         if self._measures.checkpoints != self._saved:
             # A new checkpoint has replaced the one being read.
             return None

@@ -31,13 +31,14 @@ TAIL_RECORDS_MAX: Final = 20_000
 TAIL_WAIT_S: Final = 2.0
 TAIL_CHECK_S: Final = 0.02
 FIRST_HITS_MAX: Final = 100_000
-"""Records whose first hit is remembered between pages, for all searches together."""
+"""Maximum number of records in `FirstHits`, for all searches together."""
 
 
 class FirstHits:
-    """The first hit of each record in searches of arrays, remembered across pages.
+    """The value at which a range search of an array index first found each record.
 
-    Each further element in the range is also a hit, and would make the search parse it again.
+    Every further array element in the range is also a hit. Remembering the first across pages saves
+    parsing the record again.
     """
 
     def __init__(self) -> None:
@@ -50,13 +51,13 @@ class FirstHits:
         self._hashes.update({(search, offset): hash(value) for offset, value in firsts.items()})
 
     def rules_out(self, search: Hashable, hit: Hit) -> bool:
-        """Return True if `search` is known to return the hit's record at another value."""
+        """Return True if `search` returns this record at a different value than the hit's."""
         known = self._hashes.get((search, hit.offset))
         return known is not None and known != hash(hit.value)
 
 
 class _InRange:
-    """The records that have a value in the range."""
+    """The predicate of a range or prefix search: a record matches if any of its values does."""
 
     def __init__(self, terms: Terms) -> None:
         self.firsts: dict[int, bytes] = {}
@@ -96,7 +97,7 @@ class ValueSearch(Scan):
         first_hits: FirstHits,
         identity: Hashable,
     ) -> None:
-        """`identity` is equal for all pages of a search, and for no other search."""
+        """Prepare one page; `identity` is shared by all pages of a search, and by no other."""
         wanted = _InRange(terms)
         super().__init__(stream, wanted, reader, cache, page)
         self._firsts = wanted.firsts
@@ -108,7 +109,7 @@ class ValueSearch(Scan):
         self._end = stream.next_offset
 
     async def after(self, after: Hit | None) -> Hit | None:
-        """Fill the page from past the hit `after`; return the next `after`, None at the end."""
+        """Fill the page with the hits after `after`; return where to resume, None at the end."""
         await self._catch_up()
         after = await self._fill(after)
         if after is not None and self._terms.source.is_array:
@@ -161,14 +162,14 @@ class ValueSearch(Scan):
         return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
 
     def _is_duplicate(self, hits: list[Hit], number: int) -> bool:
-        """Return True if the search is known to return the hit's record at another value."""
+        """Return True if the record of `hits[number]` is returned at a different value."""
         hit = hits[number]
         if (first := self._firsts.get(hit.offset)) is not None:
             return first != hit.value
         return self._first_hits.rules_out(self._identity, hit)
 
     async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
-        """Look the range up in the tree; without one that can be used, nothing is covered."""
+        """Look up `[low, high)` in the tree; if it is unusable, the result covers nothing."""
         opened = self._tree.tree if self._tree is not None else None
         if opened is None:
             return Found(0, [], None)

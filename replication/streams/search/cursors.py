@@ -44,7 +44,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     digest: bytes
     applied_index: Number
     offset: Number
-    """The next offset in a search by offset; the last one looked at in a search by value."""
+    """The next offset in a search by offset; the last one examined in a search by value."""
     value: _Value | None
     """Encoded value of the last record looked at; None in a search by offset."""
     moment: Moment | None = None

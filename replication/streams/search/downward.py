@@ -9,10 +9,10 @@ from typing import Final, TypeAlias
 from cute_logger.storage.batches.batch import Batch
 
 Read: TypeAlias = Callable[[int, int], Awaitable[Sequence[Batch]]]
-"""Returns about the given bytes of whole batches, at least one, from an offset's batch on."""
+"""Callback `(offset, bytes_max)` that reads at least one whole batch from that offset on."""
 
 _SHARE: Final = 0.75
-"""Share of the allowed bytes that a read aims at, so that few reads end too early."""
+"""Fraction of the byte limit that a read aims for, so that it rarely stops before its end."""
 
 
 class Descent:
@@ -26,7 +26,7 @@ class Descent:
     def __init__(self, read: Read, at: int, record_bytes: float) -> None:
         """Begin below offset `at`; `record_bytes` estimates the size of a record."""
         self.at = at
-        """Offset from which on the records have been read or skipped."""
+        """The cursor: all records from this offset on have been read or skipped."""
         self._read = read
         self._record_bytes = record_bytes
         self._large_at = 0

@@ -1,4 +1,4 @@
-"""The records at the offsets that an index has found."""
+"""Loading and caching of the records at the offsets that an index has found."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ FETCH_BYTES: Final = 32 << 20
 STEP_BYTES: Final = 4 << 20
 """Decompressed bytes scanned in one step, on the event loop or the streams thread."""
 ON_LOOP_BATCH_BYTES: Final = 1 << 20
-"""Size of the largest batch from which records are picked on the event loop."""
+"""Size of the largest batch from which records are extracted on the event loop."""
 ON_LOOP_ROWS: Final = 4_000
 """Maximum records in a batch that is read on the event loop: skipping this many takes 0.1 ms."""
 CACHE_BYTES: Final = 16 << 20
-"""Memory of the records that are kept for later searches."""
+"""Memory budget of the `RecordCache`."""
 _RECORD_BYTES: Final = 600
 """Memory overhead of a decoded record with a few headers."""
 CHUNK: Final = 128
-"""Hits whose records are looked up together, so that a batch with many is decoded once."""
+"""Number of hits loaded together, so that a batch with several is decoded only once."""
 
 Sized: TypeAlias = tuple[StoredRecord, int]
 """A record and its `size_of`."""
@@ -50,7 +50,10 @@ class RecordCache:
         self._swaps = 0
 
     def get(self, stream_id: int, offsets: Sequence[int], swaps: int) -> dict[int, Sized]:
-        """Return the cached records among `offsets`; `swaps` is the `Reader`'s."""
+        """Return the cached records among `offsets`, by offset.
+
+        `swaps` is `Reader.swaps`; if it has changed, compaction has run and the cache is cleared.
+        """
         if swaps != self._swaps:  # compaction has removed some
             self._young, self._old, self._young_bytes, self._swaps = {}, {}, 0, swaps
         young, old = self._young, self._old
@@ -64,7 +67,7 @@ class RecordCache:
         return found
 
     def keep(self, stream_id: int, records: Mapping[int, Sized | None], swaps: int) -> None:
-        """Keep records that were read since `get` was called with `swaps`."""
+        """Cache `records`, unless a compaction has cleared the cache since they were read."""
         for offset, each in records.items() if swaps == self._swaps else ():
             if each is None or each[1] > CACHE_BYTES >> 10 or (stream_id, offset) in self._young:
                 continue
@@ -75,11 +78,11 @@ class RecordCache:
 
 
 class Fetched:
-    """The records of hits, about MATCH_BYTES at a time, each batch read once for all its hits."""
+    """Loads the records of index hits, about `MATCH_BYTES` at a time, reading each batch once."""
 
     def __init__(self, stream: Stream, reader: Reader, cache: RecordCache) -> None:
         self.records: dict[int, Sized | None] = {}
-        """The records last loaded, by offset; None for one that is gone."""
+        """The most recently loaded records, by offset; None for a record that no longer exists."""
         self._stream = stream
         self._reader = reader
         self._cache = cache
@@ -96,11 +99,11 @@ class Fetched:
         return self._bytes_left <= 0
 
     def charge(self, cost: int) -> None:
-        """Count other work on the loaded records against the page."""
+        """Subtract the `cost` of checking loaded records from the page's read budget."""
         self._bytes_left -= cost
 
     async def load(self, offsets: Sequence[int]) -> None:
-        """Load the first offset's record and, as far as is cheap, those of the others."""
+        """Load the record at `offsets[0]`, and as many of the following as is cheap."""
         stream, reader, swaps = self._stream, self._reader, self._reader.swaps
         ahead = offsets[:CHUNK]
         self.records = {offset: None for offset in ahead if offset < stream.log_start_offset}
@@ -125,11 +128,11 @@ class Fetched:
         self._cache.keep(stream.id, self.records, swaps)
 
     def load_from_file(self, offset: int) -> None:
-        """Load one record, on the streams thread; a failure is left to `load`."""
+        """Try to load one record, on the streams thread; on failure, `load` tries again later."""
         self._pick([offset], self._from_file)
 
     def _pick(self, ahead: Sequence[int], read: Callable[[int], Batch | None]) -> None:
-        """Load records in this order, until enough are held or `read` lacks a batch."""
+        """Load the records at `ahead` in order, until a budget is used up or `read` misses."""
         offsets, step_end = sorted(ahead), self._bytes_left - STEP_BYTES
         for number, offset in enumerate(ahead):
             if number and (self._room <= 0 or self._bytes_left <= step_end):
@@ -140,7 +143,10 @@ class Fetched:
                 self._take(batch, offsets, offset)
 
     def _take(self, batch: Batch, offsets: list[int], offset: int) -> None:
-        """Load the batch's records among the sorted `offsets`; it was read for `offset`."""
+        """Load the records of `batch` that are among the sorted `offsets`.
+
+        `offset`, for which the batch was read, is marked as gone if the batch lacks it.
+        """
         start = bisect_left(offsets, batch.base_offset)
         wanted = offsets[start : bisect_left(offsets, batch.next_offset, start)]
         for each in (offset, *wanted):

@@ -19,9 +19,9 @@ from ..indexes.tree_content import TreeContent
 T = TypeVar("T")
 
 MATCH_BYTES: Final = 2 << 20
-"""Bytes of records held at a time: a compressed batch may unpack to a lot."""
+"""Bytes of decoded records that a search holds at a time; a compressed batch may be large."""
 ON_LOOP_BYTES: Final = 64 << 10
-"""Bytes decoded on the event loop; more go to a worker thread."""
+"""Maximum bytes decoded on the event loop; larger reads are decoded on a worker thread."""
 VALUE_COST: Final = 16
 """Cost of one extracted value. Work is measured in decompressed bytes, but an array element of two
 bytes takes far longer than its size suggests.
@@ -48,7 +48,7 @@ class Wanted(Protocol):
 
 
 class Reader(Protocol):
-    """The reads that a search awaits."""
+    """The interface through which a search reads batches and runs jobs on worker threads."""
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches from `offset`; none if the stream is gone. Raises OffsetTrimmed."""
@@ -78,7 +78,7 @@ class Reader(Protocol):
 
 @dataclass(slots=True)
 class FilterCounts:
-    """Counts of segments checked against filters and ruled out, since the node started."""
+    """Numbers of segments checked against Bloom filters, and skipped, since the node started."""
 
     looked_at: int = 0
     skipped: int = 0
@@ -121,7 +121,7 @@ class Page:
 
 
 def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> None:
-    """Extend the indexes to the records below `end`, as far as that is cheap."""
+    """Add the cached records below offset `end` to the trees' in-memory entries, up to a limit."""
     for tree in trees:
         if (newest := tree.newest) is not None and newest.end < end:
             arrays = sum(each.source.is_array for each in trees)
@@ -134,14 +134,16 @@ class Scanned(NamedTuple):
 
     records: list[StoredRecord]
     reached: int
-    """Offset at which the scan continues: its next start, or its next end if it goes down."""
+    """Offset at which the scan continues: the next start, or the next end if descending."""
     cost: int
 
 
 def matches(
     batches: Iterable[Batch], offsets: range, wanted: Wanted, *, is_down: bool = False
 ) -> Scanned:
-    """Return the matches at `offsets`, until they exceed MATCH_BYTES or the work JOB_COST.
+    """Scan `batches` for the records within `offsets` that `wanted` accepts.
+
+    The scan stops early once the matches exceed `MATCH_BYTES`, or its cost exceeds `JOB_COST`.
 
     With `is_down`, `batches` must be newest first, and so is the result. Raises Unreadable.
     """

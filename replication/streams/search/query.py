@@ -1,4 +1,4 @@
-"""A query, parsed: which records it matches, and which index entries and filters lead to them."""
+"""A parsed query: its predicate on records, and the indexes and filters that can serve it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ..indexes.tree_content import TreeContent
 from .parts import Reader, index_newest
 
 _NEEDLES_MAX: Final = 8
-"""Values of a term that are looked for in a batch's bytes; with more, decoding it is cheaper."""
+"""Most values of a term for which batches are byte-searched; with more, decoding is cheaper."""
 
 
 class Term:
-    """The records that have one of some values in one source."""
+    """One query term: it matches records in which `source` has any of `values`."""
 
     def __init__(
         self,
@@ -51,10 +51,13 @@ class Term:
 
 
 class Query:
-    """Items joined by OR, each of terms joined by AND; an item without terms matches all."""
+    """A query: items joined by OR, each a list of terms joined by AND.
+
+    An item without terms matches every record.
+    """
 
     def __init__(self, items: Sequence[Sequence[Term]], times: range | None = None) -> None:
-        """`times` are the timestamps that a record may have, in ms; None: any."""
+        """Create the query; `times` limits the records' timestamps (ms), unless it is None."""
         # Users write the common term first (a type before a tag); the rare one rules out more.
         self._items = [item[::-1] for item in items]
         self._times = times
@@ -66,7 +69,7 @@ class Query:
         return {id(term.source): term.source for item in self._items for term in item}.values()
 
     def as_condition(self) -> Query:
-        """Make this query match every record that may match, also an undecodable one; return it."""
+        """Make the query also match undecodable records, as a condition must; return `self`."""
         for item in self._items:
             for term in item:
                 term.include_unknown()
@@ -104,7 +107,7 @@ class Query:
         return False
 
     def indexed(self, reader: Reader, end: int) -> tuple[Items, int]:
-        """Return the terms that trees can evaluate now, and the offset below which they can.
+        """Return the terms that btree indexes can evaluate, and the offset that they cover up to.
 
         These terms find a superset of the matches. The offset is 0 if an item has no such term. The
         indexes are first extended with the newest records below `end`.

@@ -1,4 +1,4 @@
-"""The pages of a search by query, which all show the stream as it was for the first one."""
+"""Pagination of a search by query; every page ends at the first page's high watermark."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class AskedQuery:
 
     items: AskedItems
     after: int | None = None
-    """Offset after which every match is required; None for whatever is retained."""
+    """Return matches after this offset, and fail if any were trimmed; None for all retained."""
     from_ms: int = 0
     """Earliest timestamp to return."""
     to_ms: int = END_MS
@@ -58,7 +58,9 @@ async def query_page(
     applied_index: int,
     find_timestamp: Callable[[int], Awaitable[int]],
 ) -> QueryPage:
-    """Fill `page` with the records that match; `find_timestamp` gives a time's first offset.
+    """Fill `page` with the records that match the query.
+
+    `find_timestamp` returns the first offset for a timestamp.
 
     Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
     gone.

@@ -48,7 +48,7 @@ the first of a million hits that were compacted away.
 """
 PIECE_BYTES: Final = 256 << 10
 ON_LOOP_PARSED_BYTES: Final = 256 << 10
-"""Bytes that a search parses on the event loop before it lets other callbacks run.
+"""Bytes that a search parses on the event loop before it moves to a worker thread.
 
 They count once for each source, and `_ARRAY_WEIGHT` times for an array.
 """
@@ -76,9 +76,10 @@ class Scan:
     async def _take(
         self, offsets: Sequence[int], is_duplicate: Callable[[int], bool] | None = None
     ) -> int:
-        """Add the matching records of hits, unless `is_duplicate(number of the hit)`.
+        """Add the matching records at the hit `offsets` to the page.
 
-        Returns the number of hits dealt with: fewer than all if the page has no more room.
+        A hit is skipped if `is_duplicate` returns True for its position in `offsets`. Return the
+        number of hits processed: fewer than all if the page is full or its read budget is used up.
         """
         page, fetched, verdicts = self.page, self._fetched, self._is_match
         for number, offset in enumerate(offsets):
@@ -100,7 +101,7 @@ class Scan:
         return len(offsets)
 
     async def _check(self, offsets: Sequence[int]) -> None:
-        """Check the first offset's record and, up to JOB_COST, the others that are loaded."""
+        """Evaluate the predicate on the loaded records at `offsets`, until `JOB_COST` is spent."""
         wanted, verdicts, loaded = self._wanted, self._is_match, self._fetched.records
         due = {each: loaded[each] for each in offsets if each in loaded and each not in verdicts}
         seen = wanted.values_seen
@@ -144,7 +145,7 @@ class Scan:
         return records, reached
 
     async def _parse(self, job: Callable[[], T], size: int) -> T:
-        """Run a job that parses `size` bytes: on the event loop while that stays short."""
+        """Run a job that parses `size` bytes: on the event loop, or on a thread if over budget."""
         weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._wanted.sources)
         self._parsed_on_loop += size * sum(weights)
         if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
@@ -153,6 +154,6 @@ class Scan:
         return await self._run(job, size)
 
     async def _run(self, job: Callable[[], T], size: int) -> T:
-        """Run a job on a thread. A large array takes seconds: too long for the streams thread."""
+        """Run a job on the streams thread, or on another thread if it may parse a large array."""
         is_long = size > DECODED_BYTES_MAX and any(each.is_array for each in self._wanted.sources)
         return await (self._reader.run_apart if is_long else self._reader.run)(job)

@@ -50,7 +50,7 @@ class Search(Scan):
         """Base offsets of segments that no filter could rule out."""
 
     async def up(self, start: int, end: int) -> int | None:
-        """Fill the page from `[start, end)`; return the next `start`, None if there is no more."""
+        """Fill the page from `[start, end)`, ascending; return the next `start`, None if done."""
         start = max(start, self.stream.log_start_offset)
         items, covered = self._query.indexed(self._reader, end)
         if offsets := range(start, min(covered, end)):
@@ -61,7 +61,7 @@ class Search(Scan):
         return await self._scan_up(start, end)
 
     async def down(self, start: int, end: int) -> int | None:
-        """Fill the page downward from `[start, end)`; return the next `end`, None at `start`."""
+        """Fill the page from `[start, end)`, descending; return the next `end`, None if done."""
         start = max(start, self.stream.log_start_offset)
         items, covered = self._query.indexed(self._reader, end)
         if end > covered:
@@ -80,7 +80,10 @@ class Search(Scan):
     async def _by_index(
         self, items: Items, offsets: range, *, is_reverse: bool
     ) -> tuple[range, bool]:
-        """Add the matches among `offsets`; return the offsets left, and True to scan them now."""
+        """Add the matches that the indexes find among `offsets` to the page.
+
+        Return the remaining offsets, and whether they must be scanned instead.
+        """
         page = self.page
         for least in ROUNDS:
             count = max(least, page.room + page.looks_ahead)
@@ -141,7 +144,7 @@ class Search(Scan):
         return None
 
     async def _scan_down(self, start: int, end: int) -> int | None:
-        """Scan from `end` down to `start`; return the next end, None at `start`."""
+        """Scan from `end` down to `start`; return the next `end`, or None if done."""
         count = self.stream.next_offset - self.stream.log_start_offset
         descent = Descent(self._read, end, self.stream.size_bytes / max(1, count))
         while descent.at > start:
@@ -176,7 +179,10 @@ class Search(Scan):
         return at
 
     async def skip_down(self, start: int, top: int) -> tuple[int, int]:
-        """Return end (at most `top`) and base offset of the next segment down that may match."""
+        """Skip, downward from `top`, the segments that Bloom filters rule out.
+
+        Return the end offset (at most `top`) and base offset of the next segment that may match.
+        """
         while top > start and (rows := self._filtered(top, is_down=True)) and rows[0][1] >= top:
             skipped = await self._count_skipped(rows)
             if not skipped:
@@ -189,7 +195,7 @@ class Search(Scan):
         return top, self.stream.segments.base_of(top - 1)
 
     def _filtered(self, at: int, *, is_down: bool) -> list[FilterName]:
-        """Return the filters of consecutive segments, from `at` up or down."""
+        """Return the Bloom filters of the next few consecutive segments from offset `at`."""
         content = self._filter_term.filters if self._filter_term is not None else None
         if content is None or content.built is None:
             return []
@@ -203,7 +209,7 @@ class Search(Scan):
         return rows
 
     async def _count_skipped(self, rows: list[FilterName]) -> int:
-        """Return how many of the segments, from the first on, certainly have no match."""
+        """Return how many leading segments in `rows` their Bloom filters rule out."""
         assert self._filter_term is not None
         content, points = self._filter_term.filters, self._filter_term.points
         assert content is not None

@@ -37,9 +37,9 @@ logger = logging.getLogger("cute_logger.replication.search.searches")  # the rel
 WARN_FROM_RECORDS: Final = 1_000
 """Number of records that a read by key may scan before a missing index causes a warning."""
 NEWEST_S: Final = 10.0
-"""Time that a look-up of a key without a secondary index may take."""
+"""Time limit for scanning a stream for a key's newest record."""
 _MAPPED_SEEKS: Final = 16
-"""Values of a condition, and seeks in its trees, beyond which a worker thread does the look-up."""
+"""Most values and index seeks of a condition that are looked up on the event loop."""
 _NEEDLE_BATCHES: Final = 8
 """Maximum number of newest batches that a condition byte-searches instead of decoding."""
 _KEYS: Final = source_of(KEY)
@@ -164,7 +164,7 @@ class Searches:
     async def skip_absent_down(
         self, stream: Stream, key: bytes, start: int, top: int
     ) -> tuple[int, int]:
-        """Return `Search.skip_down` for the key: the next segment down that may have it."""
+        """Skip the segments whose Bloom filters rule out `key`; see `Search.skip_down`."""
         if not stream.log_start_offset <= start < top <= stream.next_offset:
             return top, start
         return await self._for_key(stream, key).skip_down(start, top)
@@ -235,7 +235,7 @@ class Searches:
     def query(
         self, stream: Stream, items: AskedItems, times: range | None = None, *, start: int = 0
     ) -> Query:
-        """Parse a query for the records from offset `start` on, by the stream's present indexes.
+        """Build a `Query` for the records from offset `start` on, using the stream's indexes.
 
         Raises UnknownIndex, BadSearch.
         """
@@ -288,7 +288,10 @@ class Searches:
         return max(trees, key=lambda tree: -1 if tree.tree is None else tree.through, default=None)
 
     def _key_filters(self, stream: Stream) -> FilterContent | None:
-        """Return a bloom index on key, else the key filters; one segment alone needs none."""
+        """Return the Bloom filters for key look-ups; None if there are fewer than two segments.
+
+        A bloom index on the key is preferred to the stream's automatic key filters.
+        """
         if len(stream.segments) < 2:
             return None
         for index in stream.indexes.values():
@@ -317,7 +320,7 @@ def _one_record() -> Page:
 
 
 def check_kept(stream: Stream, offset: int) -> None:
-    """Raise OffsetTrimmed if records from `offset` on are gone, so that none can be ruled out."""
+    """Raise OffsetTrimmed if `offset` is below the stream's log start offset."""
     if offset < stream.log_start_offset:
         raise OffsetTrimmed(
             f"cannot check stream {stream.name} from offset {offset}: a trim or retention removed"

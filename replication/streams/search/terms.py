@@ -35,7 +35,7 @@ _TYPES: Final = {
     TEXT: "text",
 }
 _LAST: Final = b"\xff" * 9
-"""A suffix that sorts after every offset."""
+"""A key suffix that sorts after every encoded offset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Asked:
 
 
 class Terms:
-    """A client's search, parsed into values of a source."""
+    """A client's search, with its terms parsed into the values of the index's source."""
 
     def __init__(self, asked: Asked, source: Source) -> None:
         """Parse `asked`. Raises BadSearch."""
@@ -75,7 +75,7 @@ class Terms:
         )
         bounds = [each for each in (self._ge, self._lt) if each is not None]
         self._ranks = _ranks_like(bounds[0]) if len(bounds) == 1 else range(NULL, TEXT + 1)
-        """The ranks that a range covers: with one bound, those of that bound's type."""
+        """The value types (ranks) that the range covers: with one bound, only that bound's type."""
 
     def types(self) -> dict[str, str]:
         """Return the type that each of `eq`, `ge` and `lt` was parsed as."""
@@ -109,7 +109,7 @@ class Terms:
 
 
 def parsed(term: bytes, type_: TermType, source: Source) -> Value:
-    """Return the value that a term means, in every search and condition. Raises BadSearch."""
+    """Parse a search or condition term into an index value. Raises BadSearch."""
     if type_ == "auto":
         return source.parse(term)
     if type_ == "text":
@@ -143,6 +143,6 @@ def _ranks_like(value: Value) -> range:
 
 
 def _successor(low: bytes) -> bytes:
-    """Return the smallest bytes above all that begin with `low`."""
+    """Return the smallest byte string that is greater than all those with the prefix `low`."""
     kept = low.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1])

@@ -1,1 +1,1 @@
-"""Bring a node up to date that is too far behind for the log."""
+"""Snapshot transfer to nodes that are too far behind to catch up from the Raft log."""

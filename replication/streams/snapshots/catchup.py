@@ -28,11 +28,11 @@ logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the r
 
 PIECES_IN_FLIGHT = 8
 UNSYNCED_BYTES_MAX = 1 << 20
-"""The largest write of any version, and so the most that a process may have left unsynced."""
+"""Largest snapshot write of any version, and so the most that a crash can leave unsynced."""
 PACE_SLACK_S = 0.02
-"""Maximum idle time that the rate limiter catches up on."""
+"""Maximum time by which a fetch may fall behind its rate limit and still make up for it."""
 WAIT_S = 0.1
-"""Polling interval while waiting for a neighbour."""
+"""Polling interval while waiting for a nearby node's fetch, or for disk space."""
 
 
 class Ask(NamedTuple):
@@ -68,7 +68,10 @@ class Catchup:
         neighbours: Neighbours | None = None,
         room_bytes: Callable[[], float] = lambda: float("inf"),
     ) -> None:
-        """`on_fetched` is called when a snapshot is complete: the folder has to be reopened."""
+        """Create the fetcher.
+
+        `on_fetched` is called when a snapshot is complete; the data folder must then be reopened.
+        """
         self._room_bytes = room_bytes
         self._staging = staging
         self._stream_files = stream_files
@@ -116,7 +119,10 @@ class Catchup:
         self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
 
     def arrived(self, peer: str, message: SnapshotData) -> None:
-        """Handle a piece. If the leader has no data, its snapshot is gone: wait for a new offer."""
+        """Handle received snapshot data.
+
+        If the leader sends none, its snapshot is gone, and the fetch waits for a new offer.
+        """
         if (
             self._fetcher.on_response(peer, message)
             and message.data is None
@@ -169,7 +175,7 @@ class Catchup:
             yield Pause(clock.now() + WAIT_S)
 
     def _source_of(self, ask: Ask) -> str | None:
-        """Return the node to ask; None while a neighbour fetches what this one needs too."""
+        """Return the node to request a range from; None to wait for a nearby node's fetch."""
         assert self._offer is not None
         source: str | None = self._leader
         if self._neighbours is not None and ask.stream_id is not None:
@@ -190,7 +196,10 @@ class Catchup:
             raise GiveUp
 
     def _compare(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
-        """Return the pieces to fetch, and this node's own logs, now durable. Raises BadSnapshot."""
+        """Compare the fetched checkpoint with the local files. Raises BadSnapshot.
+
+        Return the segment ranges to fetch, and the extents of the local logs, which are now synced.
+        """
         sections = self._staging.checkpoint_sections()
         try:
             wanted = log_states(sections)

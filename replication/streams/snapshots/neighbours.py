@@ -18,9 +18,9 @@ FAR_S = 0.01
 NEARER = 3
 """Minimum factor by which a neighbour's round trip must be shorter than the leader's."""
 PATIENCE_S = 60.0
-"""Time to wait for fetching neighbours that make no progress."""
+"""Time to wait for nearby nodes whose own fetch makes no progress, before using the leader."""
 SHUN_S = 5.0
-"""Time for which a neighbour is not asked after it has failed to deliver."""
+"""Time for which a nearby node is not asked again after a failed request."""
 
 
 class Distant(NamedTuple):
@@ -36,10 +36,10 @@ class Neighbours:
         self._peers = peers
         self._shunned_until: dict[str, float] = {}
         self._progress = (-1, 0.0)
-        """Bytes that the awaited neighbours have fetched, and when that last changed."""
+        """Total bytes fetched by the nearby nodes being waited for, and when that last changed."""
 
     def source(self, leader: str, index: int) -> str | None:
-        """Return the node to ask for a piece of the snapshot at Raft index `index`; None: wait."""
+        """Return the node to fetch the snapshot at Raft index `index` from; None to wait."""
         peers, now = self._peers(), clock.now()
         far_s = peers[leader].round_trip_s if leader in peers else 0.0
         near = {

@@ -49,21 +49,24 @@ class Pinned:
 
 
 class DamagedRead(NamedTuple):
-    """The result of reading damaged bytes."""
+    """The result of a segment read that found damage."""
 
     stream_id: int
     damage: DamagedBatch
 
 
 class Outdated(NamedTuple):
-    """The result for a damaged segment that compaction replaced; only the checkpoint lists it."""
+    """The result of reading a damaged segment that compaction has replaced.
+
+    Only the checkpoint still lists the segment, so a new checkpoint is needed.
+    """
 
 
 SegmentBytes: TypeAlias = bytes | DamagedRead | Outdated | None
 
 
 class SegmentSource:
-    """The bytes of segments, for snapshots and backups. Blocks, on the streams thread."""
+    """Reads segment files for snapshots and backups. Blocks; runs on the streams thread."""
 
     def __init__(self, files: FileSystem, folder: DataFolder, stream_files: StreamFiles) -> None:
         self._files = files
@@ -110,7 +113,10 @@ class SnapshotSource:
         on_damaged: Callable[[], None],
         on_damaged_read: Callable[[int, DamagedBatch], None],
     ) -> None:
-        """`on_damaged` asks for a new checkpoint, `on_damaged_read` for the repair of a segment."""
+        """Create the source.
+
+        `on_damaged` requests a new checkpoint, and `on_damaged_read` the repair of a segment.
+        """
         self.pinned: Pinned | None = None
         self._files = files
         self._folder = folder
@@ -155,7 +161,10 @@ class SnapshotSource:
             self._jobs.run(WorkerThread.STREAMS, file.close)
 
     def serve(self, request: SnapshotRead, callback: Callable[[bytes | None], None]) -> None:
-        """Respond with the bytes, or None if the snapshot is gone; on damage, do not respond."""
+        """Call `callback` with the requested bytes, or with None if the snapshot is gone.
+
+        If the bytes are damaged, a repair is requested and `callback` is not called.
+        """
         if request.index == NO_SNAPSHOT and request.stream_id is not None:
             job = partial(self._read_segment, request.stream_id, request)
             self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, callback, False))

@@ -56,9 +56,9 @@ class Piece:
     end: int
     generation: int = 0
     seam: Compacted | None = None
-    """Digests at the end of a segment that compaction made; None for any other."""
+    """Chain digests at the end of a compacted segment; None if the segment is not compacted."""
     digest: bytes | None = None
-    """Digest of the stream's newest batch, if the piece ends with that."""
+    """Digest of the stream's newest batch, if this piece ends with that batch; else None."""
 
     @property
     def name(self) -> str:
@@ -82,10 +82,10 @@ class Staging:
         self._fetching = checkpoint.path_in(folder.path) + FETCHING
         self._fetched = checkpoint.path_in(folder.path) + FETCHED
         self._sure: set[str] = set()
-        """Paths of the pieces that this process knows to be durable, as far as they go."""
+        """Paths of the piece files whose current contents this process has synced."""
 
     def begin(self) -> None:
-        """Make room for another node's checkpoint; pieces fetched before are kept."""
+        """Remove any previously fetched checkpoint; segment pieces are kept for reuse."""
         if self._files.exists(self._fetched):
             # Its pieces are about to be reused for another snapshot, or discarded.
             self._files.remove(self._fetched)
@@ -107,7 +107,7 @@ class Staging:
         return f"{self._folder.stream_folder(piece.stream_id)}/{piece.name}"
 
     def staged_bytes(self, piece: Piece) -> int:
-        """Return the bytes of `piece` that are here from an earlier attempt."""
+        """Return how many bytes of `piece` an earlier attempt has already fetched."""
         path = self._path(piece)
         if not self._files.exists(path):
             return 0
@@ -115,11 +115,14 @@ class Staging:
             return min(file.size(), piece.end - piece.start)
 
     def doubtful(self) -> list[str]:
-        """Return an earlier process's pieces; call `make_durable` on each before appending."""
+        """Return the paths of pieces left by an earlier process, which may not be durable.
+
+        Call `make_durable` on each before appending to it.
+        """
         return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
 
     def make_durable(self, path: str, length: int) -> None:
-        """Make durable a piece of an earlier process, which wrote up to `length` bytes at a time.
+        """Rewrite the last `length` bytes of a piece left by an earlier process, and sync it.
 
         The fsync of its last write may have failed, so that is written again. All before it was
         synced, or the process would have written no more.
@@ -175,7 +178,7 @@ class Staging:
         self._files.sync_folder(self._folder.path)
 
     def _remove_others(self, pieces: Sequence[Piece]) -> None:
-        """Remove unwanted pieces of an earlier fetch: unverified, they would be installed too."""
+        """Remove piece files that are not in `pieces`, which would be installed unverified."""
         wanted = {self._path(piece) for piece in pieces}
         for path in _pieces(self._files, self._folder):
             if path not in wanted:
@@ -183,7 +186,7 @@ class Staging:
                 self._files.sync_folder(path.rpartition("/")[0])
 
     def _verify(self, pieces: Sequence[Piece], local: Mapping[int, LocalExtent]) -> None:
-        """Walk the pieces of each stream in order: checksums, offsets, and the chain of digests."""
+        """Verify each stream's pieces in order: checksums, offsets, and the chain of digests."""
         stream_id, due = -1, -1
         chain: bytes | None = None
         for piece in pieces:
@@ -259,7 +262,10 @@ def plan(
 
 
 def _joint(piece: Piece, local: LocalExtent | None) -> tuple[bytes | None, int]:
-    """Return the chain digest and offset at which a piece that follows no other has to begin."""
+    """Return the chain digest and offset expected at the start of `piece`.
+
+    This is for a piece that does not follow another piece. The digest is None if it is unknown.
+    """
     if local is not None and piece.start:
         return local.newest, local.state.log_end_offset
     if local is not None and piece.base_offset in local.chains:
@@ -275,7 +281,7 @@ def is_fetching(files: FileSystem, folder: DataFolder) -> bool:
 
 
 def keep_as_piece(files: FileSystem, folder: DataFolder, stream_id: int, path: str) -> None:
-    """Move the beginning of an uncompacted segment into an empty folder, as if it had been fetched.
+    """Move an uncompacted segment file into an empty data folder as an already fetched piece.
 
     The next snapshot verifies it like any piece, and fetches only the rest.
     """
