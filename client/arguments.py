@@ -1,4 +1,6 @@
-"""Argument checks. Each returns the value, or raises TypeError or ValueError that names it."""
+"""Argument validation. Each function returns the valid value, or raises a TypeError or ValueError
+that names the argument.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ def checked_patterns(streams: object) -> str:
 
 
 def checked_position(name: object) -> str:
-    """Return the name of a group's position: a stream's, or `@` and sorted patterns."""
+    """Validate and return the name under which a group's offset is stored: a stream name or, for
+    the global order, `@` followed by the sorted stream patterns.
+    """
     if not (isinstance(name, str) and name.startswith("@")):
         return checked_stream(name)
     if len(name) > 1000:

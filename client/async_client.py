@@ -57,7 +57,7 @@ from .work.exchange import Exchange
 from .work.worker import Worker
 
 CLOSING_S = 10.0
-"""Longest time that a closing client, or an ending script, keeps sending buffered records."""
+"""Maximum time spent sending buffered records when a client is closed or the program exits."""
 POLL_MS = 5000
 """Duration of a tail's long poll, and so the longest time that a frozen node goes unnoticed."""
 
@@ -187,7 +187,10 @@ class AsyncClient(JobCalls, StreamCalls, LogCalls, IndexCalls, ClusterCalls, Tok
         return await self._pool.append(name, send, attempts, if_offset=conditions.settled_by)
 
     async def _first_due(self, stream: str, idempotency_key: str) -> str:
-        """Return the due time of the append that used the key; empty if it cannot be read."""
+        """Return the `cute-not-before` header of the earlier append that used `idempotency_key`.
+
+        Return an empty string if that append has no such header or cannot be read.
+        """
         with suppress(Refused):
             receipt = await self.idempotency_receipt(stream, idempotency_key)
             for record in await self.read(receipt.stream, receipt.first_offset, limit=1):

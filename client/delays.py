@@ -1,4 +1,4 @@
-"""Delayed jobs: the argument `delay` as the header `cute-not-before`."""
+"""Delayed jobs: conversion of the `delay` argument to the `cute-not-before` header."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _DELAY_S_MAX = 100 * 366 * 86_400
 
 
 def due_after(delay: float | timedelta) -> str:
-    """Return the header's value for a delay from now; a negative one is over already.
+    """Return the `cute-not-before` value for `delay` from now; a negative delay counts as zero.
 
     Raises TypeError, ValueError.
     """
@@ -27,7 +27,7 @@ def due_after(delay: float | timedelta) -> str:
 
 
 def due_at(record: Record, due: str) -> Record:
-    """Return a checked record with `due` in place of any due time that it has."""
+    """Return a copy of a validated record with its `cute-not-before` header set to `due`."""
     others = [pair for pair in pairs_of(record.headers) if not is_not_before(pair[0])]
     headers = mapping_of([*others, (NOT_BEFORE, due)])
     return Record(record.value, record.key, headers, record.timestamp)

@@ -78,7 +78,7 @@ class CuteError(Exception):
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
     def _number(self, name: str) -> int:
-        """Return the fact `name`; -1 when the response lacks it."""
+        """Return the integer field `name` of the error response; -1 if it is missing."""
         value = self.facts.get(name)
         return value if isinstance(value, int) else -1
 
@@ -376,4 +376,4 @@ REFUSALS: Mapping[str, type[Refused]] = {
         DiskFull,
     )
 } | {"stream_replaced": UnknownStream}
-"""The class of each code that a node may send with `side_effect: none`."""
+"""Exception classes by error code, for the errors that a node sends with `side_effect: none`."""

@@ -22,7 +22,9 @@ T = TypeVar("T")
 
 
 class _Generator(AsyncGenerator[T, None]):
-    """The methods that complete the protocol of a generator, given `__anext__` and `aclose`."""
+    """Base class that implements the rest of the async generator protocol for subclasses that
+    define `__anext__` and `aclose`.
+    """
 
     async def asend(self, value: None, /) -> T:
         return await anext(self)
@@ -40,7 +42,9 @@ class ResumablePages(_Generator[T]):
     """
 
     def __init__(self, resume: Callable[[], AsyncGenerator[T, None]]) -> None:
-        """`resume` returns a generator of the pages that its earlier generators did not yield."""
+        """Wrap `resume`, a function that returns a new generator starting at the first page that
+        has not been yielded yet.
+        """
         self._resume = resume
         self._pages = resume()
         self._fetch: asyncio.Task[T | None] | None = None

@@ -19,7 +19,8 @@ import msgspec
 def to_json(value: object) -> bytes:
     """Return `value` as compact JSON in UTF-8.
 
-    Raises TypeError for a type that JSON cannot represent, and ValueError for such a value.
+    Raises TypeError for a type that JSON cannot represent, and ValueError for a value that it
+    cannot represent, such as NaN.
     """
     try:
         data = _encoder.encode(value)
@@ -35,7 +36,7 @@ def to_json(value: object) -> bytes:
 
 
 def _simplified(value: Any) -> object:
-    """Return a value that msgspec cannot encode as one that it can."""
+    """Convert a value that msgspec cannot encode into one that it can (msgspec's `enc_hook`)."""
     # msgspec encodes these itself, except as the keys of a dict.
     if value is None or isinstance(value, bool):
         return json.dumps(value)

@@ -103,7 +103,9 @@ class LogHandler(logging.Handler):
         return count
 
     def _send(self, record: Record, count: int = 1) -> None:
-        """Send `record`, which stands for `count` log records if it is lost."""
+        """Send `record` without blocking; if that fails, add `count` to the number of lost log
+        records.
+        """
         lose = partial(self._lose, count)
         try:
             if not self._producer.offer(record, _Outcome(lose)):

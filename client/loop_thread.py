@@ -40,7 +40,8 @@ _thread_id: Final[Callable[[], int]] = original("threading", "get_ident")
 
 
 class LoopThread:
-    """An event loop whose thread starts with the first work; any thread may submit work.
+    """An event loop on a background thread, which starts when the first coroutine is submitted. Any
+    thread may submit work.
 
     The thread ends on `stop`, or when the last reference to this object is dropped. It then accepts
     no more work, and all pending work completes or is cancelled.
@@ -59,7 +60,9 @@ class LoopThread:
 
     @property
     def is_inherited(self) -> bool:
-        """True in the child of a fork if the loop was open in the parent; it is closed here."""
+        """True in a forked child if the loop was open in the parent. The child cannot use that
+        loop.
+        """
         return self._runner.is_inherited
 
     @property
@@ -158,7 +161,7 @@ class _Runner:
         self._thread: threading.Thread | None = None
         """None under gevent, whose `threading` cannot start a real thread."""
         self._serving: threading.Lock = original("threading", "Lock")()
-        """Held until the thread ends."""
+        """A lock that is held until the loop's thread ends."""
         self._calls: set[_Call[Any]] = set()
         self._ending: asyncio.Task[None] | None = None
         _runners.add(self)
@@ -308,7 +311,9 @@ _runners: Final[weakref.WeakSet[_Runner]] = weakref.WeakSet()
 
 @atexit.register
 def _join_stopped() -> None:
-    """Let the threads of dropped clients finish: they may have lost records to report."""
+    """Wait for the threads of stopped or garbage-collected clients to end, since they may still
+    have lost records to log.
+    """
     for runner in [*_runners]:
         if runner.refusal is not None:
             runner.join()

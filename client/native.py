@@ -17,7 +17,9 @@ from importlib import import_module
 from typing import Any, TypeAlias
 
 Deliver: TypeAlias = Callable[[Callable[[], object]], object]
-"""A function that has a callback run where the waiter of a result can be woken."""
+"""A function that runs a callback in a context from which the caller waiting for a result can be
+woken: directly or, under gevent, in a greenlet of that caller's thread.
+"""
 
 _HOUR_S = 3600.0
 
@@ -60,7 +62,8 @@ def deliver_directly(callback: Callable[[], object]) -> None:
 
 
 def deliver_here() -> Deliver:
-    """Return a function by which another thread, once, resolves a future that this one waits for.
+    """Return a single-use `Deliver` function, with which another thread resolves a future that the
+    current thread waits for.
 
     Under gevent the callback runs in a new greenlet of this thread, in the order of delivery.
     """

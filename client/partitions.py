@@ -16,7 +16,8 @@ _MASK = 0xFFFFFFFF
 def warn_of_partitions(about: str, count: int) -> None:
     """Warn, once for each stream, that a call covered only the first of `count` partitions.
 
-    `about` is the stream's name or a call's path. A path that ends with the name covers them all.
+    `about` is the stream's name or the request's path. A path that ends with the stream's name
+    addresses all partitions, so it causes no warning.
     """
     if count == 1:
         return

@@ -19,7 +19,9 @@ T = TypeVar("T")
 Data: TypeAlias = bytes | bytearray | memoryview | str
 """A key or value to send; a str is sent as UTF-8."""
 MaybeNone: TypeAlias = Any
-"""Stands for None where a program usually knows that a field is set, as in typeshed."""
+"""Used in place of None in the type of a field that is usually set, so that type checkers do not
+require a None check. Typeshed uses the same technique.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -189,7 +191,8 @@ def records_of(
     headers: Mapping[str, str] | None = None,
     timestamp: int | str | datetime | None = None,
 ) -> list[Record]:
-    """Return one batch: a single value, or a list whose items carry their own key and headers.
+    """Return the validated records of one batch, given a single value or a list whose items carry
+    their own keys and headers.
 
     Raises TypeError and ValueError as `record_of` does, and ValueError for an empty list.
     """
@@ -234,7 +237,10 @@ def utf8(name: str, text: str) -> bytes:
 
 
 def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
-    """Return headers to send; a copy of a stored record keeps any `cute-not-before` as it is."""
+    """Validate and return the headers of a record to send.
+
+    If `is_copy` (the record was read from a stream), its `cute-not-before` header is not validated.
+    """
     if isinstance(headers, ShownHeaders):
         if not is_copy:
             _due_ms(headers)
@@ -277,7 +283,9 @@ def _checked_timestamp(timestamp: object) -> int:
 
 @cache
 def _warn_of_seconds() -> None:
-    """Warn once: a program that sends one such timestamp sends many."""
+    """Warn about a timestamp that does not seem to be in ms. The warning is logged only once, since
+    a program that sends one such timestamp usually sends many.
+    """
     _log.warning(
         "timestamp: a record is dated early 1970 or after 9999; expected ms since the epoch"
     )

@@ -78,7 +78,9 @@ class Client:
         self._thread = LoopThread(partial(_close, self._client, self._producers))
 
     def _reopen_in_child(self) -> None:
-        """Start afresh after a fork: connections, producers and the lease name are the parent's."""
+        """Reinitialize the client in a forked child, since the inherited connections, producers and
+        lease member name belong to the parent.
+        """
         if self._thread.is_inherited:
             parent = self._client._caller
             self._open()
@@ -274,7 +276,9 @@ def _send_the_rest() -> None:
 
 
 def _flush_at_worker_exit(_: Client) -> None:
-    """Send the rest also at the end of a `multiprocessing` worker, which ends without `atexit`."""
+    """Flush buffered records when a `multiprocessing` worker exits, since it does not run `atexit`
+    handlers.
+    """
     util.Finalize(None, _send_the_rest, exitpriority=0)
 
 

@@ -56,7 +56,11 @@ class SyncIterator(Generic[T]):
         raise StopIteration
 
     async def _fetch(self) -> bool:
-        """Store the next page's items, which an interrupted caller then finds; False at the end."""
+        """Fetch the next page into the buffer unless it still has items; return False at the end.
+
+        The items are buffered rather than returned, so that an interrupted caller does not lose
+        them.
+        """
         async with self._fetching:
             if not length_hint(self._unread):
                 if (page := await anext(self._pages.source, None)) is None:
@@ -80,7 +84,9 @@ def each_record(thread: LoopThread, pages: AsyncGenerator[Any, None]) -> SyncIte
 
 
 class _SyncLoop(Generic[T]):
-    """An ordinary `with` and `for` over a `source` that runs on the client's thread."""
+    """Base class that provides blocking `with` and `for` over an asynchronous consumer or worker,
+    which runs on the client's thread.
+    """
 
     def __init__(
         self, thread: LoopThread, source: Consumer | Worker, take: Callable[[], T | None]

@@ -36,7 +36,11 @@ class SyncProducer:
     """
 
     def __init__(self, make: Callable[[], tuple[LoopThread, BatchingProducer]]) -> None:
-        """`make` is called again in the child of a fork; the parent sends what is buffered."""
+        """Create the producer by calling `make`.
+
+        `make` is called again in a forked child; records buffered before the fork are sent by the
+        parent.
+        """
         self._make = make
         self._is_closed = False
         self.begin()
@@ -45,7 +49,8 @@ class SyncProducer:
         """Start with an empty buffer; the client calls this in the child of a fork."""
         self._thread, self._producer = self._make()
         self._lock = thread_rlock()  # reentrant: a signal handler may send or close
-        """The senders' lock. The event loop never takes it: a holder may be waiting for the loop.
+        """The lock that serializes sending threads. The event loop never acquires it, because the
+        thread that holds it may be waiting for the loop.
         """
         self._handed: deque[tuple[RecordRow | bytes, int, SentFuture[int]]] = deque()
         """Records that the event loop has not taken yet."""
@@ -116,8 +121,10 @@ class SyncProducer:
             return True
 
     def _expect(self, seconds: float, taking: Callable[[], None]) -> None:
-        """Schedule `taking` on the event loop. If the producer or the client is closed, withdraw
-        the last record and raise ClientUnusable.
+        """Schedule the callback `taking`, which drains the queue, on the event loop in `seconds`.
+
+        If the producer or the client is closed, remove the last queued record and raise
+        ClientUnusable.
         """
         self._is_expected = True
         try:
@@ -210,7 +217,9 @@ class SyncProducer:
 
 
 def _flush_dropped(thread: LoopThread, producer: BatchingProducer, owner: object) -> None:
-    """Keep `owner`, which refers to the client, until a dropped producer's records are sent."""
+    """Flush a garbage-collected producer, keeping `owner` (and through it the client) alive until
+    the buffered records are sent.
+    """
 
     async def flush(*_kept: object) -> None:
         await producer.flush()

@@ -11,7 +11,9 @@ from ..transport.call import Call
 from .base import Calls
 
 CHECKPOINT_S = 300.0
-"""Extra wait for a checkpoint: the node writes a new one, which may take a gigabyte."""
+"""Extra timeout for a checkpoint request: the node first writes a new checkpoint, which may be a
+gigabyte in size.
+"""
 
 
 class BackupCalls(Calls):
@@ -30,7 +32,10 @@ class BackupCalls(Calls):
     async def segment(
         self, stream: int, base_offset: int, generation: int, position: int, max_bytes: int
     ) -> bytes:
-        """Return bytes of a segment. Raises Refused with code `not_found` if it is gone."""
+        """Return up to `max_bytes` of a segment file, starting at byte `position`.
+
+        Raises Refused with code `not_found` if the segment no longer exists.
+        """
         query: dict[str, Any] = {"stream": stream, "base_offset": base_offset}
         query |= {"generation": generation, "position": position, "max_bytes": max_bytes}
         call = Call("GET", wire.path_of("v1", "backup", "segment"), query)
@@ -68,7 +73,9 @@ class BackupCalls(Calls):
         await self._caller.call(call, self._attempts(None), lambda _: None)
 
     async def note_archive(self, *, url: str, index: int, gap_from: int | None = None) -> None:
-        """Record that the archive is up to date at `index`, or lacks `gap_from` to `index`."""
+        """Record in the cluster that the archive is up to date at Raft index `index` or, with
+        `gap_from`, that it lacks the entries from `gap_from` to `index`.
+        """
         body = wire.json_body({"url": url, "index": index, "gap_from": gap_from})
         call = Call("POST", wire.path_of("v1", "backup", "archive"), body=body, writes=True)
         await self._caller.call(call, self._attempts(None), lambda _: None)

@@ -1,4 +1,4 @@
-"""The base of the classes that `AsyncClient` is made of."""
+"""The base class of the groups of API calls that `AsyncClient` inherits."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Calls:
         return info
 
     def _attempts(self, timeout: float | None, extra_s: float = 0.0) -> Attempts:
-        """Return the attempts of one call, whose deadline is `timeout` + `extra_s` from now."""
+        """Return the retry state for a new call, with a deadline `timeout` + `extra_s` from now."""
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         return Attempts(monotonic() + seconds + extra_s)
 
@@ -114,7 +114,8 @@ class Calls:
     async def _size_refusal(
         self, refusal: BatchTooLarge, largest: Iterable[tuple[str, int]]
     ) -> CuteError:
-        """Return RecordTooLarge if one record exceeds its stream's limit, else `refusal`.
+        """Return RecordTooLarge if a single record of a refused batch exceeds its stream's
+        `max.message.bytes`; otherwise return `refusal` unchanged.
 
         `largest` has pairs of a stream's name and the size of a record for it, in bytes.
         """

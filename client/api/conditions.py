@@ -25,7 +25,7 @@ class Conditions(NamedTuple):
     if_offset: int | None
     packed: str | None
     stream_id: str | None = None
-    """The id that the stream must have; `packed` has it too."""
+    """The id that the stream must have. It is also included in the JSON in `packed`."""
 
     def without_stream_id(self) -> Conditions:
         """Return the conditions in the form that nodes before 0.4.0 accept."""
@@ -44,12 +44,15 @@ class Conditions(NamedTuple):
 
     @property
     def settled_by(self) -> int | None:
-        """The `if_offset` for `retry.settled`: a conflict at a larger offset is permanent."""
+        """The `if_offset` argument to pass to `retry.settled` for these conditions.
+
+        It is -1 if the append has other conditions but no expected offset.
+        """
         return -1 if self.if_offset is None and self.packed is not None else self.if_offset
 
     @property
     def shape(self) -> dict[str, object]:
-        """The field `if` of an append in a transaction; empty if there is no condition."""
+        """The conditions as the `if` field of a transaction's append; empty if there are none."""
         shape: dict[str, object] = json.loads(self.packed or "{}")
         return shape if self.if_offset is None else shape | {"offset": self.if_offset}
 
@@ -58,8 +61,10 @@ NO_CONDITIONS = Conditions(None, None)
 
 
 def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None) -> Conditions:
-    """Return checked conditions. Raises TypeError, ValueError; ConditionFailed if they refer to
-    different streams, which cannot all hold.
+    """Validate the condition arguments of an append and return them as `Conditions`.
+
+    Raises TypeError, ValueError; ConditionFailed if they name different stream ids, and so cannot
+    all hold.
     """
     if if_offset is not None:
         checked_count("if_offset", if_offset)

@@ -10,24 +10,27 @@ from ..record import Record
 from .read_options import PAGE_RECORDS, ReadOptions
 
 BYTES_MAX = 64 * 1024 * 1024
-"""Limit of the bytes of keys and values that a read without `limit` collects."""
+"""Maximum total size of the keys and values that a read without `limit` collects, in bytes."""
 
 
 class Gathered:
-    """A read in progress. `next` is the page to ask for, or None once there are enough records."""
+    """The records collected so far by one `read` call.
+
+    `next` holds the options for the next page request, or None once the read is complete.
+    """
 
     def __init__(self, asked: ReadOptions, *, is_limited: bool) -> None:
         """`is_limited` is True if the caller passed a `limit`."""
         self.records: list[Record] = []
         self.is_whole = False
-        """True if the range ends with these records."""
+        """True if the read has reached the end of the requested range."""
         self.next: ReadOptions | None = replace(asked, limit=min(asked.limit, PAGE_RECORDS))
         self._asked = asked
         self._is_limited = is_limited
         self._size = 0
 
     def take(self, page: Page) -> None:
-        """Add the records of the page that `next` asked for."""
+        """Add the records of a fetched page, and set `next` to the following request or None."""
         asked = self._asked
         self.records += page.records
         self.is_whole = _ends(page, asked)
@@ -61,7 +64,9 @@ def _ends(page: Page, asked: ReadOptions) -> bool:
 
 
 def filtered(page: Page, options: ReadOptions) -> Page:
-    """Filter a page by key and time, for an older node that cannot take these in a request."""
+    """Filter a page by key and timestamp in the client, for an older node that does not support
+    these filters.
+    """
     key, since = options.key_bytes, options.from_time or 0
     until = inf if options.to_time is None else options.to_time
     found = [

@@ -265,7 +265,7 @@ class GroupCalls(TermCalls):
         *,
         hold_ms: int = 0,
     ) -> T:
-        """Make an idempotent write; if `cluster` is given, only that cluster may apply it."""
+        """Send an idempotent write; if `cluster` is given, only that cluster may apply it."""
         attempts = self._attempts(timeout, hold_ms / 1000)
         attempts.cluster = cluster
         call = Call(
@@ -296,7 +296,7 @@ def _lease_number(lease: Lease | int | None) -> int | None:
 
 
 def _cluster_of(*leases: Lease | int | None) -> str | None:
-    """Return the cluster that granted the leases."""
+    """Return the id of the cluster that granted the leases; None if none is a `Lease` object."""
     return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
 
 
@@ -342,10 +342,11 @@ def _resolved(
     *,
     unanswered: bool,
 ) -> CuteError:
-    """Return the error to raise for a refused transaction that may have an `unanswered` attempt.
+    """Return the error to raise for a refused transaction: the refusal, or OutcomeUnknown.
 
-    Had that attempt been applied, the idempotency key would have returned its receipts. It may
-    still be applied later, unless the cause of the refusal is permanent.
+    `unanswered` is True if an earlier attempt got no response. Had that attempt been applied, the
+    idempotency key would have returned its receipts. It may still be applied later, unless the
+    cause of the refusal is permanent.
     """
     if refusal.facts.get("part") == "jobs":
         return refusal  # a lost job never comes back under the same lease

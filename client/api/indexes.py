@@ -136,7 +136,11 @@ class IndexCalls(TermCalls):
     def _pages_from(
         self, cursor: str | None, prepare: Callable[[], Awaitable[CallAt]], timeout: float | None
     ) -> AsyncGenerator[SearchPage, None]:
-        """Return the pages from `cursor` on. `prepare` checks the arguments, at the first page."""
+        """Return an iterator over the pages of a search, starting at `cursor`.
+
+        `prepare` is called when the first page is requested. It validates the arguments and returns
+        the function that builds each request.
+        """
         call_at = None
 
         async def resume() -> AsyncGenerator[SearchPage, None]:

@@ -12,7 +12,7 @@ _EXPECTED = 'expected a list of terms such as [("type", ["Joined"]), ("tag", "co
 
 
 def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
-    """Return the field `any` for items given one by one, or as one list.
+    """Return the `any` field of a query request. The items may be given separately or as one list.
 
     Raises TypeError, ValueError.
     """
@@ -24,7 +24,9 @@ def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
 
 
 def sendable(text: str) -> str | bytes:
-    """Return a term unchanged or, if it has surrogates, as the bytes that a JSON index stores."""
+    """Return a search term unchanged or, if it contains surrogates (which UTF-8 cannot encode), as
+    the bytes that an index on JSON values stores for it.
+    """
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -32,10 +32,13 @@ class ReadOptions:
     timestamp: int | str | datetime | None = None
     until: int | None = None
     until_ms: int | None = None
-    """Upper end of the range as a time, in both orders. Nodes need it as an offset: `ending_at`."""
+    """Upper end of the range as a timestamp in ms, for ascending and descending reads.
+
+    Nodes accept only an offset, so `ending_at` replaces it before the read is sent.
+    """
     from_time: int | None = None
     to_time: int | None = None
-    """Bounds of the records' own timestamps, in ms: see `ms_of`."""
+    """Exclusive upper bound of the records' timestamps, in ms; `from_time` is the lower bound."""
     key: bytes | str | None = None
     wait_ms: int = 0
     consistency: str = "local"
@@ -68,7 +71,10 @@ class ReadOptions:
         checked_choice("order", self.order, ORDERS)
 
     def ending_at(self, end: int, page: Page) -> ReadOptions:
-        """Return the options with the offset `end`, found in `page`, instead of `until_ms`."""
+        """Return a copy of the options in which the timestamp `until_ms` is replaced by an offset.
+
+        `end` is that offset, and `page` is the response in which it was looked up.
+        """
         options = replace(self, until_ms=None, stream_id=page.stream_id)
         if self.order == "desc":
             return replace(options, offset=end)
@@ -83,7 +89,7 @@ class ReadOptions:
 
     @property
     def fits_address(self) -> bool:
-        """True if the key may go in the URL, where older nodes decode it as UTF-8."""
+        """True if the key filter can be sent in the URL: older nodes decode it there as UTF-8."""
         try:
             (self.key_bytes or b"").decode()
         except UnicodeDecodeError:
@@ -92,11 +98,13 @@ class ReadOptions:
 
     @property
     def takes_batches(self) -> bool:
-        """True if stored batches can be returned as they are, without the node unpacking them."""
+        """True if the node can serve this read with whole stored batches: it is ascending and has
+        no key or time filter.
+        """
         return self.key is None and self.from_time is self.to_time is None and self.order == "asc"
 
     def query(self) -> Mapping[str, int | str | bytes | None]:
-        """Return the parameters that differ from the defaults of the API, as a `Call` has them."""
+        """Return the options as query parameters for a `Call`; None means the API's default."""
         timestamp = self.timestamp
         return {
             "offset": self.offset,
@@ -118,7 +126,8 @@ class ReadOptions:
 
 
 def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
-    """Return a time in ms, so that "-10m" is the same for all pages.
+    """Convert a time argument to ms since the epoch, so that a relative time such as "-10m" is
+    resolved once for all pages of a read.
 
     Raises TypeError, ValueError.
     """
@@ -129,7 +138,8 @@ def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
 
 
 def end_of(name: str, end: object, start: object) -> tuple[int | None, int | None]:
-    """Return the end of a range as an offset, or else as a time in ms; the other one is None.
+    """Parse the end of a range: return `(offset, None)` or `(None, time in ms)`, or `(None, None)`
+    if `end` is None.
 
     Raises TypeError, ValueError.
     """

@@ -37,7 +37,9 @@ _log = logging.getLogger("cute_logger.client.calls.reads")  # the released name
 
 PAGE_BYTES = 4 * 1024 * 1024
 BATCHES_FROM_RECORDS = 500
-"""Smallest `limit` that asks for whole stored batches; fewer records are cheaper one by one."""
+"""Smallest `limit` at which a read requests whole stored batches. For fewer records, a response
+with individual records is cheaper.
+"""
 _WARNED_MAX = 100
 _told: set[str] = set()
 """Streams for which the warning about a truncated read has been logged."""
@@ -162,7 +164,7 @@ class ReadCalls(Calls):
     async def _gather(
         self, stream: str, asked: ReadOptions, timeout: float | None, *, is_limited: bool
     ) -> Gathered:
-        """Read page after page until there are enough records."""
+        """Fetch pages until the read's limit or the end of its range is reached."""
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         waits_until = monotonic() + asked.wait_ms / 1000
         asked = await self._by_offsets(stream, asked, timeout)
@@ -317,7 +319,9 @@ class ReadCalls(Calls):
     async def _by_offsets(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> ReadOptions:
-        """Return `options`, with the times that a node cannot take converted to offsets."""
+        """Return `options` with `until_ms`, and the `timestamp` of a descending read, converted to
+        offsets, since nodes do not accept these as times.
+        """
         if options.until_ms is not None:
             options = options.ending_at(*await self._end(stream, options, timeout))
         if options.timestamp is None or options.order == "asc":
@@ -334,7 +338,10 @@ class ReadCalls(Calls):
     async def _end(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> tuple[int, Page]:
-        """Return the offset that `until_ms` stands for, and the page in which it was found."""
+        """Look up the offset of the first record at or after `options.until_ms`.
+
+        Return that offset (the high watermark if there is none) and the page that the lookup read.
+        """
         end = replace(options, offset=None, timestamp=options.until_ms, wait_ms=0)
         offset, page = await self._beginning(stream, end, None, timeout)
         if offset < page.high_watermark and stream not in _out_of_order:
@@ -344,7 +351,11 @@ class ReadCalls(Calls):
         return offset, page
 
     async def _warn_of_late(self, stream: str, late: ReadOptions, timeout: float | None) -> None:
-        """Warn if the first or the last page after a range has a record that belongs in it."""
+        """Warn if a record after the end offset of a time range has a timestamp before its end
+        time.
+
+        `late` selects such records. Only the first and the last page after the range are checked.
+        """
         page = await self._page(stream, late, timeout, is_exact=True)
         if not page.records and page.next_offset < page.high_watermark:
             newest = replace(late, order="desc", offset=None, until=page.next_offset)
@@ -366,7 +377,9 @@ class ReadCalls(Calls):
     async def _page(
         self, stream: str, options: ReadOptions, timeout: float | None, *, is_exact: bool
     ) -> Page:
-        """Read one page; unless `is_exact`, it may go beyond its limit, to the end of a batch."""
+        """Read one page. Unless `is_exact`, the page may exceed the record limit in order to finish
+        a stored batch.
+        """
         headers = {}
         if options.takes_batches and options.limit >= BATCHES_FROM_RECORDS:
             headers["Accept"] = f"{wire.BATCHES}, {wire.MSGPACK};q=0.9"
@@ -400,7 +413,7 @@ class ReadCalls(Calls):
     async def _pages_up(
         self, stream: str, rest: _Range, timeout: float | None
     ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of `rest`, the oldest first, and remove each from it."""
+        """Yield the pages of the range `rest`, oldest first, shrinking `rest` after each page."""
         await self._resolve_end(stream, rest, timeout)
         while rest.stop is None or rest.start is None or rest.start < rest.stop:
             wanted = replace(rest.options, offset=rest.start, until=rest.stop)
@@ -420,7 +433,7 @@ class ReadCalls(Calls):
     async def _pages_down(
         self, stream: str, rest: _Range, timeout: float | None
     ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of `rest`, the newest first, and remove each from it."""
+        """Yield the pages of the range `rest`, newest first, shrinking `rest` after each page."""
         await self._resolve_end(stream, rest, timeout)
         if rest.options.timestamp is not None or (rest.start or 0) < 0:
             rest.start, page = await self._beginning(stream, rest.options, rest.start, timeout)
@@ -450,7 +463,10 @@ class ReadCalls(Calls):
 
 
 def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | None:
-    """Return the options without the filter that an older node refused; None for other refusals."""
+    """Return the options without the key or time filter that an older node does not support.
+
+    Return None if `refusal` has a different cause.
+    """
     if refusal.code == wire.TOO_OLD and options.key is not None:
         return replace(options, key=None, limit=PAGE_RECORDS)
     field = refusal.facts.get("field")
@@ -464,7 +480,10 @@ def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | Non
 
 
 def _warn_of_older(stream: str, ms: int, records: list[Record]) -> None:
-    """Warn once if a record is older than `ms`; all of `records` follow one that is not."""
+    """Warn, once per stream, of out-of-order timestamps if any of `records` is older than `ms`.
+
+    The caller passes only records located at or after a record with a timestamp of `ms` or later.
+    """
     if stream in _out_of_order or len(_out_of_order) >= _WARNED_MAX:
         return
     if older := next((each for each in records if (each.timestamp or 0) < ms), None):

@@ -42,7 +42,10 @@ class StreamCalls(Calls):
         return await self._caller.call(call, self._attempts(timeout), stream_info_from)
 
     async def _create_for_append(self, name: str, deadline: float) -> None:
-        """Create a stream unless it exists. Raises only Refused, since no record is written."""
+        """Create the stream for an append, unless it exists.
+
+        Failures are raised as Refused, never as OutcomeUnknown, since no record has been sent yet.
+        """
         call = Call("PUT", _stream_path(name), body=b"{}")
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)

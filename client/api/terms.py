@@ -34,7 +34,9 @@ Term: TypeAlias = bytes | str | float | bool
 _SCALAR = re.compile(
     r"[ \t\r\n]*(?:true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?)[ \t\r\n]*"
 )
-"""A JSON number, boolean or null. A decoder would reject huge numbers, and fail on deep arrays."""
+"""Matches a JSON number, boolean or null. A JSON decoder is not used for this test, because it
+would reject huge numbers and fail on deeply nested arrays.
+"""
 TYPES_LEVEL = 6
 """Lowest feature level at which all nodes accept the `type` of a term."""
 CONDITION_LISTS_LEVEL = 5
@@ -42,7 +44,10 @@ CONDITION_LISTS_LEVEL = 5
 
 
 class TypedTerm(str):
-    """A term as typed on a command line, sent as it is: on a `value:` index 4711 is a number."""
+    """A search term as the user typed it on a command line, sent without quoting or a type.
+
+    On a `value:` index the node therefore parses 4711 as a number.
+    """
 
     __slots__ = ()
 
@@ -53,7 +58,10 @@ class TermCalls(Calls):
     async def _terms(
         self, stream: str, index: str, terms: Mapping[str, Term | None], timeout: float | None
     ) -> dict[str, bytes | str | None]:
-        """Return terms as query parameters, with their `type` if it is needed and understood.
+        """Return search terms as query parameters.
+
+        A string that a node could mistake for a JSON literal is sent with `type=text` where
+        possible; otherwise it is quoted if the index is on JSON values.
 
         Raises TypeError, ValueError, UnknownIndex.
         """
@@ -70,7 +78,11 @@ class TermCalls(Calls):
     async def _for_feature_level(
         self, stream: str, only_if: Condition | Sequence[Condition], timeout: float | None
     ) -> Sequence[Condition]:
-        """Return the conditions, with terms that spell a JSON literal in an older node's form."""
+        """Return the conditions in a form that the cluster's feature level supports.
+
+        If the nodes do not support typed terms, a `NoMatch` string that looks like a JSON literal,
+        such as "4711", is quoted for an index on JSON values.
+        """
         worded: list[Condition] = []
         for each in only_if if isinstance(only_if, Sequence) else [only_if]:
             if not (
@@ -93,9 +105,10 @@ class TermCalls(Calls):
         *,
         is_transaction: bool = False,
     ) -> None:
-        """Check the ids in the conditions of appends, by stream name, for a leader before 0.4.0.
+        """Check `stream_id` conditions in the client, because a leader before 0.4.0 rejects them.
 
-        Raises `refusal` unless it is such a leader's refusal of the field; ConditionFailed.
+        `ids` has the stream name and the expected id of each append. Raises `refusal` if it is not
+        about the `stream_id` field, and ConditionFailed if a stream has a different id.
         """
         is_about_ids = "stream_id" in f"{refusal.facts.get('field')} {refusal.detail}"
         if not is_about_ids or not any(wanted for _, wanted in ids):

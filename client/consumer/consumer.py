@@ -25,9 +25,11 @@ from .held_lease import POLL_S, HeldLease
 _log = logging.getLogger(__name__)
 
 COMMIT_EVERY_S = 0.1
-"""Interval of commits: the most work that is repeated after a crash, besides the current record."""
+"""Interval between offset commits. After a crash, at most this much work is repeated, in addition
+to the current record.
+"""
 LEAVING_S = 10.0
-"""Time limit of the last commit, when the block is left."""
+"""Timeout of the final offset commit, when the consumer's `with` block exits."""
 
 Start = Literal["earliest", "latest"]
 
@@ -39,7 +41,7 @@ def starts_at_end(start: Start) -> bool:
 
 
 class Progress(NamedTuple):
-    """The content of a commit."""
+    """A consumer's progress as it is committed: an offset and its metadata."""
 
     offset: int
     """Offset below which all records are done."""
@@ -71,8 +73,10 @@ class Consumer:
         *,
         end: Callable[[Lease], Awaitable[int]] | None = None,
     ) -> None:
-        """`follow` yields the stream's pages from the lease's offset on; the consumer stops when
-        they end. `end` returns the first offset of a group that has none.
+        """Create the consumer.
+
+        `follow` yields the stream's pages from the lease's offset on; the consumer stops when they
+        end. `end`, if given, returns the starting offset for a group that has no committed offset.
         """
         self._find_end = end
         self._log = log
@@ -112,7 +116,10 @@ class Consumer:
         return self
 
     async def _start_at_end(self, lease: Lease, end: Callable[[Lease], Awaitable[int]]) -> Lease:
-        """Commit the end at once, so that a restart does not skip what is appended meanwhile."""
+        """Commit the end of the stream as a new group's offset, and return the updated lease.
+
+        Committing at once ensures that a restart does not skip records appended in the meantime.
+        """
         try:
             offset = await end(lease)
             await self._log.commit_offset(
@@ -209,7 +216,7 @@ class Consumer:
         return self._in_hand
 
     def _finish(self) -> None:
-        """Mark the current record as done. Raises the failure of the lease or the commits."""
+        """Mark the current record as done. Raises the error of a failed lease renewal or commit."""
         if self._in_hand is not None:
             self._done = self._progress_after(self._in_hand)
             self._in_hand = None
@@ -232,7 +239,11 @@ class Consumer:
         return not self.is_stopped
 
     async def _fetch_page(self) -> None:
-        """Wait for the next page. Its failure, or the end, comes after the unread records."""
+        """Wait for the next page of records.
+
+        A read error or the end of the pages takes effect only after the buffered records are
+        consumed.
+        """
         if not self._upkeep:
             raise ClientUnusable(
                 "use a consumer as a context manager: with log.consume(…) as records"

@@ -22,18 +22,25 @@ _log = logging.getLogger(__name__)
 TTL_MS = 15_000
 """Lifetime of the lease if the process dies unnoticed by any node, as when its machine fails."""
 HOLD_MS = 4_000
-"""Time for which a node delays its response to a renewal; it notices if the process dies meanwhile.
+"""Time for which a node holds back its response to a lease renewal (a long poll).
+
+If this process dies during that time, the node notices and ends the lease.
 """
 TRY_S = 2.0
-"""Time limit of a renewal beyond `HOLD_MS`; short, so that retries fit before the lease expires."""
+"""Timeout of a lease renewal in addition to `HOLD_MS`; short enough that retries fit in before the
+lease expires.
+"""
 POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 _WATCHED_POLL_S = 0.005
-"""First interval of polling for the first held renewal; it doubles."""
+"""Initial polling interval in `HeldLease.until_watched`; it doubles after each poll."""
 
 
 def _first_ttl_ms() -> int:
-    """Return the lifetime before the first renewal: shorter, so that a renewal is detectable."""
+    """Return the TTL with which the lease is first acquired.
+
+    It is shorter than `TTL_MS`, so that a longer remaining time shows that a renewal was applied.
+    """
     return TTL_MS * 4 // 5
 
 
@@ -58,7 +65,10 @@ class HeldLease:
         return self._ends_at - uptime_s()
 
     async def take(self) -> Lease:
-        """Wait until the lease is free, and take it. Raises any other failure of `lease`."""
+        """Wait until no other member holds the lease, then acquire it.
+
+        Errors of the `lease` call other than LeaseLost are raised.
+        """
         while True:
             asked_at = uptime_s()
             try:
@@ -81,10 +91,12 @@ class HeldLease:
                     await asyncio.sleep(POLL_S)
 
     async def until_watched(self, keeping: asyncio.Task[Any]) -> None:
-        """Wait, for `TRY_S` at most, until the leader holds the first renewal of `keeping`.
+        """Wait, for at most `TRY_S`, until the first lease renewal is in its long poll at the
+        leader.
 
-        Until then no node would notice this process's death. This takes a read to detect, since the
-        renewal's response arrives only after the hold.
+        `keeping` is the task that renews the lease. Until then no node would notice this process's
+        death. The lease is polled to detect this, since the renewal's response arrives only after
+        `HOLD_MS`.
         """
         pause_s = _WATCHED_POLL_S
         with suppress(CuteError, TimeoutError):  # the lease is valid even if not watched
@@ -155,8 +167,8 @@ class HeldLease:
             self._ends_at = asked_at + TTL_MS / 1000
 
     async def _renew_watched(self) -> Lease:
-        """Renew the lease, returning after `HOLD_MS` in which a node watches this process; return
-        at once if half of the lease has elapsed.
+        """Renew the lease with a long poll of `HOLD_MS`, during which the node would notice the
+        death of this process. If less than half of the TTL is left, renew without the long poll.
         """
         if self.left_s < TTL_MS / 2000:
             return await self._renewed(timeout=TRY_S)

@@ -47,7 +47,10 @@ _ID_BYTES_MAX: Final = 400
 _CONDITIONS_MAX: Final = 100
 """A node's limit of conditions in one append; a transaction can have more appends."""
 _FEW_EVENTS: Final = 8
-"""Maximum events of one aggregate with a condition each; more would cost more than a search."""
+"""Maximum number of an aggregate's events in one save that each get their own condition.
+
+For more consecutive versions, one index search of their range is cheaper.
+"""
 
 
 class CuteAggregateRecorder(AggregateRecorder):
@@ -62,9 +65,12 @@ class CuteAggregateRecorder(AggregateRecorder):
         self.client = client
         self.stream = stream
         self._provenance = Provenance()
-        """Its marks are pairs of aggregate and version. `Factory` shares it with the snapshots."""
+        """The (aggregate id, version) pairs read from the current stream. `Factory` shares this
+        object between the event recorder and the snapshot recorder.
+        """
         self._first_version = 1
-        """The version that creates an aggregate; 0 once such an event was seen."""
+        """The version of an aggregate's first event: 1, or 0 once an event with version 0 was seen.
+        """
         if create:
             check_keeps_all(prepare(client, stream, {INDEX: "header:event"}))
 
@@ -120,14 +126,23 @@ class CuteAggregateRecorder(AggregateRecorder):
     def _note(
         self, stream_id: str | None, events: Sequence[StoredEvent], newest: Sequence[StoredEvent]
     ) -> None:
-        """Track `events` of the stream; the application's aggregates are now at `newest`."""
+        """Remember that `events` were read from or written to the stream with id `stream_id`.
+
+        `newest` are the latest of them per aggregate, whose versions a later save may continue
+        from.
+        """
         if any(event.originator_version == 0 for event in events):
             self._first_version = 0
         marks = ((str(event.originator_id), event.originator_version) for event in newest)
         self._provenance.note(self.stream, stream_id, marks)
 
     def _stream_id_for(self, versions: Mapping[str, Sequence[int]]) -> str | None:
-        """Return the id that the stream must have to take the versions. Raises IntegrityError."""
+        """Return the stream id that a save of `versions` must be conditional on; None if the save
+        only creates new aggregates.
+
+        Raises IntegrityError if an aggregate may have been loaded from a stream that has since been
+        replaced.
+        """
         stream_id, is_needed = self._provenance.id_of(self.stream), False
         for aggregate, numbers in versions.items():
             if (first := min(numbers)) > self._first_version:
@@ -138,7 +153,7 @@ class CuteAggregateRecorder(AggregateRecorder):
         return stream_id if is_needed else None
 
     def _appends_of(self, events: Sequence[StoredEvent]) -> list[TxAppend]:
-        """Return the events as appends whose conditions say that no version is taken."""
+        """Return the events as appends, with conditions that none of their versions exists yet."""
         versions = _versions_by_aggregate(events)
         stream_id = self._stream_id_for(versions)
         # Versions with gaps between them get a condition each: those in the gaps may be taken.
@@ -163,7 +178,10 @@ class CuteAggregateRecorder(AggregateRecorder):
     def _still_free(
         self, aggregate: str, versions: Sequence[int], stream_id: str | None
     ) -> Unchanged:
-        """Check that the range of `versions` is free; return the condition that it stays so."""
+        """Check that the aggregate has no event in the range of `versions`, and return an append
+        condition that fails if the aggregate gets any event after this check. Raises
+        IntegrityError.
+        """
         start, end = _term(aggregate, min(versions)), _term(aggregate, max(versions) + 1)
         pages = self.client.search_pages(
             self.stream, INDEX, ge=start, lt=end, limit=1, consistency=FRESH
@@ -184,9 +202,9 @@ class CuteAggregateRecorder(AggregateRecorder):
         events: Sequence[StoredEvent],
         send: Callable[[Sequence[TxAppend]], Receipt],
     ) -> int:
-        """Append the events atomically; return the position of the first.
+        """Append the events atomically, and return the position (offset + 1) of the first event.
 
-        `send` makes the appends, and returns the first receipt.
+        `send` performs the appends and returns the receipt of the first.
         """
         with translated(), self._provenance.noting_refusal(self.stream):
             receipt = send(self._appends_of(events))
@@ -223,7 +241,10 @@ def _record_of(event: StoredEvent) -> Record:
 
 
 def _term(aggregate: UUID | str, version: int) -> str:
-    """Return the header `event`. The id is quoted, so its range contains no other aggregate."""
+    """Return the value of the `event` header, ID/VERSION.
+
+    The id is percent-encoded, so that one aggregate's index range contains no other aggregate.
+    """
     name = quote(str(aggregate), safe="")
     if len(name) > _ID_BYTES_MAX:
         name = f"#{sha256(name.encode()).hexdigest()}"
@@ -235,7 +256,10 @@ def _version(record: Record) -> int:
 
 
 def _versions_by_aggregate(events: Sequence[StoredEvent]) -> dict[str, list[int]]:
-    """Return the events' versions. Raises IntegrityError for a duplicate, DataError."""
+    """Return the events' versions by aggregate id.
+
+    Raises IntegrityError for a duplicate version, DataError for a version out of range.
+    """
     versions = defaultdict[str, list[int]](list)
     for event in events:
         if not 0 <= event.originator_version < _VERSION_END:

@@ -1,4 +1,4 @@
-"""An application's events in the order of its stream, with ids that have no gaps."""
+"""Recorders that expose an application's events in stream order, with gapless notification ids."""
 
 from __future__ import annotations
 
@@ -86,7 +86,9 @@ class CuteSubscription(Subscription[CuteApplicationRecorder]):
 
 
 class CuteProcessRecorder(CuteTrackingRecorder, CuteApplicationRecorder, ProcessRecorder):
-    """A recorder of a follower's events, each in one transaction with the position it came from."""
+    """A recorder that writes a follower's new events in one transaction with its tracking record,
+    the position of the upstream event that was processed.
+    """
 
     def __init__(
         self, client: Client, stream: str, tracking_stream: str, *, create: bool = True

@@ -92,7 +92,7 @@ class CuteDCBRecorder(DCBRecorder):
         return _Response(records, head, partial(self._note, stream_id), pages)
 
     def _note(self, stream_id: str | None, position: int | None) -> None:
-        """Remember a position that the application gets, and may pass as `after`."""
+        """Remember a position returned to the application, which may later pass it as `after`."""
         if position is not None:
             with self._lock:
                 self._ends[stream_id] = max(position, self._ends.get(stream_id, 0))
@@ -146,7 +146,10 @@ class _Response(DCBReadResponse):
         on_end: Callable[[int | None], None] | None = None,
         pages: Iterable[SearchPage] = (),
     ) -> None:
-        """`pages` follow `records`. `on_end` gets the position of the last event."""
+        """Iterate over `records` and then over the records of `pages`.
+
+        `on_end` is called with the position of the last event.
+        """
         self._pages = iter(pages)  # not chained: `itertools.chain` ends silently after an error
         self._records = iter(records)
         self._on_end = on_end
@@ -210,7 +213,7 @@ def _matches(query: DCBQuery | None, event: DCBEvent) -> bool:
 
 
 def _offset_of(position: int | None) -> int:
-    """Return the offset of the event at a position; -1 for what lies before the first."""
+    """Return the offset of the event at a 1-based position; -1 for None or a position below 1."""
     return max(position or 0, 0) - 1
 
 

@@ -1,4 +1,6 @@
-"""The factory that the library finds by PERSISTENCE_MODULE, and the variables that it reads."""
+"""The factory that `eventsourcing` loads through PERSISTENCE_MODULE, configured by environment
+variables.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +68,9 @@ class Factory(
         self.client.close()
 
     def _shared(self, recorder: A) -> A:
-        """Let the recorders of events and snapshots know which versions the other has read."""
+        """Give `recorder` the factory's `Provenance`, so that the event and snapshot recorders each
+        accept the versions that the other has read.
+        """
         recorder._provenance = self._provenance
         return recorder
 

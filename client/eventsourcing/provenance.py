@@ -19,7 +19,9 @@ from eventsourcing.persistence import IntegrityError
 from ..errors import ConditionFailed
 
 MARKS_MAX: Final = 100_000
-"""Maximum number of marks remembered; a save that depends on a forgotten one is refused."""
+"""Maximum number of versions or positions that `Provenance` remembers; a save that depends on an
+evicted one is refused.
+"""
 
 
 class Provenance:
@@ -29,10 +31,16 @@ class Provenance:
         self._lock = threading.Lock()
         self._ids: dict[str, str] = {}
         self._marks: OrderedDict[Hashable, None] | None = None
-        """The marks seen since the last change of an id, oldest first; None before the first."""
+        """The versions or positions read since a stream's id last changed, least recently used
+        first; None while no id has changed.
+        """
 
     def note(self, stream: str, stream_id: str | None, marks: Iterable[Hashable] = ()) -> None:
-        """Remember the id in a response about `stream`, and the marks in that response."""
+        """Record the stream id and the versions or positions (`marks`) from a response about
+        `stream`.
+
+        If the id has changed, all earlier marks are discarded.
+        """
         if stream_id is None:
             return
         with self._lock:
@@ -50,14 +58,18 @@ class Provenance:
                     self._marks.popitem(last=False)
 
     def is_current(self, mark: Hashable) -> bool:
-        """Return False if the mark may come from a stream that has been replaced."""
+        """Return False if the version or position `mark` may come from a replaced stream."""
         with self._lock:
             if self._marks is not None and mark in self._marks:
                 self._marks.move_to_end(mark)
             return self._marks is None or mark in self._marks
 
     def id_of(self, stream: str) -> str | None:
-        """Return the id that was seen last. Call it before `is_current`: it may change."""
+        """Return the last seen id of `stream`, or None.
+
+        Call this before `is_current`, because another thread may change the id between the two
+        calls.
+        """
         return self._ids.get(stream)
 
     @contextmanager

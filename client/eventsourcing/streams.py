@@ -1,4 +1,4 @@
-"""The streams behind recorders: preparing them, and reading them by position.
+"""Helpers that create the recorders' streams and read them by position.
 
 The library counts notification ids and positions from 1, so a record's is its offset + 1, and the
 offset of the record after position N is N.
@@ -99,7 +99,9 @@ class Feed:
         self._records = client.tail(stream, start)
         self._is_closed = False
         self._beyond: BeyondHighWatermark | None = None
-        """The refusal of a position beyond the end; later events do not make it valid."""
+        """The error to raise if the starting position was beyond the end of the stream. Events
+        appended later do not make that position valid.
+        """
         if start:
             try:
                 client.read_page(stream, start, limit=1, consistency=FRESH)

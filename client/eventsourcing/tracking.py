@@ -21,7 +21,7 @@ _CONFIG: Final = {"cleanup.policy": "compact", "segment.bytes": "1MiB"}
 
 
 class _Tracked(NamedTuple):
-    """The newest record of an application."""
+    """The latest tracking record for one upstream application."""
 
     notification_id: int | None
     offset: int
@@ -39,7 +39,9 @@ class CuteTrackingRecorder(TrackingRecorder):
         self.client = client
         self.tracking_stream = tracking_stream
         self._written: dict[str, _Tracked] = {}
-        """The last record that this recorder wrote, by application; it saves a read."""
+        """The last tracking record that this recorder wrote, by application name; cached to avoid a
+        read before the next write.
+        """
         if create:
             prepare(client, tracking_stream, {"by-key": "key"}, _CONFIG)
 
@@ -81,7 +83,11 @@ class CuteTrackingRecorder(TrackingRecorder):
         )
 
     def _identified(self, application_name: str) -> _Tracked:
-        """Return the newest record with the stream's id, which is read first: that fails closed."""
+        """Return an application's latest tracking record, together with the tracking stream's id.
+
+        The id is read first, so that if the stream is replaced between the two reads, an append
+        that is conditional on the result fails.
+        """
         page = self.client.read_page(self.tracking_stream, -1, limit=1, consistency=FRESH)
         return self._newest(application_name)._replace(stream_id=page.stream_id)
 

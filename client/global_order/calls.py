@@ -184,9 +184,10 @@ class LogCalls(GroupCalls):
         return ResumablePages(resume)
 
     async def _has_skipped(self, start: LogOptions, page: LogPage) -> bool:
-        """Return whether records or removals lie between `start` and the end of an empty `page`.
+        """Return whether an unfiltered read finds records or gaps between `start` and the end of
+        the empty `page`.
 
-        Only then can a restart from `start` get a Gap that one from `page` does not get.
+        Only then can a restart from `start` raise a Gap that a restart from `page` would avoid.
         """
         if page.next <= start.after:
             return False
@@ -310,10 +311,14 @@ def _following(
 def _limited(
     resume: Callable[[], AsyncGenerator[LogPage, None]], limit: int, *, is_down: bool
 ) -> Callable[[], AsyncGenerator[LogPage, None]]:
-    """Cut a reader after the last entry that fits into `limit` records, but at least one entry."""
+    """Wrap the page generator `resume` so that it stops after `limit` records.
+
+    Raft entries are never cut: it stops after the last entry that fits, but yields at least one.
+    """
     left = limit
     begun: int | None = None
-    """The entry whose first record was taken last, and that has to be finished."""
+    """Raft index of the entry whose records are being yielded; it is completed even beyond `limit`.
+    """
 
     async def resume_limited() -> AsyncGenerator[LogPage, None]:
         nonlocal left, begun

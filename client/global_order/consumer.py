@@ -26,7 +26,9 @@ from ..record import Record
 from .pages import LogPages
 
 SKIP_S = 2.0
-"""Time limit for skipping the records that do not match, when the block is left."""
+"""Timeout for advancing past records that do not match the filter, when the consumer's `with` block
+exits.
+"""
 _METADATA = re.compile(r"([0-9]{19})(?:/([0-9.]+))?")
 
 
@@ -45,8 +47,11 @@ class LogConsumer(Consumer):
         starts_at_end: bool,
         until_empty: bool,
     ) -> None:
-        """Consume under the name `position`. `reader` takes the lease, the `began` and `within` in
-        its metadata, and whether requests wait for records."""
+        """Create a consumer whose group offset is stored under the name `position`.
+
+        `reader` returns the pages to consume. Its arguments are the lease, the `began` and `within`
+        values from the lease's metadata, and whether requests wait for new records.
+        """
 
         def follow(lease: Lease) -> AsyncGenerator[LogPage, None]:
             pages = self._reader_at(lease, waits=not until_empty)
@@ -95,7 +100,11 @@ class LogConsumer(Consumer):
         return Progress(record.index - 1, f"{page.began:019}/{within}")
 
     async def _skip_unmatched(self) -> None:
-        """Advance to the next matching record: a long poll reports its progress only at its end."""
+        """Advance the progress to just before the next record that matches the filter.
+
+        This takes a separate read, because a long poll reports skipped records only when it
+        returns.
+        """
         offset, metadata = self._done or (self._lease.offset or 0, self._lease.metadata)
         lease = replace(self._lease, offset=offset, metadata=metadata)
         pages = self._reader_at(lease, waits=False).to_end()

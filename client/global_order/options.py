@@ -46,7 +46,7 @@ class LogOptions:
     within: str | None = None
     cluster: str | None = None
     began: int = 0
-    """The index up to which removals are not gaps, as in `LogPage`."""
+    """Raft index up to which removals of records are not reported as gaps; see `LogPage.began`."""
     cursor_term: int | None = None
     """The term in a stored cursor, 0 if it has none. None unless `cluster` comes from a cursor."""
 
@@ -58,7 +58,7 @@ class LogOptions:
         self.query()
 
     def query(self) -> dict[str, int | str | bytes | None]:
-        """Return the parameters, as a `Call` has them."""
+        """Return the options as query parameters for a `Call`."""
         query: dict[str, int | str | bytes | None] = {
             "streams": checked_patterns(self.streams),
             "after": checked_count("after", self.after),
@@ -98,7 +98,10 @@ class LogOptions:
         return not (self.after or self.began)
 
     def following(self, page: LogPage, *, is_endless: bool) -> LogOptions:
-        """Return the options of the page that follows; the first one has fixed the range."""
+        """Return the options for the page after `page`.
+
+        Unless `is_endless`, the read keeps the range that its first page established.
+        """
         after, until = page.next, None if is_endless else page.until
         if self.order == "desc":
             after, until = page.after, page.next
@@ -119,7 +122,9 @@ class LogOptions:
 
 
 def time_text(ms: int) -> str:
-    """Return a time in ms as `until` takes it: a number would be a Raft index there."""
+    """Format a time in ms as ISO 8601 for the `until` parameter, where a number would be
+    interpreted as a Raft index.
+    """
     seconds, ms = divmod(min(ms, _LAST_MS), 1000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
 

@@ -24,7 +24,9 @@ class LogPages:
     """One reader's position in the global order."""
 
     def __init__(self, read: ReadPage, options: LogOptions, on_gap: OnGap) -> None:
-        """Begin as `options` say. Raises ValueError if `on_gap` is neither "raise" nor "skip"."""
+        """Start at the position in `options`. Raises ValueError unless `on_gap` is "raise" or
+        "skip".
+        """
         checked_choice("on_gap", on_gap, get_args(OnGap))
         self._read = read
         self._options = options
@@ -32,7 +34,7 @@ class LogPages:
         self._reported: set[LogGap] = set()
 
     async def to_end(self) -> AsyncGenerator[LogPage, None]:
-        """Yield the pages of the range as it is when the first is read. Raises Gap."""
+        """Yield pages up to the end of the range, which is fixed by the first page. Raises Gap."""
         while True:
             page = await self._next(is_endless=False)
             yield page
@@ -42,7 +44,8 @@ class LogPages:
     async def follow(
         self, leave_node: Callable[[], None], *, until_empty: bool = False
     ) -> AsyncGenerator[LogPage, None]:
-        """Yield pages, empty ones too: forever, or `until_empty`.
+        """Yield pages, including empty ones, indefinitely or, with `until_empty`, until the reader
+        has caught up.
 
         Raises Gap, and every refusal that is not worth retrying.
         """

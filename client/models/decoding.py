@@ -46,7 +46,9 @@ class Decoder(Generic[T]):
 
     @cached_property  # made at first use, so that importing the client does not pay for it
     def _struct(self) -> type[msgspec.Struct]:
-        """A struct with the fields of `kind`: msgspec cannot rename the fields of a dataclass."""
+        """A msgspec struct with the fields of the dataclass `kind`, needed because msgspec cannot
+        rename the fields of a dataclass.
+        """
         types = get_type_hints(self._kind) | dict.fromkeys(self._parts, Any)
         fields = [
             (each.name, types[each.name], self._defaults.get(each.name, _default_of(each)))
@@ -62,7 +64,7 @@ def _default_of(field: dataclasses.Field[Any]) -> object:
 
 
 def checked(kind: type[T], shape: Any) -> T:
-    """Return `shape` as a `kind`, a type that msgspec knows. Raises MalformedAnswer."""
+    """Convert the parsed response `shape` to the type `kind`. Raises MalformedAnswer."""
     try:
         return msgspec.convert(shape, kind)
     except (msgspec.ValidationError, UnicodeError) as error:  # JSON allows lone surrogates
@@ -75,7 +77,7 @@ def typed(kind: type[T]) -> Callable[[Any], T]:
 
 
 def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
-    """Return a decoder of lists whose items `decode` takes."""
+    """Return a decoder for a list, which applies `decode` to each item."""
 
     def decode_list(shapes: Any) -> list[T]:
         if not isinstance(shapes, list):
@@ -88,7 +90,7 @@ def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
 
 
 def field_of(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Return a decoder that takes only the field `name` of a response."""
+    """Return a decoder that applies `decode` to the field `name` of a response."""
 
     def decode_field(shape: Any) -> T:
         if not isinstance(shape, dict) or name not in shape:

@@ -63,7 +63,9 @@ class LogPage:
     _term: int = field(default=0, repr=False, compare=False)
     """Raft term of the last entry that the responding node had applied; 0 from an older node."""
     _shared_index: int | None = field(default=None, repr=False, compare=False)
-    """The last Raft index shared with the cluster of the cursor, if that was another one."""
+    """The last Raft index that this cluster shares with the cluster that issued the request's
+    cursor; None unless those are different clusters.
+    """
 
     @property
     def cursor(self) -> str:
@@ -100,7 +102,9 @@ class _Gap(msgspec.Struct):
 
 
 class _Response(msgspec.Struct):
-    """`application/vnd.cute.log`, which `node/http/handlers/global_order/forms.py` describes."""
+    """A response body of type `application/vnd.cute.log`; the format is described in
+    `node/http/handlers/global_order/forms.py`.
+    """
 
     names: list[tuple[str, str]]
     parts: list[tuple[int, int, int, int, int, list[_Row]]]

@@ -30,7 +30,7 @@ _quota_from = field_of("quota", typed(dict))
 
 
 def _token_from(shape: Any) -> TokenInfo:
-    """Return a token with the fields of its `quota` as its own."""
+    """Decode a token, flattening the fields of its nested `quota` object into the `TokenInfo`."""
     return _flat_token_from(_quota_from(shape) | shape)
 
 

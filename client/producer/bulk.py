@@ -1,8 +1,7 @@
-"""The values of one `send_many`, from validation to outcome.
+"""The records of one `send_many` call, from validation to outcome.
 
-    Bulk ──> BulkPart, BulkPart, …  as many of its rows as go into one batch
-
-The bulk's future is done when all rows have been taken and each part has an outcome, in any order.
+A `Bulk` holds all the records, and is split into one `BulkPart` per batch. Its future is done when
+all records have been put into batches and each part has an outcome, in any order.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from .sent_future import SentFuture
 from .unseen import AnyFuture
 
 Outcome: TypeAlias = range | CuteError
-"""The offsets of some records, or their failure."""
+"""The result of sending a group of records: their offsets, or the error."""
 
 
 class BulkPart:
-    """Rows of a bulk that travel in one batch."""
+    """The records of one `send_many` call that are sent in the same batch."""
 
     __slots__ = ("_bulk", "count", "outcome")
 
@@ -46,7 +45,7 @@ class BulkPart:
         self._resolve(failure)
 
     def outcomes(self) -> Iterable[tuple[AnyFuture, int]]:
-        """Return the bulk's future, with the number of records in this part."""
+        """Return the future of the `send_many` call, with this part's number of records."""
         return [(self._bulk.future, self.count)]
 
     def _resolve(self, outcome: Outcome) -> None:
@@ -76,7 +75,7 @@ class Bulk:
 
     @property
     def next_size(self) -> int:
-        """Size of the next row in bytes; 0 when all are taken."""
+        """Size in bytes of the next record to put into a batch; 0 if none is left."""
         if self._taken == len(self._rows):
             return 0
         return self._ends[self._taken + 1] - self._ends[self._taken]
@@ -84,7 +83,10 @@ class Bulk:
     def take(
         self, records_max: int, bytes_max: int
     ) -> tuple[Sequence[RecordRow | bytes], int, BulkPart]:
-        """Return the next rows, at least one, the bytes they take, and their part."""
+        """Take the next records for a batch: as many as fit the limits, but at least one.
+
+        Return their rows, their total size in bytes, and the `BulkPart` that tracks their outcome.
+        """
         start, before = self._taken, self._ends[self._taken]
         last = min(start + records_max, len(self._rows))
         end = bisect_right(self._ends, before + bytes_max, start + 2, last + 1) - 1
@@ -94,7 +96,7 @@ class Bulk:
         return self._rows[start:end], self._ends[end] - before, part
 
     def refuse_rest(self, refusal: Refused) -> None:
-        """Fail the rows that were not taken."""
+        """Fail the records that have not been put into a batch yet."""
         _, _, part = self.take(len(self._rows), self._ends[-1])
         part.fail(refusal)
 
@@ -131,7 +133,8 @@ def listed_values(
 
 
 def _checked_iterable(name: str, values: object) -> Any:
-    """Raise TypeError for a single value, even if it can be iterated.
+    """Return `values` if it is a collection of values; raise TypeError for a single value, even an
+    iterable one.
 
     A str would yield its characters, a dict its keys, and a data frame the names of its columns.
     """

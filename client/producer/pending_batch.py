@@ -53,12 +53,15 @@ class PendingBatch:
     size: int = 0
     """Size of the records in bytes, to within a few for each."""
     losses: int = 0
-    """Number of times that the cluster had forgotten the producer that sent the batch."""
+    """Number of times that the batch was refused because the cluster no longer knew its producer.
+    """
     _packed: Packed | None = None
     _senders: list[_Singles | BulkPart] = field(default_factory=list)
     """The holders of the records' futures, in the order of the records."""
     _singles: _Singles | None = None
-    """The last sender, if it takes single records."""
+    """The last item of `_senders` if that is a `_Singles`, to which the next single record is
+    added.
+    """
 
     @property
     def count(self) -> int:

@@ -97,9 +97,10 @@ class BatchingProducer:
         self._unseen = Unseen()
         self._open = PendingBatch()
         self._linger: asyncio.TimerHandle | None = None
-        """The timer that ends the open batch's linger."""
+        """The timer that fires `linger_ms` after the first record was added to the open batch."""
         self._is_due = False
-        """True if the open batch has lingered, and waits for a batch in flight to finish."""
+        """True if `linger_ms` has elapsed for the open batch, but `in_flight` batches are pending.
+        """
         self._buffered_bytes = 0
         self._closed_count = 0
         self._settled_count = 0
@@ -163,7 +164,7 @@ class BatchingProducer:
         size: int,
         future: asyncio.Future[int] | SentFuture[int],
     ) -> None:
-        """Put one record, for which there is room, into the open batch."""
+        """Add one record to the open batch. The caller has checked that the buffer has room."""
         batch = self._open
         if not batch.rows:
             self._bound_loop()
@@ -198,7 +199,7 @@ class BatchingProducer:
         return future
 
     async def take_many(self, bulk: Bulk) -> None:
-        """Accept a bulk as `send_many` does."""
+        """Add the validated records of `bulk` to batches, waiting while the buffer is full."""
         self.check_fits(bulk.row_bytes_max)
         self._check_open()
         while size := bulk.next_size:
@@ -253,7 +254,7 @@ class BatchingProducer:
         return self._open
 
     def _on_added(self, batch: PendingBatch, size: int) -> None:
-        """Close the open batch if it is full now, else at the end of its linger."""
+        """Count `size` added bytes; close the batch if it is full, else start its linger timer."""
         self._buffered_bytes += size
         if batch.size >= self._batch_bytes or len(batch.rows) >= self._batch_records:
             self.close_batch()
@@ -262,7 +263,9 @@ class BatchingProducer:
             self._linger = loop.call_later(self.config.linger_ms / 1000, self.end_linger)
 
     def end_linger(self) -> None:
-        """Send the open batch; while the window is full, keep it open for more records."""
+        """Send the open batch now or, if the in-flight limit is reached, keep it open for more
+        records until a pending batch finishes.
+        """
         self._is_due = not self._window.has_room
         if not self._is_due:
             self.close_batch()
@@ -378,7 +381,9 @@ class BatchingProducer:
 
 
 def add_failure(error: BaseException, failure: CuteError) -> None:
-    """Add `failure` as a note to `error`, which ended the producer's block and would hide it."""
+    """Attach the producer's `failure` as a note to `error`, the exception that is leaving the
+    producer's `with` block and would otherwise hide the failure.
+    """
     if failure is not error:
         error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
 

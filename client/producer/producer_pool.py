@@ -32,7 +32,7 @@ _LOST_MAX = 3
 """Number of new producers that one append tries after the cluster has forgotten its producer."""
 
 Stamp = tuple[int, int, int]
-"""Producer id, epoch, sequence."""
+"""The producer id, epoch and sequence number by which the cluster deduplicates a batch."""
 
 PRODUCER_LOST = (OutOfOrderSequence, ProducerExpired, ProducerFenced, SessionLost)
 
@@ -44,7 +44,9 @@ class RegisteredProducer:
     id: int
     epoch: int
     cluster: str | None
-    """Id of the cluster that issued `id`; in another cluster it is another producer's."""
+    """Id of the cluster that issued `id`. In a different cluster the same id would identify a
+    different producer.
+    """
     _sequences: dict[str, int] = field(default_factory=dict)
 
     def stamp(self, stream: str) -> Stamp:
@@ -70,7 +72,8 @@ class ProducerPool:
         *,
         if_offset: int | None = None,
     ) -> Receipt:
-        """Run `send` with the stamp of a free producer; wait for one if all are taken.
+        """Borrow an idle producer and call `send` with its id, epoch and next sequence number. Wait
+        if all producers are in use.
 
         `send` records in `attempts` whether an attempt got no response. Raises what `send` raises,
         OutcomeUnknown instead of a refusal if such an attempt may still be applied, Throttled

@@ -60,7 +60,8 @@ class _Flight:
 
 
 class SendWindow:
-    """The queue and the flights of one producer, on one event loop; `run` is its only task.
+    """The queued and in-flight batches of one producer. Used on one event loop; the `run` task
+    sends the batches and resolves their futures.
 
     At most `in_flight` batches are in flight. They have consecutive sequences, and are resolved
     oldest first.
@@ -146,7 +147,9 @@ class SendWindow:
             flight.task.add_done_callback(lambda _: self._wake.set())
 
     async def _register_producer(self) -> bool:
-        """Register a producer and return True, or fail the batches that waited for it."""
+        """Register a new producer and return True. If registration fails, fail the batches that
+        were queued before it began and return False.
+        """
         started_at = monotonic()
         try:
             self._producer = await self._register(started_at + self._timeout_s)
@@ -157,7 +160,9 @@ class SendWindow:
         return True
 
     async def _send_with_retries(self, flight: _Flight) -> Receipt:
-        """Send until the outcome is final; a batch that overtook another is resent after it."""
+        """Send a batch until its outcome is final. If it arrives ahead of an earlier batch
+        (OutOfOrderSequence), resend it once all earlier batches are resolved.
+        """
         packed = await flight.batch.packed(self._compression)
         body = packed.with_stamp(flight.stamp)
         while True:
@@ -205,7 +210,11 @@ class SendWindow:
             self._fail_waiting(flight.started_at, refusal)
 
     async def _resolve_lost(self, flight: _Flight, lost: Refused) -> None:
-        """Resend everything with a new producer, if nothing can have been appended."""
+        """Handle a batch that was refused because the cluster no longer knows its producer.
+
+        Resend the in-flight batches with a new producer, unless an attempt of this batch may have
+        been applied or it has been refused this way too often.
+        """
         flight.batch.losses += 1
         if flight.attempts.unanswered:
             await self._abandon(unknown(lost))
@@ -231,7 +240,7 @@ class SendWindow:
                 self._fail(batch, failure)
 
     async def _cancel_flights(self) -> list[_Flight]:
-        """Stop all flights and return those without a receipt; the producer is discarded."""
+        """Cancel the in-flight batches and discard the producer; return those without a receipt."""
         flights = list(self._flights)
         self._flights.clear()
         self._producer = None

@@ -29,7 +29,9 @@ class SentFuture(concurrent.futures.Future[T]):
 
     _outcome: Any = _OPEN
     _deliver: Deliver | None = None
-    """Set by the deferred `Future.__init__`: the way to reach the thread that ran it."""
+    """The function that runs callbacks for the thread that first waited on this future or added a
+    callback; None until the deferred `Future.__init__` has run.
+    """
     _log_traceback = True
     """True until the outcome is inspected, like the attribute of asyncio's futures."""
 
@@ -37,7 +39,7 @@ class SentFuture(concurrent.futures.Future[T]):
         pass
 
     def __getattr__(self, name: str) -> Any:
-        """Run the deferred `Future.__init__`: `name` is an attribute that it sets."""
+        """Run the deferred `Future.__init__` on first access to an attribute that it sets."""
         with _lock:
             is_new, is_done = self._deliver is None, self._outcome is not _OPEN
             if is_new:

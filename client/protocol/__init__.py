@@ -1,1 +1,1 @@
-"""Bytes in, bytes out: bodies, frames, batches. No I/O."""
+"""Encoding and decoding of HTTP bodies, frames and record batches. No I/O."""

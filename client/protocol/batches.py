@@ -30,7 +30,7 @@ CODECS = {"zstd": 1, "lz4": 2}
 """Codec numbers by the names that callers use; no compression is codec 0."""
 HEADER_SIZE = 96
 BARE_ROW_BYTES = 7
-"""Overhead of a row that has only a value, give or take two bytes."""
+"""Encoding overhead of a record that has only a value, in bytes, accurate to within two."""
 BODY_BYTES_MAX = 16 * 1024 * 1024
 """Largest size to which a body is decompressed, whatever its frame claims."""
 
@@ -92,16 +92,16 @@ def row_size(row: RecordRow) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """The records of one append, ready for a header."""
+    """The encoded and possibly compressed body of one batch, without its header."""
 
     body: bytes
     codec: int
     count: int
     max_timestamp: int
-    """0 if no record carries a timestamp."""
+    """Largest timestamp of the records; 0 if none has a timestamp."""
 
     def with_stamp(self, producer: tuple[int, int, int] | None = None) -> bytes:
-        """Return the batch to send; `producer` is (id, epoch, sequence)."""
+        """Return the complete batch with header and CRC; `producer` is (id, epoch, sequence)."""
         from crc32c import crc32c
 
         size = HEADER_SIZE + len(self.body)
@@ -149,7 +149,9 @@ def largest_record(batch: bytes) -> int:
 
 
 def append_of(batch: bytes, conditions: Mapping[str, object]) -> bytes:
-    """Return a packed batch as a msgpack append for HTTP, whose conditions may have any length."""
+    """Convert a packed batch to the msgpack body of an HTTP append. Unlike the URL's query string,
+    that body can carry conditions of any length.
+    """
     names = ("key", "value", "headers", "timestamp")
     shape: dict[str, object] = {
         "records": [
@@ -165,7 +167,7 @@ def append_of(batch: bytes, conditions: Mapping[str, object]) -> bytes:
 
 
 def _rows_of(batch: bytes) -> list[_PackedRow]:
-    """Return the rows of a batch that was packed here."""
+    """Decode the rows of a batch that this client packed."""
     codec, body = _HEADER.unpack_from(batch)[3], batch[HEADER_SIZE:]
     if codec:
         body = _zstd().decompress(body) if codec == 1 else _lz4().decompress(body)
@@ -177,7 +179,9 @@ def _rows_of(batch: bytes) -> list[_PackedRow]:
 
 @dataclass(slots=True)
 class Cut:
-    """The requested part of received batches: the records of [start, end), within two limits."""
+    """The records to decode from received batches: offsets in [start, end), limited by record count
+    and by size.
+    """
 
     start: int
     end: int
@@ -263,9 +267,10 @@ def _selected(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> It
 
 
 def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
-    """Return a body decompressed; placeholders if it is too large, as a node's own reads do.
+    """Return the decompressed body of a batch.
 
-    0.3.0 could store such batches of dead letters.
+    If it exceeds `BODY_BYTES_MAX`, return placeholder records, as a node's own reads do. Version
+    0.3.0 could store such oversized batches of dead letters.
     """
     if codec == 0:
         return body

@@ -43,7 +43,7 @@ class Hello(msgspec.Struct, frozen=True):
     frame_bytes_max: int = RESPONSE_BYTES_MAX
     """Largest frame that the node accepts, without its size field."""
     needs_token: bool = False
-    """True if the node sends its real HELLO only after a valid TOKEN."""
+    """True if the node requires a valid TOKEN frame before it sends its full HELLO frame."""
     beat_ms: int = 2500
     """Longest interval between two pages to a subscriber; heartbeats are empty pages."""
 
@@ -110,12 +110,12 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 
 def append_size(head: bytes, batch: bytes) -> int:
-    """Return how many bytes follow the size of an APPEND."""
+    """Return the size of an APPEND frame in bytes, excluding its leading size field."""
     return _APPEND.size - _SIZE_BYTES + len(head) + len(batch)
 
 
 def append_frame(request_id: int, head: bytes, batch: bytes) -> bytes:
-    """Return an APPEND; `head` is an `AppendHead` as `packed_head` packs it."""
+    """Return an encoded APPEND frame; `head` is an `AppendHead` encoded by `packed_head`."""
     start = _APPEND.pack(append_size(head, batch), request_id, APPEND, len(head))
     return b"".join((start, head, batch))
 
@@ -143,7 +143,7 @@ def unfollow_frame(request_id: int) -> bytes:
 
 
 def missing_bytes(data: bytes) -> int:
-    """Return a lower bound of the bytes that the first frame in `data` lacks."""
+    """Return the minimum number of further bytes needed to complete the first frame in `data`."""
     if len(data) < _SIZE_BYTES:
         return 1
     return _SIZE_BYTES + int.from_bytes(data[:_SIZE_BYTES], "little") - len(data)

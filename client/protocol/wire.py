@@ -56,7 +56,10 @@ IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 RETRY_AFTER_HEADER = "Retry-After"
 
 ADDRESS_BYTES_MAX = 8000
-"""Longest path with query; a node takes 8190. Longer parameters go in the body of a QUERY."""
+"""Maximum length of a request's path and query string; a node accepts 8190 bytes.
+
+Longer parameters are sent in the body of a QUERY request.
+"""
 TOO_OLD = "method_not_allowed"
 """The problem code with which an older node refuses a QUERY."""
 NO_ROUTE = "not_found"
@@ -163,7 +166,7 @@ def bytes_from(shape: Mapping[str, Any], name: str) -> bytes | None:
 
 
 def json_shape(record: Record) -> dict[str, object]:
-    """Return `record` as JSON shows it."""
+    """Return `record` as a dict in the JSON format of the HTTP API."""
     shape: dict[str, object] = {"offset": record.offset, "timestamp": record.timestamp}
     if record.stream is not None:
         shape = {"stream": record.stream, "index": record.index} | shape
@@ -189,7 +192,10 @@ def _put_bytes(shape: dict[str, object], name: str, value: bytes | None) -> None
 
 
 def decode_body(content_type: str, body: bytes) -> Any:
-    """Return the structure in `body`; None for an empty one. Raises MalformedAnswer."""
+    """Parse a response body according to its content type; return None if it is empty.
+
+    Raises MalformedAnswer.
+    """
     if not body:
         return None
     kind = content_type.partition(";")[0].strip().lower()
@@ -235,7 +241,7 @@ def query_of(parameters: Mapping[str, int | str | bytes | None]) -> str:
 
 
 def quoted(value: int | str | bytes, name: str = "key") -> str:
-    """Return a value percent-encoded for a URL. Raises ValueError that names it as `name`."""
+    """Percent-encode a value for a URL. `name` identifies the value in a ValueError."""
     return quote_from_bytes(value if isinstance(value, bytes) else utf8(name, str(value)), safe="")
 
 
@@ -254,7 +260,7 @@ def error_from(status: int, headers: Mapping[str, str], body: bytes) -> CuteErro
 
 
 def failure_of(status: int, problem: Mapping[str, Any], retry_after_s: float | None) -> CuteError:
-    """Return the exception for a problem and its status, which is not 2xx."""
+    """Return the exception for a non-2xx status and its RFC 9457 problem details."""
     code = problem.get("code")
     if code == TOO_OLD:
         problem = {**problem, "detail": "this node's version is too old for this request"}

@@ -21,12 +21,14 @@ from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
 
 _UNPACKED_BYTES_MAX = 4 * MiB
-"""Decompressed bytes of one page. Nodes size pushed pages by stored bytes, so one may be split."""
+"""Limit on the decompressed size of one page. Nodes size pushed pages by their stored bytes, so the
+client may split a pushed page into several.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadPosition:
-    """The point at which a subscriber continues."""
+    """The position from which a subscription reads next."""
 
     offset: int | None
     stream_id: str | None
@@ -48,7 +50,9 @@ class PushedPages:
         poll: Callable[[ReadPosition], Awaitable[Page]],
         polls_only: bool,
     ) -> None:
-        """`poll` fetches the page at a position by long poll, where none is pushed."""
+        """Create the page source. `poll` fetches the page at a position with a long poll, and is
+        used when the node does not push pages.
+        """
         self._caller = caller
         self.stream = stream
         self._stream_id = stream_id
@@ -72,7 +76,9 @@ class PushedPages:
         return page
 
     async def _pushed(self, offset: int | None) -> Page | None:
-        """Return the page at `offset`, None if the best node pushes none."""
+        """Return the pushed page at `offset`, subscribing first if necessary; None if no
+        subscription can be opened at the preferred node.
+        """
         session = self._caller.session
         try:
             if self._subscription is None or offset is None or offset != self._next_offset:
@@ -107,9 +113,10 @@ class PushedPages:
         return page
 
     def _after(self) -> int | None:
-        """Return the Raft index that a node must have applied; None for the session token.
+        """Return the Raft index that a node must have applied; None means the session token.
 
-        After the first page it is explicit, so that a log that never reaches it ends the tail.
+        After the first page the index is sent explicitly, so that the tail fails if the cluster's
+        log never reaches it.
         """
         return None if self._seen is None else max(self._seen, self._caller.session.index)
 

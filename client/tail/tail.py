@@ -26,7 +26,9 @@ OnGap = Literal["raise", "skip"]
 LAG_MS_MAX = 5000
 """Time without leader contact after which a node that has nothing new is abandoned for another."""
 PROGRESS_S = 2.5
-"""Time without records after which an empty page reports a new position; below one long poll."""
+"""Time without matching records after which a tail yields an empty page to report its new position.
+It is shorter than one long poll.
+"""
 
 
 class Tail:

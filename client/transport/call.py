@@ -1,4 +1,4 @@
-"""One request to the cluster, as the calls describe it and `caller.py` sends it."""
+"""The description of one API request, built by the client's methods and sent by `caller.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls to the cluster: attempts at one node after another until a response is final."""
+"""Sending API calls to the cluster, with retries at other nodes until a response is final."""
 
 from __future__ import annotations
 
@@ -110,11 +110,11 @@ class ClusterCaller:
     ) -> _Responded[T] | CuteError:
         """Return the response, or the failure that `call` raises."""
         tried: set[str] = set()
-        """Nodes asked in this round."""
+        """Nodes already tried in the current pass over all nodes."""
         told: dict[str, str] = {}
         """The newest failure's detail, by node."""
         proxies: dict[str, CuteError] = {}
-        """The refusals of proxies in this round, by node."""
+        """Non-retryable refusals from proxies in the current pass over all nodes, by node URL."""
         refusal: CuteError | None = None
         round_began = monotonic()
         while True:
@@ -157,9 +157,12 @@ class ClusterCaller:
             await self.lifetime.sleep(pause)
 
     def _proxy_failure(self, proxies: dict[str, CuteError]) -> CuteError | None:
-        """Return the proxy's refusal that ends a call after a round in which no node served it.
+        """Return the proxy refusal with which to fail the call after all nodes were tried, or None
+        to keep retrying.
 
-        One wrong URL among several ends nothing: another may lead to a node that is restarting.
+        The call fails if a proxy refused the batch as too large, or if proxies refused it at all
+        URLs that the user gave. One bad URL is not enough: another may lead to a node that is
+        restarting.
         """
         for refusal in proxies.values():
             if isinstance(refusal, BatchTooLarge) or proxies.keys() >= self._endpoints.given:
@@ -215,7 +218,9 @@ class ClusterCaller:
         return head, batches
 
     def has_nearer(self, subscription: Subscription) -> bool:
-        """Return whether the subscription is at a far node although a near one would serve it."""
+        """Return whether the subscription uses a high-latency node although a nearer one is
+        available.
+        """
         return self._endpoints.has_nearer(subscription.node)
 
     def leave_node(self) -> None:
@@ -231,7 +236,10 @@ class ClusterCaller:
     async def _attempt(
         self, call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
     ) -> _Responded[T] | CuteError:
-        """Ask one node; return its response or failure; track unknown outcomes in `attempts`."""
+        """Send `call` to one node, and return its response or its error.
+
+        If the outcome is unknown, that is recorded in `attempts`.
+        """
         known = self.session.cluster
         if known is not None and attempts.cluster not in (None, known):
             return SessionLost(
@@ -284,7 +292,9 @@ class ClusterCaller:
     async def _request_watched(
         self, call: Call, node: str, attempts: Attempts
     ) -> HttpAnswer | FramedResponse:
-        """Ask one node, until the leader watch abandons the attempt. Raises NotSent, NoAnswer."""
+        """Send `call` to one node; if it is idempotent, let `LeaderWatch` abort the wait when the
+        node appears to be stuck. Raises NotSent, NoAnswer.
+        """
         if not call.repeatable:
             return await self._request(call, node, attempts)
         began = monotonic()
@@ -327,8 +337,11 @@ class ClusterCaller:
         return await self._send(call, node, attempts)
 
     def _must_forward(self, failure: CuteError | None) -> bool:
-        """Return whether the node that refused a framed append must forward it over HTTP: it knows
-        no leader yet, or one that this client has not reached.
+        """Return whether a refused framed append must be resent over HTTP, so that the node
+        forwards it to the leader.
+
+        That is the case if the node knows no leader yet, or names one that this client has not
+        reached.
         """
         if not isinstance(failure, NoLeader):
             return False
@@ -421,5 +434,5 @@ def _ends(call: Call, failure: CuteError) -> bool:
 
 
 def _share_ms(timeout_s: float) -> int:
-    """Return the node's share of an attempt's time, as `timeout_ms`."""
+    """Return the `timeout_ms` to send to the node: `SERVER_SHARE` of the attempt's timeout."""
     return min(60_000, max(1, int(timeout_s * SERVER_SHARE * 1000)))

@@ -1,4 +1,4 @@
-"""TCP connections to nodes: to whichever of a name's addresses responds."""
+"""Opening TCP connections to nodes, using whichever address of a host name responds first."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..native import original
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
-"""Head start of a name's first address, before its next one is tried too."""
+"""Delay before the next address of a host name is tried in parallel (Happy Eyeballs)."""
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
 """TCP keepalive options: a machine that vanishes is noticed within 3 s, even while a request waits
 there. The peer's kernel answers the probes, however busy its programs are.

@@ -28,11 +28,13 @@ LEARN_S = 30.0
 LEARN_S_AFTER_FAILURE = 5.0
 """Interval of that refresh after a node failed, or an unknown one was named as the leader."""
 FAR_S = 0.01
-"""Margin by which a far node's fastest probe exceeds twice that of the nearest node."""
+"""Latency margin: a node counts as far if its fastest probe took longer than twice the nearest
+node's plus this many seconds.
+"""
 BEHIND_MS = 2_000
-"""Age of the oldest entry that a node lacks, from which it counts as catching up."""
+"""Replication lag (age of the oldest missing entry) at which a node counts as catching up."""
 PROBES_NEEDED = 3
-"""Number of probes before a node counts as far; as many of the newest are remembered."""
+"""Number of probes required before a node can count as far, and number of probe durations kept."""
 _PASSWORD = re.compile(r"://[^/:,@]*:(?!\d+,)[^/@]*@")
 """The credentials in a URL; digits before a comma are a port."""
 
@@ -43,7 +45,7 @@ class _Endpoint:
     given: bool
     is_aside: bool
     ask_at: float = 0.0
-    """Time of the next probe, if the node is set aside."""
+    """Time of the next probe, if the node is set aside (avoided until it responds again)."""
     failures: int = 0
     is_lonely: bool = False
     """True if the node knew no leader when last asked: it may have been removed, and be stale."""
@@ -72,7 +74,7 @@ class Endpoints:
         if not given:
             raise ValueError("urls: expected the base URL of at least one node")
         self._given = {without_password(url): url for url in given}
-        """The URLs as the user gave them, by the form in which they are known."""
+        """The URLs as the user gave them, keyed by the same URL without credentials."""
         self._endpoints = {url: _Endpoint(url, given=True, is_aside=False) for url in self._given}
         self._is_secret = all(url.startswith("https:") for url in given)
         self._url_of: dict[str, str] = {}
@@ -84,10 +86,13 @@ class Endpoints:
         self._term = 0
         self._learnt_at = float("-inf")
         self._is_in_trouble = False
-        """True if a node has failed or declined since the last refresh."""
+        """True if a node has failed or declined a request since the member list was last refreshed.
+        """
         self._far: set[str] = set()
         self._turn = 0
-        """Number of refreshes so far, which picks the node for the next one."""
+        """Number of member list refreshes so far, used to choose the node to ask in round-robin
+        order.
+        """
 
     @property
     def urls(self) -> list[str]:
@@ -144,7 +149,7 @@ class Endpoints:
         return self._url_of.get(self._leader or "")
 
     def may_lead(self, url: str) -> bool:
-        """Return whether the node at `url` may be the leader: no other one is known to be."""
+        """Return whether the node at `url` is the known leader, or no leader is known."""
         return self._leader_url in (None, url)
 
     @property
@@ -178,9 +183,10 @@ class Endpoints:
             endpoint.is_lonely = not leader
 
     def is_there(self, url: str, now: float, *, is_lonely: bool = False) -> None:
-        """Note that the node at `url` responded to a probe, and whether it knew no leader.
+        """Record that the node at `url` responded to a probe; `is_lonely` means that it knew no
+        leader.
 
-        A node that is set aside comes back, unless the probe came before it was due.
+        A node that was set aside becomes usable again, unless its backoff period has not ended yet.
         """
         if endpoint := self._endpoints.get(url):
             endpoint.is_lonely = is_lonely
@@ -210,7 +216,9 @@ class Endpoints:
         return url in self._far and self.candidates(leader_first=False)[0] not in self._far
 
     def is_still_away(self, url: str, now: float) -> None:
-        """Note a failed probe of `url`; it counts only against a node that is set aside."""
+        """Record a failed probe of `url`. It extends the backoff of a node that is already set
+        aside, and has no effect on other nodes.
+        """
         endpoint = self._endpoints.get(url)
         if endpoint is not None and endpoint.is_aside:
             self.failed(url, now)
@@ -229,14 +237,15 @@ class Endpoints:
             endpoint.ask_at = min(endpoint.ask_at, now + AVOID_S_FIRST)
 
     def leave(self, now: float) -> None:
-        """Set the node that responded last aside."""
+        """Treat the node that responded last as failed, so that later calls go to other nodes."""
         if self._preferred is not None:
             self.failed(self._preferred, now)
 
     def failed(self, url: str, now: float) -> None:
-        """Set `url` aside, to be probed after 1 s, doubling with each failure up to 30 s.
+        """Set the node at `url` aside: avoid it until a background probe succeeds.
 
-        A failure before the probe is due does not count: that request was sent with the first one.
+        The probe is due after 1 s, doubling with each failure up to 30 s. Further failures before
+        then are ignored, since they come from requests that were concurrent with the first.
         """
         if self._preferred == url:
             self._preferred = None
@@ -279,10 +288,11 @@ class Endpoints:
         term: int = 0,
         index: int = 0,
     ) -> None:
-        """Take the ids and URLs that `/v1/cluster` lists at a node that has applied the Raft index
-        `index`; unusable URLs are left out.
+        """Update the leader and the member list from a `/v1/cluster` response, skipping invalid
+        URLs.
 
-        A removed or lagging node may list outdated members, so a list from a higher index stays.
+        `index` is the responding node's applied Raft index. A removed or lagging node may list
+        outdated members, so a list obtained at a higher index is kept.
         """
         if leader and term >= self._term:
             self._leader, self._term = leader, term

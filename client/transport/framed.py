@@ -22,11 +22,13 @@ from .failures import NoAnswer, NotSent
 _log = logging.getLogger(__name__)
 
 REFUSED_S = 60.0
-"""Time for which only HTTP is used with a node that rejected the preamble."""
+"""Time for which only HTTP is used with a node that rejected the framed protocol's handshake."""
 SILENT_S = 5.0
-"""Time for which only HTTP is used with a node that did not respond to the preamble."""
+"""Time for which only HTTP is used with a node that did not respond to the framed handshake."""
 IDLE_S = 300.0
-"""Longest idle time after which a connection is reused: later the node may be closing it."""
+"""Maximum idle time of a connection that may still be reused; after that the node may be closing
+it.
+"""
 CREDIT_BYTES = 1024 * 1024
 """Limit of the bytes of pages in flight to one subscriber."""
 SILENCE_S = 0.5
@@ -49,7 +51,8 @@ class NoFrames(Exception):
 
 
 class FramedConnection(asyncio.BufferedProtocol):
-    """A framed connection, usable from when `hello` is done until it is lost.
+    """A connection that uses the framed protocol. It is usable from when the `hello` future is done
+    until the connection is lost.
 
     It owns the appends in flight and the subscriptions, both by request id. When the connection is
     lost, all of them fail with NoAnswer.
@@ -90,7 +93,9 @@ class FramedConnection(asyncio.BufferedProtocol):
         return self._cluster or None
 
     def is_of(self, cluster: str | None) -> bool:
-        """Return whether the node can belong to `cluster`; older nodes send no id, and can."""
+        """Return whether the node may belong to `cluster`; True for older nodes, which send no
+        cluster id.
+        """
         return cluster is None or self._cluster in (cluster, msgspec.UNSET)
 
     def abort(self) -> None:
@@ -98,7 +103,9 @@ class FramedConnection(asyncio.BufferedProtocol):
         self._transport.abort()
 
     def abort_if_silent(self, since: float) -> None:
-        """Drop the connection if nothing has arrived after `since`, for `SILENCE_S` at least."""
+        """Close the connection if nothing was received after the time `since`, and at least
+        `SILENCE_S` has passed since then.
+        """
         if self._heard_at < since and monotonic() - since >= SILENCE_S:
             self.abort()
 
@@ -166,7 +173,9 @@ class FramedConnection(asyncio.BufferedProtocol):
         return subscription
 
     def send_oneway(self, frame: bytes) -> None:
-        """Send a frame that has no response, without flow control: these are few and small."""
+        """Send a frame that has no response. Flow control is skipped, as such frames are few and
+        small.
+        """
         if not self._is_lost:
             self._used_at = monotonic()
             self._transport.write(frame)
@@ -176,7 +185,9 @@ class FramedConnection(asyncio.BufferedProtocol):
             self.send_oneway(frames.unfollow_frame(request_id))
 
     def _send(self, frame: bytes) -> None:
-        """Write now if the connection is idle or enough is queued; else in the next iteration."""
+        """Queue a frame for writing. Flush at once if no append is in flight or enough bytes are
+        queued; otherwise in the next event loop iteration.
+        """
         if not self._outgoing and self._waiting:
             self._loop.call_soon(self._flush)
         self._outgoing.append(frame)
@@ -252,7 +263,9 @@ class FramedConnection(asyncio.BufferedProtocol):
             raise MalformedFrame(f"unexpected frame kind {kind}")
 
     def _show_token(self) -> None:
-        """Send the token; without one fall back to HTTP, whose refusal says what is wrong."""
+        """Send the access token. If the client has none, fall back to HTTP, where the node's error
+        response explains the problem.
+        """
         if self._token is None:
             self.hello.set_exception(NoFrames("the node needs a token", REFUSED_S))
             self.abort()
@@ -285,7 +298,7 @@ class FramedConnection(asyncio.BufferedProtocol):
 
 
 class Subscription:
-    """The pages of one FOLLOW, in order."""
+    """A subscription opened by a FOLLOW frame; it buffers the pushed pages in order."""
 
     def __init__(self, connection: FramedConnection, node: str, request_id: int) -> None:
         self.node = node
@@ -293,7 +306,7 @@ class Subscription:
         self._request_id = request_id
         self._pages: deque[bytes] = deque()
         self._taken_bytes = 0
-        """Bytes of pages taken since credit was last given."""
+        """Bytes of pages consumed since flow-control credit was last sent to the node."""
         self._end: Exception | None = None
         self._waiter: asyncio.Future[None] | None = None
 

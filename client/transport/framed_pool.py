@@ -206,7 +206,9 @@ class FramedPool:
         return connection
 
     def drop_if_silent(self, node: str, since: float) -> None:
-        """Drop `node`'s connection if it has been silent after `since`: a new one may work."""
+        """Close the connection to `node` if nothing was received after the time `since`, so that
+        the next request reconnects.
+        """
         connection = self._connections.get(node)
         if connection is not None:
             connection.abort_if_silent(since)

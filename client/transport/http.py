@@ -35,19 +35,23 @@ ENDS_TLS: Final = sys.version_info < (3, 12, 7)
 its event loop ends first. With a newer Python aiohttp refuses that option.
 """
 IDLE_S: Final = 15.0
-"""Longest idle time after which a connection is reused: later the node may be closing it."""
+"""Maximum idle time of a connection that may still be reused; after that the node may be closing
+it.
+"""
 HEAD_BYTES_MAX: Final = 64 * 1024
 RECEIVED_BYTES_MAX: Final = 64 * 1024
 """Size of a connection's receive buffer. Without one, asyncio allocates more for each read."""
 UNREAD_BYTES_MAX: Final = 64 * 1024
-"""Largest request body that a server is trusted to read to its end after refusing it."""
+"""Largest request body that a server is assumed to read completely even if it refuses the request.
+After the refusal of a larger body, the connection is closed.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
     status: int
     headers: Mapping[str, str]
-    """Headers, with names written Like-This however the node or a proxy wrote them."""
+    """Response headers, with names normalized to title case, as in `Content-Type`."""
     body: bytes
     node: str
     """Base URL of the node that was asked."""
@@ -90,7 +94,7 @@ class HttpAnswer:
 
 
 class Destination(NamedTuple):
-    """A node's base URL, taken apart for requests."""
+    """A node's base URL, parsed into the parts needed to connect and send requests."""
 
     host: str
     port: int
@@ -302,7 +306,11 @@ class HttpPool:
 
 
 def _response_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
-    """Return an `HttpAnswer`. Raises NotSent if it is not from a node, and had no effect."""
+    """Return the response as an `HttpAnswer`.
+
+    Raises NotSent if it came from a proxy or another server, and its status shows that the request
+    was not applied.
+    """
     headers = {name.decode().title(): value.decode("latin-1") for name, value in response.headers}
     may_be_done = response.status_code >= 500 and response.status_code != 501
     if wire.NODE_HEADER not in headers and not may_be_done:

@@ -37,11 +37,13 @@ WAITED_S = 0.25
 PERIOD_S = 0.1
 """Shortest time between two probes of a node."""
 SILENT_S = 1.0
-"""Silence after which a node is abandoned for another one."""
+"""Time without a response after which an attempt is abandoned and retried at another node."""
 LEADER_SILENT_S = 2.0
-"""Silence after which a write leaves a node, unless another node is the leader."""
+"""Time without a response after which a write is abandoned if its node may still be the leader."""
 NO_CONTACT_MS = 500
-"""Time without leader contact after which a node's readers treat it as down."""
+"""Time without contact between the leader and a node after which readers waiting at that node treat
+it as down.
+"""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
 RESPONSE_S = 5.0
@@ -61,7 +63,9 @@ class Waiting:
     give_up: Callable[[str], None]
     """A function that ends the attempt, given the reason."""
     is_held: bool = False
-    """True if the node only waited for records, so that leaving it wastes no work."""
+    """True if the attempt is a read that waits for new records (a long poll or a subscription), so
+    that abandoning it wastes no work.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +77,7 @@ class View:
     leader: str | None
     """Base URL of the leader, as far as that node knows."""
     unheard: Collection[str | None] = ()
-    """Base URLs of the nodes that it has not heard from for `NO_CONTACT_MS`."""
+    """Base URLs of the nodes from which this node has not heard for `NO_CONTACT_MS`."""
 
 
 def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
@@ -157,7 +161,9 @@ class LeaderWatch:
         self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._probe_all)
 
     def _probe_all(self) -> None:
-        """Probe all nodes, if an attempt has waited long and there is another node to go to."""
+        """Probe the known nodes (at most `ASKED_MAX`) if an attempt has waited for `WAITED_S` and
+        the client knows more than one node.
+        """
         self._timer = None
         if not self._waiting:
             return

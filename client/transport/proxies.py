@@ -1,4 +1,6 @@
-"""Reverse proxies between the client and a node: their refusals, and the paths that they keep."""
+"""Support for reverse proxies: interpreting their error responses, and deciding which keys pass
+through them unchanged in a URL path.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from typing import Final
 from ..errors import BatchTooLarge, CuteError, Forbidden, Refused, Throttled, Unauthenticated
 
 _STATUS: Final = "proxy_status"
-"""The fact that marks a refusal as a proxy's."""
+"""The key in an error's `facts` that marks it as coming from a proxy; it holds the HTTP status."""
 _REDIRECT: Final = Refused, "redirects are not followed, so use the final URL"
 _REFUSALS: Final[dict[int, tuple[type[Refused], str]]] = {
     **dict.fromkeys((301, 302, 303, 307, 308), _REDIRECT),
@@ -21,7 +23,10 @@ _REFUSALS: Final[dict[int, tuple[type[Refused], str]]] = {
     429: (Throttled, "its rate limit is exceeded"),
     431: (Refused, "the headers exceed its limit"),
 }
-"""Only a 429 is retried. 404 and 405 are no refusals: gateways send them while they start."""
+"""Exception class and explanation for each status with which a proxy refuses a request.
+
+Of these, only 429 is retried. 404 and 405 are excluded: gateways return them while they start.
+"""
 _KEPT: Final = re.compile(r"(?!\.+\Z)[\w.~:@=-]{1,1000}", re.ASCII)
 
 
@@ -34,7 +39,9 @@ def survives_in_path(key: bytes) -> bool:
 
 
 def proxy_refusal(node: str, status: int, location: str | None) -> Refused | None:
-    """Return the error for a response that is not a node's; None if it is no refusal."""
+    """Return the error for a response from a proxy or other server; None if its status is not
+    in `_REFUSALS`.
+    """
     if status not in _REFUSALS:
         return None
     kind, reason = _REFUSALS[status]

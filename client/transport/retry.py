@@ -29,7 +29,9 @@ from ..errors import (
 from .proxies import is_from_proxy
 
 _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarge)
-"""Refusals that every attempt with the same bytes would get, unless a proxy made them."""
+"""Refusals that prove that no attempt was applied, because a node refuses every identical request
+in the same way. This does not hold if a proxy sent the refusal.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,21 +42,25 @@ class Backoff:
     longest_s: float = 1.0
 
     def pause_s(self, rounds: int, *, draw: Callable[[], float] = random.random) -> float:
-        """Return the pause after `rounds` rounds over all nodes: half fixed, half random."""
+        """Return the backoff delay after `rounds` passes over all nodes; half of it is random
+        jitter.
+        """
         longest = min(self.longest_s, self.first_s * 2.0 ** min(rounds, 16))
         return longest * (0.5 + 0.5 * draw())
 
 
 @dataclass(slots=True)
 class Attempts:
-    """The attempts of one call, up to `deadline` (of the monotonic clock, seconds)."""
+    """The retry state of one call. `deadline` is in seconds of the monotonic clock."""
 
     deadline: float
     rounds: int = 0
     unanswered: bool = False
     """True if an attempt may have been applied without a response that says so."""
     cluster: str | None = None
-    """The only cluster that may apply the call, as issuer of its producer or lease; or None."""
+    """Id of the only cluster that may apply the call, because it issued the call's producer id or
+    lease; None if any cluster may.
+    """
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
@@ -81,7 +87,9 @@ def pause_s(failure: CuteError, rounds: int, backoff: Backoff, *, all_tried: boo
 
 
 def settled(refusal: Refused, *, unanswered: bool, if_offset: int | None = None) -> CuteError:
-    """Return what `refusal` means for an append of which an attempt may be `unanswered`."""
+    """Return the error to raise for a refused write: `refusal` itself, or OutcomeUnknown if an
+    earlier attempt got no response (`unanswered`) and may still be applied.
+    """
     if not unanswered or (isinstance(refusal, _CONCLUSIVE) and not is_from_proxy(refusal)):
         return refusal
     if isinstance(refusal, ConditionFailed) and refusal.actual > (if_offset or 0):
@@ -91,7 +99,7 @@ def settled(refusal: Refused, *, unanswered: bool, if_offset: int | None = None)
 
 
 def unknown(failure: CuteError) -> OutcomeUnknown:
-    """Return the failure of an append that may have been applied; `failure` came last."""
+    """Return OutcomeUnknown for a write that may have been applied; `failure` is its last error."""
     if isinstance(failure, OutcomeUnknown):
         return failure
     return OutcomeUnknown(
@@ -105,7 +113,10 @@ def unknown(failure: CuteError) -> OutcomeUnknown:
 def final(
     failure: CuteError, attempts: Attempts, told: Mapping[str, str], *, writes: bool
 ) -> CuteError:
-    """Return the failure of a call at its deadline; `told` has each node's last failure."""
+    """Return the error to raise when a call reaches its deadline.
+
+    `failure` is the last error, and `told` has the last error message of each node.
+    """
     if writes and attempts.unanswered:
         return unknown(failure)
     if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):

@@ -24,15 +24,17 @@ class Session:
     """Id of another cluster whose nodes have responded."""
     _other_at: float = float("-inf")
     _warned_of: tuple[str | None, str | None] | None = None
-    """This session's cluster and the other one, at the last warning."""
+    """The ids of this session's cluster and of the different cluster named in the last warning."""
 
     def see(self, index: int) -> None:
         self.index = max(self.index, index)
 
     def hear(self, cluster: str | None, now: float, *, may_replace: bool = True) -> bool:
-        """Note a response from a node of `cluster`; return whether that is this session's cluster.
+        """Record a response from a node of `cluster`; return whether that is this session's
+        cluster.
 
-        Without `may_replace`, another cluster is ignored: it only reuses a former member's address.
+        A different cluster is remembered for `follow_cluster` only if `may_replace`. Otherwise it
+        is assumed to merely reuse a former member's address.
         """
         self.cluster = self.cluster or cluster
         if self.may_be(cluster):
@@ -58,7 +60,9 @@ class Session:
             )
 
     def follow_cluster(self, since: float) -> bool:
-        """Switch to the other cluster if only its nodes responded after `since`; True if so."""
+        """Switch the session to a different cluster if only that cluster's nodes have responded
+        after the time `since`. Return whether the session switched.
+        """
         if not self._heard_at < since <= self._other_at:
             return False
         self.reset(f"the nodes now belong to cluster {self._other}")

@@ -69,4 +69,4 @@ def reason_of(error: OSError) -> str:
 
 
 _NO_TLS = frozenset({"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
-"""OpenSSL's reasons for a response in plain text."""
+"""OpenSSL error reasons that mean that the server responded in plain text instead of TLS."""

@@ -36,7 +36,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """The cluster's response to a worker: new jobs under one lease, and lost ones."""
+    """The cluster's response to a worker: new jobs under one lease, and the jobs it has lost."""
 
     lease: int
     jobs: list[tuple[int, Record]]
@@ -44,7 +44,9 @@ class Taken:
     lost: list[int]
     """Offsets of jobs that other workers got, because this one held them too long."""
     suspects: list[int]
-    """Offsets of jobs whose earlier worker became unresponsive: report `begun` before each."""
+    """Offsets of jobs whose previous worker became unresponsive. The worker must report each as
+    `begun` before running it.
+    """
     removed: list[RemovedJobs]
     """Jobs of the group whose records were removed before they were done."""
 
@@ -85,10 +87,11 @@ class Exchange:
         wait_s: float = 0.0,
         timeout_s: float = 0.0,
     ) -> Taken:
-        """Report on jobs and take up to `take` more, which count as begun unless `is_ahead`.
+        """Send job reports and request up to `take` new jobs.
 
-        The first request takes no jobs ahead: it finds out whether the cluster supports that.
-        Every report is idempotent. Raises as `ClusterCaller.call` does.
+        The new jobs count as begun unless `is_ahead`, which marks them as prefetched. If the first
+        request is a prefetch, it takes no jobs and only detects whether the cluster supports
+        prefetching. Every report is idempotent. Raises as `ClusterCaller.call` does.
         """
         if is_ahead and self.knows_ahead is None:
             take = 0  # without `ahead`, a job counts as attempted even if the response is lost

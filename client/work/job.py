@@ -70,7 +70,9 @@ class Job:
         """
         self.lease = lease
         self.ends_at = ends_at
-        """End of the job's lease, by `uptime_s`; no other worker gets the job before."""
+        """Expiry of the job's lease on the `uptime_s` clock; until then no other worker gets the
+        job.
+        """
         self.is_suspect = False
         """True if a worker became unresponsive while it held this job."""
         self.is_begun = False
@@ -151,7 +153,9 @@ class Job:
 
 
 def _described(error: BaseException) -> str:
-    """Return a job's exception as short, valid Unicode: its text may quote any record."""
+    """Describe a job's exception in a truncated string of valid Unicode, since its message may
+    quote arbitrary record data.
+    """
     if isinstance(error, asyncio.CancelledError) and not error.args:
         return "CancelledError: the job timed out, or its task was cancelled"
     try:

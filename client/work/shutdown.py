@@ -1,4 +1,4 @@
-"""Telling the shutdown of a worker from the failure of a job, by the exception."""
+"""Functions that decide whether an exception means a worker shutdown or a job failure."""
 
 from __future__ import annotations
 

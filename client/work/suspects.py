@@ -1,4 +1,6 @@
-"""Suspects: jobs whose earlier worker became unresponsive, and which may crash this one too."""
+"""Handling of suspect jobs: jobs whose previous worker became unresponsive, and which may therefore
+crash this worker too.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,15 @@ from .exchange import Report
 from .job import Job
 
 TOGETHER = 100
-"""Maximum number of suspects that one request reports as begun, if there are no dead letters."""
+"""Maximum number of suspect jobs reported as begun in one request, if no dead-letter stream is
+configured.
+"""
 
 
 class Suspects:
-    """A queue for jobs that arrived together with suspects. It releases them as loops ask for jobs,
-    and reports each suspect as begun before releasing it.
+    """A queue for fetched jobs that include suspects (jobs whose previous worker became
+    unresponsive). It releases jobs as the application's loops ask for them, and reports each
+    suspect to the cluster as begun before releasing it.
     """
 
     def __init__(
@@ -34,7 +39,10 @@ class Suspects:
         """
         self.waiting: deque[Job] = deque()
         self.are_there = False
-        """True until all are begun and any last attempt is over; no other job begins meanwhile."""
+        """True until every queued job is released and any job on its final attempt has ended.
+
+        Meanwhile the worker fetches no new jobs.
+        """
         self._attempts = attempts
         self._wanted = wanted
         self._held = held
@@ -53,7 +61,7 @@ class Suspects:
         self._moved.set()
 
     async def run(self, then: Callable[[], None]) -> None:
-        """Hand the jobs out, forever; call `then` each time that the queue is finished."""
+        """Release queued jobs until cancelled; call `then` each time the queue has been drained."""
         while True:
             await self._until(lambda: self.are_there)
             while self.waiting:
@@ -81,7 +89,7 @@ class Suspects:
         return job.is_suspect and self._attempts is not None and job.attempt + 1 >= self._attempts
 
     def _next(self) -> list[Job]:
-        """Take either one job at its last attempt, or several that are not."""
+        """Dequeue the next jobs to release: one job on its final attempt, or several other jobs."""
         # A crash counts as an attempt for each of them: jobs beyond what the waiting loops can take
         # would be blamed without having run.
         count = TOGETHER if self._attempts is None else self._wanted()
@@ -100,7 +108,9 @@ class Suspects:
             await self._until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
 
     def _is_over(self, job: Job) -> bool:
-        """Return whether `job`'s outcome is reported, or goes with the next report of `begun`."""
+        """Return whether `job`'s outcome has been reported, or will be sent with the request that
+        reports the next suspect job as begun.
+        """
         is_next_reported = bool(self.waiting) and self.waiting[0].is_suspect
         return job.is_noted or (is_next_reported and job in self._unreported())
 

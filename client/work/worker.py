@@ -33,9 +33,9 @@ AHEAD_MAX = 1_000
 IDLE_S = 1.0
 """Time after which prefetched jobs that no loop has taken are given back."""
 LEAVING_S = 10.0
-"""Time limit of the last report, when the block is left."""
+"""Timeout for reporting the final job outcomes, when the worker's `with` block exits."""
 GAPS_MAX = 100
-"""Maximum number of gaps that wait for a loop to raise them; older ones are only logged."""
+"""Maximum number of Gap errors queued for the application's loops; older ones are only logged."""
 
 T = TypeVar("T")
 
@@ -78,11 +78,15 @@ class Worker:
         self._first_failed: int | None = None
         """Lowest offset of a job that has failed in this worker."""
         self._cancelled: deque[tuple[Job, BaseException, float]] = deque()
-        """Cancelled jobs, each with its error and time. They fail if the worker continues."""
+        """Cancelled jobs, each with its exception and the time of cancellation. They are reported
+        as failed if the worker keeps running.
+        """
         self._last: Job | None = None
-        """The job that a loop took last."""
+        """The job most recently handed to one of the application's loops."""
         self._passed: tuple[Job, float] | None = None
-        """A job that was not begun when a loop asked for another, and the time of that."""
+        """A job that had not been begun with `with job` when a loop asked for the next one, and the
+        time of that request.
+        """
         self._has_warned = False
         self._gaps: deque[Gap] = deque(maxlen=GAPS_MAX)
         self._ready: deque[Job] = deque()
@@ -105,7 +109,7 @@ class Worker:
         """Number of loops that wait for a job."""
         self._loop: asyncio.AbstractEventLoop
         self._has_left = False
-        """True once the block is left: no later outcome is reported."""
+        """True once the worker's `with` block has exited; later job outcomes are not reported."""
         self._is_scheduled = False
         """True while a call of `_update` is scheduled."""
         self._wanted = asyncio.Event()
@@ -381,7 +385,9 @@ class Worker:
             await self._send_pending()
 
     async def _keep(self) -> None:
-        """Renew leases in time, and give back prefetched jobs that others could do sooner."""
+        """Renew job leases periodically, and return prefetched jobs that have waited for `IDLE_S`
+        so that other workers can run them.
+        """
         keep_at = monotonic() + self._ttl_s / 3
         while True:
             await self._exchange.pause(min(IDLE_S, self._ttl_s / 3))
@@ -400,9 +406,10 @@ class Worker:
                 await self._send_pending(keeps=True)
 
     def _check_passed(self, *, older_than_s: float) -> None:
-        """Warn if a loop went on without beginning its job.
+        """Warn if a loop took a job and moved on without entering `with job`.
 
-        The loop may have queued it for a thread or task, so wait a moment, and for running jobs.
+        The loop may have queued the job for a thread or task, so the warning waits until
+        `older_than_s` has passed and no other job is running.
         """
         job, passed_at = self._passed or (None, 0.0)
         if job is None or not self._is_unstarted(job) or monotonic() - passed_at < older_than_s:
@@ -511,7 +518,9 @@ class Worker:
             self._arrived.set()
 
     def _kept(self) -> list[Job]:
-        """Return the jobs to renew. Forget expired ones that a loop took and never began."""
+        """Return the jobs whose leases must be renewed, and drop expired jobs that were never
+        begun.
+        """
         now, waiting = uptime_s(), {*self._ready, *self._suspects.waiting}
         for job in [job for job in self._held if not job.is_begun and now >= job.ends_at]:
             del self._held[job]
@@ -533,7 +542,7 @@ class Worker:
 
 
 def _emptied(items: deque[T]) -> list[T]:
-    """Take all items out, although other threads may add and take some meanwhile."""
+    """Remove and return all items of a deque that other threads may be modifying concurrently."""
     taken = []
     try:
         while True:

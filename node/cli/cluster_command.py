@@ -27,7 +27,9 @@ CATCH_UP_S: Final = 3.0
 RESPONSE_S: Final = 1.0
 """Longest wait of `status` for a node that the queried node cannot reach."""
 LATE_MS: Final = 1_000
-"""Lag at which `status` reports a voter; learners are always reported."""
+"""Replication lag from which `cute cluster status` shows a voter's lag; a learner's is always
+shown.
+"""
 COLUMNS: Final = (
     "ID",
     "STATE",

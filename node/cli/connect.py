@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from ...client.async_client import AsyncClient
 
 FIRST_CONTACT_S = 5.0
-"""Longest search for a first node; later calls wait longer, because nodes come back."""
+"""Timeout for reaching the first node. Later calls wait longer, to ride out node restarts."""
 
 COMPLETION_S = 1.0
 
@@ -138,7 +138,7 @@ def client_of(kind: type[C], server: str | None) -> C:
 
 @asynccontextmanager
 async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
-    """Return a client that has reached a node.
+    """Yield a client of class `kind` once a node has responded to it.
 
     Raises ClusterUnreachable if none responds within 5 s, click.UsageError for an invalid URL.
     """
@@ -179,7 +179,7 @@ def is_pattern(name: str) -> bool:
 
 @asynccontextmanager
 async def connected(server: str | None) -> AsyncIterator[AsyncClient]:
-    """Return a client with all calls, as `reaching` does."""
+    """Yield a full `AsyncClient` once a node has responded to it; see `reaching`."""
     from ...client.async_client import AsyncClient
 
     async with reaching(AsyncClient, server) as client:

@@ -19,7 +19,7 @@ POLL_S: Final = 0.2
 async def fail_back(
     client: ClusterCalls, nodes: Mapping[str, Address], timeout_s: float
 ) -> ClusterInfo:
-    """Make `nodes` the only voters, and return the resulting view.
+    """Make `nodes` the only voters, and return the resulting cluster status.
 
     No node is promoted before all have caught up: from the first promotion to the last demotion,
     appends wait for both sites.
@@ -58,7 +58,9 @@ def _text(host: str, port: int | str) -> str:
 
 
 async def _leaders_view(client: ClusterCalls, timeout_s: float) -> ClusterInfo:
-    """Return the view of a node that has a leader: the leader's own, if the client reaches it."""
+    """Wait until a leader is known, and return the cluster status, from the leader itself if the
+    client can reach it.
+    """
     until = monotonic() + timeout_s
     while (info := await client.cluster()).leader is None:
         if monotonic() > until:
@@ -68,7 +70,10 @@ async def _leaders_view(client: ClusterCalls, timeout_s: float) -> ClusterInfo:
 
 
 async def _caught_up(client: ClusterCalls, nodes: Collection[str], timeout_s: float) -> None:
-    """Wait until all `nodes` have what is committed now, for as long as they stay connected."""
+    """Wait until all `nodes` have replicated the log up to the current commit index.
+
+    `timeout_s` limits how long a node may be disconnected, not how long it takes to catch up.
+    """
     info = await _leaders_view(client, timeout_s)
     wanted, heard_at = info.commit_index, dict.fromkeys(nodes, monotonic())
     while True:

@@ -119,9 +119,10 @@ async def _chunks_of(
 
 
 def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", "")) -> str:
-    """Return the typed command line, changed to read `file` through the filters `programs`.
+    """Return the user's command line, rewritten to pipe `file` through the filters `programs`.
 
-    The first word of `command` is replaced by its second, and passwords are masked.
+    `command` is a pair (old, new): the subcommand `old` is replaced by `new`. Passwords in
+    `--server` are masked.
     """
     words = sys.argv[1:]
     for at, word in enumerate(words):

@@ -110,7 +110,9 @@ async def start_node(place: NodePlace, places: Sequence[NodePlace]) -> NodeProce
 
 
 def node_command(module: str, place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
-    """Return the command that runs the node through `module`: `cute`, or a stand-in for it."""
+    """Return the command line that runs the node with `python -m module`, where `module` is the
+    `cute` CLI or a substitute for it.
+    """
     return [sys.executable, "-P", "-m", module, *node_arguments(place, places)]
 
 
@@ -152,7 +154,7 @@ class Readiness:
     waiting: Mapping[str, str]
     """Nodes that are not ready, and why."""
     is_stuck: bool
-    """Whether the nodes that are not ready need help from outside."""
+    """True if the nodes that are not ready cannot become ready without intervention."""
 
 
 async def leader_of(nodes: Sequence[NodeProcess]) -> str:

@@ -84,7 +84,7 @@ OTHER_NAMES = {
     "topics": "stream ls",
     "version": "--version",
 }
-"""Names that people know from Kafka, NATS, Redis, Docker or Kubernetes."""
+"""Command aliases for names familiar from Kafka, NATS, Redis, Docker or Kubernetes."""
 OTHER_VERBS = {
     "delete": ("rm", "revoke"),
     "describe": ("info",),
@@ -94,7 +94,9 @@ OTHER_VERBS = {
     "rm": ("revoke",),
     "show": ("info",),
 }
-"""Aliases of subcommands of `stream`, `group` and so on, where the group lacks the name."""
+"""Aliases for subcommands of groups such as `cute stream`, used only if the group has no subcommand
+of that name.
+"""
 GROUPS_OF_VERBS = {
     "alter": "stream",
     "commit": "group",
@@ -104,7 +106,7 @@ GROUPS_OF_VERBS = {
     "revoke": "token",
     "trim": "stream",
 }
-"""The group to suggest for each subcommand that is typed without one."""
+"""The command group to suggest when a subcommand is typed without its group."""
 
 
 class StdoutClosed(Exception):

@@ -17,7 +17,7 @@ from ..config import SETTINGS, ConfigError, NodeConfig, Setting
 from ..config_sources import default_text, load_config
 
 _ENCRYPTION: Final = "cryptography.fernet"
-"""The module that pysyncobj would encrypt with: nodes speak TLS."""
+"""The module that pysyncobj imports for its own encryption, which is unused since nodes use TLS."""
 _EXAMPLE = """\b
 Example: the first of three nodes on one machine:
   cute node --id n1 --data /tmp/n1 --http 127.0.0.1:8101 \\
@@ -89,7 +89,9 @@ def node(check: bool, running: int | None, **flags: Any) -> None:
 
 
 def _reload(running: int, config: NodeConfig) -> None:
-    """Send SIGHUP to the process, once the settings' files are checked. Raises ConfigError."""
+    """Validate the token and certificate files in the settings, then send SIGHUP to the node with
+    process id `running`. Raises ConfigError.
+    """
     from ..requests.admission.access import root_tokens
     from ..requests.admission.certificates import certificates_of
 

@@ -84,23 +84,23 @@ def _console(stream: TextIO) -> Console:
 
 class Counter(Protocol):
     def __call__(self, count: int, size: int) -> None:
-        """Count that many more records and bytes."""
+        """Add `count` records and `size` bytes to the progress display."""
 
 
 class Size(int):
-    """A count of bytes: a number for programs, with a unit for people."""
+    """A number of bytes, printed with a unit on a terminal and as a plain number otherwise."""
 
 
 class Span(int):
-    """A duration in ms: a number for programs, with a unit for people."""
+    """A duration in ms, printed with a unit on a terminal and as a plain number otherwise."""
 
 
 class Timestamp(int):
-    """A time in ms since the Unix epoch: a number for programs, a date for people."""
+    """A time in ms since the epoch, printed as a date on a terminal and as a number otherwise."""
 
 
 def can_ask() -> bool:
-    """Return whether a person would see a question on stderr, and could answer it."""
+    """Return whether the user can be prompted: both stdin and stderr are terminals."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
@@ -184,7 +184,8 @@ def progress(title: str, *, is_wanted: bool = True) -> Iterator[Counter]:
 
 
 _BAR_STEP_BYTES = 1 << 20
-"""Bytes between two updates of the bar, which cost more than checking a batch."""
+"""Bytes between two updates of the progress bar, since an update costs more than verifying a batch.
+"""
 
 
 class ByteBar:
@@ -213,7 +214,7 @@ class ByteBar:
         self._waiting = 0
 
     def print(self, line: str) -> None:
-        """Print a line on stdout, above the bar where both are one terminal."""
+        """Print a line on stdout; if stdout is a terminal, above the progress bar."""
         if self._shown is not None and sys.stdout.isatty():
             self._shown.console.print(
                 escaped(line, kept="\t"), markup=False, highlight=False, soft_wrap=True
@@ -224,7 +225,7 @@ class ByteBar:
 
 @contextmanager
 def byte_progress(title: str) -> Iterator[ByteBar]:
-    """Show a bar of bytes, speed and time left."""
+    """Yield a progress bar that shows bytes, speed and remaining time if stderr is a terminal."""
     if not sys.stderr.isatty():
         yield ByteBar(None, title)
         return

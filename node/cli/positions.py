@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 else:
 
     class ParamType(click.ParamType):
-        """click's class, which takes a type argument only from 8.4 on."""
+        """A subscriptable `click.ParamType`; click's own class is generic only since 8.4."""
 
         def __class_getitem__(cls, _):
             return cls
@@ -118,7 +118,9 @@ class Amount(ParamType[Any]):
 
 
 def span_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | None:
-    """Parse an option's duration, which needs a unit below a minute; a callback for click."""
+    """Parse a duration option to ms (a click callback). A duration below one minute requires a
+    unit.
+    """
     try:
         return None if value is None else parse_period_ms(value)
     except ValueError as error:

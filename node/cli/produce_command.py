@@ -52,11 +52,13 @@ class Tally:
     _waiting: deque[tuple[int, asyncio.Future[list[int]]]] = field(default_factory=deque)
 
     def wait_for(self, count: int, future: asyncio.Future[list[int]]) -> None:
-        """Count `count` records once their future is done and `collect` is called."""
+        """Register the future of `count` sent records; `collect` tallies them once it is done."""
         self._waiting.append((count, future))
 
     def collect(self) -> None:
-        """Count the futures that are done, up to the first that is not."""
+        """Tally the outcomes of completed futures in sending order, stopping at the first pending
+        one.
+        """
         while self._waiting and self._waiting[0][1].done():
             count, future = self._waiting.popleft()
             failure = future.exception()

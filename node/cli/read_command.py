@@ -30,13 +30,14 @@ from .positions import Position, PositionType, note_per_partition
 Format = Literal["value", "json"]
 
 _LONG_SEARCH_BYTES = 128 * MiB
-"""Bytes after the first record that is too late for `--to`, above which a note explains the wait.
+"""Amount of data after the first record at or past the `--to` time above which a note on stderr
+explains why the read takes long.
 """
 
 
 class Render(Protocol):
     def __call__(self, records: Iterable[Record], stream: str | None = None) -> bytes:
-        """Return records as lines; `stream` says where they are from, if there are several."""
+        """Format records as output lines. `stream` names their partition if there are several."""
 
 
 def _as_values(records: Iterable[Record], stream: str | None = None) -> bytes:
@@ -50,7 +51,10 @@ def _as_json(records: Iterable[Record], stream: str | None = None) -> bytes:
 
 
 async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str | None]]:
-    """Return the stream's partitions, each with its label: its name, or None for the only one."""
+    """Return a (stream name, output label) pair for each partition of `stream`.
+
+    The label is the partition's name, or None if the stream has only one partition.
+    """
     names = (await client.stream(stream)).partitions
     told.add(stream)  # all of them are read
     return [(name, name) for name in names] or [(stream, None)]
@@ -199,7 +203,7 @@ def _found(
 
 
 async def _newest(read: ReadPages, ranges: Ranges, timestamp: int | None, count: int) -> Ranges:
-    """Return where the `count` newest records are."""
+    """Return, per partition, the offset range that holds its part of the `count` newest records."""
     newest: dict[str | None, Range] = {}
     async with aclosing(_found(read, ranges, timestamp, count, is_reverse=True)) as found:
         while count > 0 and (part := await anext(found, None)):
@@ -345,7 +349,9 @@ async def tail(
 
 
 async def _range_from(client: AsyncClient, stream: str, start: Position, key: str | None) -> Range:
-    """Return the range from `start`; if that is a time, it stops at the current end."""
+    """Return the offset range that begins at `start`. If `start` is a time, the range ends at the
+    current high watermark; otherwise it is unbounded.
+    """
     if start.timestamp is None:
         return Range(stream, await _offset_of(client, stream, start.offset, key), None)
     end = (await client.stream(stream)).high_watermark
@@ -360,7 +366,7 @@ async def _range_of(
     key: str | None,
     consistency: str,
 ) -> Range:
-    """Return the offsets to read; a time leaves its end of the range open."""
+    """Return the offset range to read. A bound that is given as a time is left as None."""
     first = await _offset_of(client, stream, start.offset, key, consistency)
     end = await _offset_of(client, stream, stop.offset, key, consistency)
     if end is not None and end < 0:
@@ -397,7 +403,9 @@ async def _offset_of(
 
 
 async def _note_long_search(client: AsyncClient, stream: str, until: int) -> None:
-    """Say on stderr if much of the stream follows the first record at or after `until` (ms)."""
+    """Print a note on stderr if the read must scan more than about `_LONG_SEARCH_BYTES` after the
+    first record at or after `until` (ms).
+    """
     info = await client.stream(stream)
     if info.bytes <= _LONG_SEARCH_BYTES:
         return

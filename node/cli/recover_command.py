@@ -211,7 +211,7 @@ def _error_text(path: str, error: Exception) -> str:
 
 
 def _ahead(found: Sequence[Survey]) -> list[str]:
-    """Return the folders that no other folder of their cluster is ahead of."""
+    """Return the paths of the data folders that have the most advanced log of their cluster."""
     reach: dict[str | None, tuple[int, int]] = {}
     for each in found:
         reach[each.cluster_id] = max(each.reach, reach.get(each.cluster_id, each.reach))

@@ -18,7 +18,8 @@ from .health.views import views_at
 async def refuse_if_running(old: Survey, new: Mapping[str, Address], server: str | None) -> None:
     """Raise click.ClickException if a majority of the old voters has a leader, or may have one.
 
-    A `new` cluster at other addresses fences nothing, so it only gets a warning.
+    If the `new` cluster shares no address with the old one, it cannot fence the old nodes, so only
+    a warning is printed.
     """
     cluster_id, voters = old.cluster_id or "", {node: old.members[node] for node in old.voters}
     probes = (probe(node, address, cluster_id) for node, address in voters.items())
@@ -50,7 +51,7 @@ async def refuse_if_running(old: Survey, new: Mapping[str, Address], server: str
 
 
 def _overlap(old: Collection[Address], new: Collection[Address]) -> bool:
-    """Return whether both have an address in common, under any name. Blocks."""
+    """Return whether `old` and `new` share an address after resolving host names. Blocks on DNS."""
 
     def names_of(host: str) -> set[object]:
         try:
@@ -68,7 +69,7 @@ def _overlap(old: Collection[Address], new: Collection[Address]) -> bool:
 async def _ask_over_http(
     cluster_id: str, voters: Mapping[str, Address], server: str | None
 ) -> dict[str, Probed]:
-    """Return the states of the voters that respond at the client's addresses."""
+    """Query the `--server` URLs over HTTP, and return the state of each old voter that responds."""
     addresses = {(node, f"{host}:{port}") for node, (host, port) in voters.items()}
     states = {}
     for view in (await views_at(urls_of(server))).values():

@@ -174,7 +174,7 @@ async def _whole(client: StreamCalls, name: str) -> str:
 
 
 async def _partitions(client: StreamCalls, first: StreamInfo) -> list[StreamInfo]:
-    """Return all partitions of a stream; itself, if it has only one."""
+    """Return the `StreamInfo` of each partition of a stream; `[first]` if it has only one."""
     names = set(first.partitions)
     return [each for each in await client.streams() if each.name in names] if names else [first]
 
@@ -208,7 +208,9 @@ def _show(stream: StreamInfo, totals: dict[str, object] | None = None, *, as_jso
 
 
 def _with_unit(name: str, value: object) -> object:
-    """Wrap a setting's number in the type of its unit; -1 (no limit) is left as it is."""
+    """Wrap a numeric setting in `Span` or `Size`, according to its name, so that it prints with a
+    unit. The value -1 (no limit) is left as it is.
+    """
     if not isinstance(value, int) or value < 0:
         return value
     return (

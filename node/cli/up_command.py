@@ -32,10 +32,12 @@ from .positions import LocalPath
 PORT_MAX = 65_535
 HTTP_PORT, RAFT_PORT = 8100, 9100
 BLOCK = 20
-"""Step to the next block of ports, if the default ones are taken."""
+"""Distance between the port ranges that are tried if the default ports are in use."""
 BLOCKS_MAX = 40
 STUCK_S = 5.0
-"""Time that the other nodes serve before a node is reported as unable to get ready."""
+"""Time after which stuck nodes are reported while the others are serving, or after which `cute up`
+gives up on a cluster that cannot start.
+"""
 
 
 @click.command(epilog="Example: cute up --nodes 3 --data ./cute-data")

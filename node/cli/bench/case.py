@@ -12,26 +12,29 @@ CATCH_UP_RECORDS_MAX = 500_000
 BATCH_BYTES = 131_072
 """The client's default size of a batch."""
 DUE_BYTES = 8
-"""Bytes at the start of a value that hold the time it was due; see `loads`."""
+"""Number of bytes at the start of a value that hold its scheduled send time; see `loads`."""
 
 
 class Kind(StrEnum):
     ONE_IN_FLIGHT = "one-in-flight"
     """Each producer waits for the acknowledgement before it appends again."""
     PIPELINED = "pipelined"
-    """Producers send as fast as they may, many records in flight."""
+    """Producers send as fast as possible, with many records in flight."""
     FIXED_RATE = "fixed-rate"
-    """Open loop: appends are due at fixed times, and latency counts from then."""
+    """Open-loop load: appends are scheduled at fixed times, and latency is measured from the
+    scheduled time.
+    """
     CATCH_UP = "catch-up"
     """Readers read a stream from its beginning to its end."""
     TAIL = "tail"
-    """Readers follow streams to which a batching producer sends at a fixed rate, each record timed
-    from when it was due to when a reader had it."""
+    """Readers follow streams while a batching producer sends at a fixed rate. Latency is measured
+    from a record's scheduled send time to its arrival at a reader.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A load to measure. Raises ValueError, naming the setting."""
+    """The settings of one benchmark case. Raises a ValueError that names any invalid setting."""
 
     kind: Kind
     value_bytes: int = 1000
@@ -39,13 +42,17 @@ class Case:
     readers: int = 1
     streams: int = 1
     processes: int = 1
-    """Worker processes for what is limited by the client: producers, or the readers of a case."""
+    """Number of worker processes among which the producers are divided or, in the catch-up and tail
+    cases, the readers.
+    """
     seconds: float = 5.0
     warm_up_s: float = 1.0
     rate: float = 0.0
     """Records per second of all producers together, for fixed-rate and tail."""
     records: int = 0
-    """Records of each stream that is read back, for catch-up; 0: 128 MiB, 500,000 at most."""
+    """Number of records per stream in the catch-up case. 0 means 128 MiB or 500,000 records,
+    whichever is less, divided among the streams.
+    """
     linger_ms: float = 5.0
     batch_bytes: int = BATCH_BYTES
     in_flight: int = 5
@@ -67,7 +74,7 @@ class Case:
 
     @property
     def paced_per_stream(self) -> int:
-        """Appends of each stream in a tail or at a fixed rate, warm-up included."""
+        """Number of appends per stream in the tail and fixed-rate cases, including the warm-up."""
         return max(1, round(self.rate * (self.warm_up_s + self.seconds) / self.streams))
 
     @property
@@ -88,7 +95,7 @@ class Case:
 
     @property
     def records_kept(self) -> int:
-        """Records of each stream that a catch-up reads."""
+        """Number of records per stream that the catch-up case writes and then reads back."""
         by_size = min(CATCH_UP_RECORDS_MAX, CATCH_UP_BYTES // self.value_bytes)
         return self.records or max(1, by_size // self.streams)
 
@@ -107,7 +114,9 @@ class Assignment:
     rate: float = 0.0
     """This worker's share of the rate, for all its producers together."""
     records: int = 0
-    """Records that each reader waits for, or each producer of a fill sends; 0: until time is up."""
+    """Number of records that each reader expects, or that each producer sends to fill a stream for
+    the catch-up case; 0 means run until the time is up.
+    """
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -119,7 +128,7 @@ class Assignment:
 
 
 def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assignment | None:
-    """Return the assignment that appends what a catch-up reads."""
+    """Return the assignment that fills the streams before a catch-up case; None for other cases."""
     if case.kind is not Kind.CATCH_UP:
         return None
     return Assignment(
@@ -128,7 +137,9 @@ def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assig
 
 
 def assignments_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Assignment]:
-    """Divide the case among workers; producer or reader i uses stream i modulo the count."""
+    """Divide the case among worker processes. Producer or reader i uses stream i modulo the number
+    of streams.
+    """
     if case.kind is Kind.CATCH_UP:
         return _assignments(case, "read", case.readers, servers, streams, case.records_kept)
     if case.kind is Kind.TAIL:

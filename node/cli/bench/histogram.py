@@ -1,6 +1,7 @@
-"""A histogram of durations that can be merged, with percentiles exact to half a percent.
+"""A mergeable histogram of durations, with percentiles accurate to half a percent.
 
-Bucket i holds what took from 1.01**i up to 1.01**(i+1) microseconds; the largest is kept as it is.
+Bucket i counts durations from 1.01**i up to 1.01**(i+1) microseconds. The maximum is stored
+exactly.
 """
 
 from __future__ import annotations

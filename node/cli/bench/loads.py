@@ -1,4 +1,4 @@
-"""Loads that a worker makes, from a start that all workers share.
+"""The load generators that run in a benchmark worker. All workers start at the same time.
 
     start ── warm-up ──> begin ── measured ──> end
 
@@ -25,7 +25,7 @@ POOL_BYTES = 4 * 1024 * 1024
 IN_FLIGHT_MAX = 4096
 """Limit of appends in flight at a fixed rate; further ones start late, which adds to latency."""
 GRACE_S = 30.0
-"""Time after the end that readers wait for records that were appended in time."""
+"""Extra time after the measurement window for which tail readers wait for outstanding records."""
 
 _DUE = struct.Struct("<d")
 
@@ -49,14 +49,16 @@ def values_of(value_bytes: int) -> Iterator[bytes]:
 
 
 def due_times(start: float, rate: float, count: int) -> Iterator[float]:
-    """Yield when each of `count` appends is due; free of drift."""
+    """Yield the scheduled times of `count` appends at `rate` per second, without drift."""
     return (start + i / rate for i in range(count))
 
 
 async def run_assignment(
     assignment: Assignment, open_target: OpenTarget, started: Callable[[], Awaitable[float]]
 ) -> Share:
-    """Prepare, wait for the common start, do the assignment and return its counts."""
+    """Open the clients, wait for the workers' common start time, run the assignment, and return its
+    results.
+    """
     share = Share()
     targets = _targets(assignment, open_target)
     try:
@@ -75,7 +77,9 @@ async def run_assignment(
 
 
 def _targets(assignment: Assignment, open_target: OpenTarget) -> list[Target]:
-    """Return one client for all of a worker's producers, or one for each reader, as in practice."""
+    """Open the worker's clients: one shared by all producers, or one per reader, as real
+    applications would.
+    """
     if assignment.role == "produce":
         return [open_target(assignment.servers, assignment)]
     servers = assignment.servers
@@ -116,7 +120,9 @@ class _Load:
             await self._append(target, stream, next(values), sent_at)
 
     async def _append(self, target: Target, stream: str, value: bytes, since: float) -> None:
-        """Append one value; it counts if `since` lies in the measured time."""
+        """Append one value, and record its latency from the time `since`. It is included in the
+        results only if `since` is in the measurement window.
+        """
         try:
             await target.append(stream, value)
         except Exception as failure:  # whatever the client of the system under test raises
@@ -133,7 +139,9 @@ class _Load:
             self._share.latencies.add(latency_s)
 
     async def _pipeline(self, target: Target, stream: str) -> None:
-        """Send until the time is up, or for a fill all of the assignment's `records`."""
+        """Send values as fast as possible until the measurement window ends or, if the assignment
+        sets `records`, until that many are sent.
+        """
         values = values_of(self._case.value_bytes)
         step = target.values_per_send(self._case.value_bytes)
         sent, wanted = 0, self._assignment.records
@@ -144,7 +152,11 @@ class _Load:
                 sent += count
 
     async def _send(self, sender: Sender, values: list[bytes], due: float | None = None) -> None:
-        """Send values; they count if acknowledged in the window, or with `due` if due in it."""
+        """Send values and record their latency on acknowledgement.
+
+        They are included in the results if the acknowledgement, or the scheduled time `due` if
+        given, falls in the measurement window.
+        """
         since = time.monotonic() if due is None else due
 
         def acknowledged(failure: BaseException | None) -> None:
@@ -177,7 +189,9 @@ class _Load:
         await asyncio.gather(*tasks)
 
     async def _feed(self, target: Target) -> None:
-        """Send to a tail's readers at fixed times, each record stamped with when it was due."""
+        """Produce the records of the tail case on a fixed schedule, each stamped with its scheduled
+        time.
+        """
         values, streams = values_of(self._case.value_bytes), self._assignment.streams
         count = self._case.paced_per_stream * len(streams)  # what the readers wait for
         times = due_times(self._window.start, self._assignment.rate, count)
@@ -188,7 +202,7 @@ class _Load:
                 await self._send(sender, [stamped(next(values), due)], due)
 
     async def _follow(self, target: Target, stream: str) -> None:
-        """Read records as they arrive, until all expected ones have."""
+        """Tail a stream and record delivery latencies, until all expected records have arrived."""
         missing = self._assignment.records
         try:
             async with (
@@ -224,5 +238,5 @@ async def _until(due: float) -> None:
 
 
 def stamped(value: bytes, due: float) -> bytes:
-    """Return the value with the time it was due in its first eight bytes."""
+    """Return `value` with its first eight bytes replaced by the scheduled send time `due`."""
     return _DUE.pack(due) + value[DUE_BYTES:]

@@ -17,7 +17,9 @@ from .target import Target
 WORKER = (sys.executable, "-P", "-m", "cute_logger.node.cli.bench.worker")
 READY_S = 60.0
 LEAD_S = 0.05
-"""Delay from announcing the start to the start, so that all workers have read it."""
+"""Delay between sending the start time to the workers and that time, so that all of them receive it
+beforehand.
+"""
 END_S = 120.0
 """Time that a worker may need to finish after the case's end."""
 FILL_S = 600.0
@@ -36,10 +38,10 @@ async def measure(
     worker: Sequence[str] = WORKER,
     begins: Callable[[], None] = lambda: None,
 ) -> Outcome:
-    """Create the case's streams through `admin`, measure, and remove them, whatever happens.
+    """Run one benchmark case and return its results.
 
-    `begins` is called when all workers are ready, just before they start. Raises WorkerFailed,
-    TimeoutError.
+    The case's streams are created through `admin`, and deleted afterwards even on failure. `begins`
+    is called when all workers are ready, just before they start. Raises WorkerFailed, TimeoutError.
     """
     async with _streams(case, admin) as streams:
         fill = fill_of(case, servers, streams)

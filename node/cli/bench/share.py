@@ -15,14 +15,16 @@ PERCENTS = (50.0, 90.0, 99.0, 99.9)
 @dataclass(slots=True)
 class Share:
     records: int = 0
-    """Records acknowledged or delivered in the measured time."""
+    """Number of records acknowledged or delivered in the measurement window."""
     total: int = 0
     """All records, including those of the warm-up and late ones."""
     errors: int = 0
     error: str | None = None
     """The first error."""
     seconds: float = 0.0
-    """Time from the start to the end of the work; longer than asked if the end came late."""
+    """The worker's elapsed time; it exceeds the requested duration if the last operations were
+    late.
+    """
     cpu_s: float = 0.0
     latencies: Histogram = field(default_factory=Histogram)
 
@@ -40,7 +42,9 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A case's figures. For a tail, records and latencies are those delivered to readers."""
+    """The results of one benchmark case. In the tail case, record counts and latencies refer to
+    delivery to the readers.
+    """
 
     case: Case
     records: int
@@ -97,7 +101,7 @@ class Outcome:
 
 
 def outcome_of(case: Case, shares: Sequence[tuple[str, Share]]) -> Outcome:
-    """Add up the shares of all workers, each with its role."""
+    """Aggregate the results of all workers; `shares` pairs each worker's role with its results."""
     counting = "read" if case.kind in (Kind.CATCH_UP, Kind.TAIL) else "produce"
     counted = [share for role, share in shares if role == counting]
     everyone = [share for _, share in shares]

@@ -19,14 +19,16 @@ Acknowledged = Callable[[BaseException | None], None]
 
 
 class Sender(Protocol):
-    """A pipeline of values, in order. Leaving its context waits for those in flight."""
+    """A pipelined producer that sends values in order. Exiting its context waits for the values in
+    flight.
+    """
 
     async def send(self, values: Sequence[bytes], acknowledged: Acknowledged) -> None:
         """Accept the values; wait while the in-flight limit is reached."""
 
 
 class Target(Protocol):
-    """One client of the system; used on one event loop."""
+    """One client of the system under test; used on one event loop."""
 
     def values_per_send(self, value_bytes: int) -> int:
         """Return how many values `send` should be given at a time."""
@@ -36,12 +38,12 @@ class Target(Protocol):
     async def remove(self, stream: str) -> None: ...
 
     async def append(self, stream: str, value: bytes) -> None:
-        """Return when the value is acknowledged."""
+        """Append one value and wait for its acknowledgement."""
 
     def sender(self, stream: str) -> AbstractAsyncContextManager[Sender]: ...
 
     def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes], None]:
-        """Yield the oldest `count` values of a stream that has as many."""
+        """Yield the oldest `count` values of a stream, which must contain at least that many."""
 
     def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield all values from the oldest on, as they arrive, for ever."""
@@ -50,7 +52,7 @@ class Target(Protocol):
 
 
 class CuteTarget:
-    """A cluster through the public client."""
+    """The `Target` for a Cute Logger cluster, implemented with the public client."""
 
     def __init__(self, servers: Sequence[str], case: Case) -> None:
         self._client = AsyncClient(servers, ca=os.environ.get("CUTE_CA"))

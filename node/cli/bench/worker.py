@@ -1,4 +1,5 @@
-"""A worker process: one assignment in, one share out.
+"""A benchmark worker process: it reads one assignment from stdin and writes its results (a `Share`)
+to stdout.
 
     stdin:  the assignment, one line of JSON    stdout:  `ready`
             the common start, seconds                    the share, one line of JSON
@@ -25,7 +26,7 @@ def open_cute(servers: Sequence[str], assignment: Assignment) -> Target:
 
 
 def serve(open_target: OpenTarget) -> None:
-    """Do the assignment that comes on stdin."""
+    """Read an assignment from stdin, run it, and print the results as JSON."""
     assignment = Assignment.from_dict(json.loads(sys.stdin.readline()))
 
     async def started() -> float:
@@ -42,7 +43,9 @@ def _is_paced(assignment: Assignment) -> bool:
 
 
 def _precise_loop() -> asyncio.AbstractEventLoop:
-    """Return a loop on select, since epoll rounds waits up to whole milliseconds."""
+    """Return an event loop that uses select(), since epoll rounds timeouts up to whole
+    milliseconds.
+    """
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 

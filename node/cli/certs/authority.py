@@ -84,7 +84,11 @@ class Authority:
         }
 
     def certify(self, node: str, hosts: Iterable[str], days: int) -> dict[str, bytes]:
-        """Return the files of a node with these hosts; they expire with the CA at the latest."""
+        """Issue a certificate and key for `node`, valid for `hosts`; return the contents by file
+        name.
+
+        The certificate expires after `days`, or with the CA if that is sooner.
+        """
         hosts = {*hosts}
         if hosts & LOOPBACK:
             hosts |= LOOPBACK

@@ -22,11 +22,15 @@ from cute_logger.client.global_order.calls import PAGE_RECORDS
 from ..positions import Position
 
 Records = AsyncGenerator[tuple[None, list[Record]], None]
-"""Records as `print_all` takes them; they name their streams themselves."""
+"""Records in the form that `print_all` takes. The partition label is None, because each record
+carries its own stream name.
+"""
 Pages = AsyncGenerator[LogPage, None]
 
 LATER_RECORDS_TOLD = 500_000
-"""Number of records later than `--to` after which a note explains why the search continues."""
+"""Number of scanned records with timestamps after `--to` at which a note on stderr explains why the
+search continues.
+"""
 _PAGE_RECORDS_MIN = 1000
 """Minimum page size where records are filtered by time."""
 
@@ -42,7 +46,10 @@ async def read_order(
     is_reverse: bool = False,
     **options: Any,
 ) -> Records:
-    """Yield the records of `[start, stop)`, or the `last` of them; `options` as in `read_log`."""
+    """Yield the records of the global order in `[start, stop)`, or only the newest `last` of them.
+
+    `options` are as in `read_log`.
+    """
     await _note_unmatched(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
@@ -66,7 +73,9 @@ async def tail_order(
     key: str | None,
     on_gap: Literal["skip", "raise"],
 ) -> Records:
-    """Yield the records from `start` on, or the `last` ones, and then all that come."""
+    """Yield the records of the global order from `start` on, or the newest `last` records, and then
+    new records as they arrive.
+    """
     await _note_unmatched(client, streams)
     options: dict[str, Any] = {"key": key} | _range(start, None)
     since, end = start.timestamp or -inf, 0
@@ -90,7 +99,10 @@ async def tail_order(
 
 
 async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
-    """Return the Raft index after which a group resumes at `position`; a number is that index."""
+    """Return the Raft index to commit so that a group resumes at `position` in the global order.
+
+    A non-negative number is returned unchanged; a negative one counts records from the end.
+    """
     await _note_unmatched(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
@@ -155,7 +167,9 @@ async def _note_long_search(client: AsyncClient, streams: str, until: int) -> No
 async def _newest(
     client: AsyncClient, streams: str, count: int, **options: Any
 ) -> tuple[list[Record], int]:
-    """Return the `count` newest records, the newest first, and the index that they are as of."""
+    """Return the `count` newest records, newest first, and the last Raft index that the read
+    covered.
+    """
     pages = _pages(client, streams, Position(), None, count, order="desc", **options)
     return await _first(pages, count)
 

@@ -13,9 +13,10 @@ from cute_logger.client.iterators import each_record
 async def by_time(
     partitions: Mapping[str | None, AsyncGenerator[Page, None]], *, is_reverse: bool
 ) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
-    """Yield records with their partition's label, merged by time if there are several.
+    """Yield records with their partition's label, merged by timestamp if there are several
+    partitions.
 
-    Partitions that end before the range are left out.
+    Partitions that end before the start of the requested range are skipped.
     """
     if None in partitions:
         async for page in partitions[None]:

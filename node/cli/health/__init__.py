@@ -1,1 +1,3 @@
-"""Health checks: `cute doctor` and its relatives."""
+"""Health checks and diagnostics, such as `cute doctor`, `cute node --check` and `cute
+support-bundle`.
+"""

@@ -61,7 +61,7 @@ def _code_of(findings: list[Finding]) -> int:
 
 
 def report_of(survey: Survey) -> dict[str, object]:
-    """Return the verdict and all findings, for programs."""
+    """Return the verdict and all findings as a dict for JSON output."""
     findings = diagnose(survey)
     info = survey.best() if survey.views else None
     return {

@@ -23,7 +23,7 @@ CERTIFICATE_SOON_MS: Final = 30 * 86_400_000
 FILES_MIN: Final = 4_096
 FILES_USED_MAX: Final = 0.8
 UNSAVED_MS: Final = 86_400_000
-"""Age of the oldest record from which a cluster without a backup is reported."""
+"""Age that the oldest record must reach before a cluster without any backup is reported."""
 BACKUP_OLD_MS: Final = 8 * 86_400_000
 """Age from which a backup is reported as old; weekly backups stay below it."""
 ARCHIVE_BEHIND_MS: Final = 300_000
@@ -100,7 +100,9 @@ def _is_foreign(view: ClusterInfo, info: ClusterInfo) -> bool:
 
 
 def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
-    """Yield findings about nodes of other clusters than that of `info`, and about fenced ones."""
+    """Yield findings about fenced nodes, and about nodes that belong to a different cluster than
+    the one `info` describes.
+    """
     others: dict[str | None, dict[str, ClusterInfo]] = {}
     for view in survey.views.values():
         if view.fenced_by is None and _is_foreign(view, info):
@@ -285,7 +287,7 @@ def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:
 
 
 _Found: TypeAlias = tuple[str, str, str] | None
-"""Code, reason, runbook."""
+"""The result of checking one node: the finding's code, reason and runbook, or None if it passed."""
 
 
 def _damage(node: NodeInfo) -> _Found:

@@ -34,7 +34,7 @@ FSYNC_SLOW_S: Final = 0.1
 CLOCK_OFF_S: Final = 2.0
 """Clock difference that is reported; HTTP's `Date` has only whole seconds."""
 _CLOCK_UNSURE: Final = 5
-"""TIME_ERROR of adjtimex(2)."""
+"""The value TIME_ERROR, which adjtimex(2) returns if the clock is not synchronized."""
 _TIMEX_BYTES: Final = 512
 """A buffer larger than `struct timex` on every platform."""
 
@@ -150,7 +150,11 @@ def _clock(config: NodeConfig) -> Iterator[tuple[int, str]]:
 
 
 def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
-    """Compare with peers that serve HTTP at this node's port: the settings name no others."""
+    """Compare this machine's clock with the peers' clocks over HTTP.
+
+    Each peer is tried at this node's own HTTP port, since the settings do not include the peers'
+    ports.
+    """
     try:
         certificates = certificates_of(config)
     except ConfigError:

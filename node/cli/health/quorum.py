@@ -1,4 +1,4 @@
-"""A cluster's spare voters, and the check whether one of them may be stopped now."""
+"""Quorum checks: how many voters may fail, and whether a given node may be stopped now."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def majority_of(info: ClusterInfo) -> int:
 
 
 def spare_count(info: ClusterInfo) -> int:
-    """Return how many more voters can fail before appends stop; negative if they have."""
+    """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
     return sum(node.connected for node in voters_of(info)) - majority_of(info)
 
 
@@ -30,7 +30,10 @@ class Verdict:
 
 
 def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
-    """Decide from the leader's view; a node that has not reached `commit_index` does not count."""
+    """Decide from the leader's status `info` whether `node` can stop without loss of the quorum.
+
+    A voter that has not replicated up to `commit_index` does not count towards the quorum.
+    """
     member = next((each for each in info.nodes if each.id == node), None)
     if member is None:
         return Verdict(False, f"there is no {node}, only {_names(info.nodes)}")

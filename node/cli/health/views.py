@@ -1,4 +1,6 @@
-"""Asking each given address for its view, because the addresses may lead to several clusters."""
+"""Fetching the cluster status from each given address, to detect addresses that belong to different
+clusters.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +19,25 @@ from cute_logger.client.transport.endpoints import without_password
 from ..connect import client_of, reaching, urls_of
 
 RESPONSE_S: Final = 3.0
-"""Longest wait for a node before a change; enough for a TLS handshake with a distant site."""
+"""Timeout for a node's status in the check before a membership or leadership change; long enough
+for a TLS handshake with a distant site.
+"""
 
 
 class _OneNode(ClusterCalls):
     async def view(self, timeout_s: float) -> ClusterInfo | None:
-        """Ask once, without retries, so that a node that is down delays nothing."""
+        """Return the node's cluster status, or None on failure. There are no retries, so that a
+        node that is down causes no further delay.
+        """
         with suppress(ConnectionError, CuteError):
             return await self._caller.cluster_at(self._caller.urls[0], timeout_s)
         return None
 
 
 async def views_at(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dict[str, ClusterInfo]:
-    """Return the views of the nodes that respond in time, by address without password."""
+    """Return the cluster status from each node that responds in time, keyed by its URL without
+    credentials.
+    """
 
     async def view_at(url: str) -> ClusterInfo | None:
         async with client_of(_OneNode, url) as client:

@@ -158,9 +158,10 @@ async def _by_query(
     count_max: int | None,
     options: dict[str, Any],
 ) -> None:
-    """Print the matching records.
+    """Print the records that match a query.
 
-    If there are none, or a value was not read as text, note on stderr how `read` parsed the values.
+    If there are none, or a value was parsed as something other than text, note on stderr how the
+    function `read` interpreted the values.
     """
     names = dict.fromkeys(name for item in words for name, _ in item)
     sources = {name: (await client.index(stream, name)).on for name in names}
@@ -180,7 +181,9 @@ async def _by_query(
 
 
 def _quoted(text: str) -> TypedTerm:
-    """Return the term that a `value:` index reads as exactly `text`, on nodes of every build."""
+    """Return `text` as a search term that a `value:` index matches as exactly that string, on nodes
+    of every version.
+    """
     try:
         text.encode()
     except UnicodeEncodeError:

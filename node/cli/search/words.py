@@ -1,4 +1,4 @@
-"""The words of a query on the command line: `level=error,fatal service=mail or tag=urgent`."""
+"""Parsing of a command-line query, such as `level=error,fatal service=mail or tag=urgent`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import msgspec
 from cute_logger.client.models.conditions import TermValue
 
 Words = list[list[tuple[str, str]]]
-"""A query's items, each with the names of its indexes and their values as they were typed."""
+"""A parsed query: a list of alternatives, each a list of (index name, values as typed) pairs."""
 
 _VALUE = re.compile(r'("(?:[^"\\]|\\.)*"|[^,]*)(?:,|\Z)', re.DOTALL)
 _scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | float | bool | None)
 
 
 def items_of(words: Sequence[str]) -> Words:
-    """Split the words into items at each `or`. Raises UsageError."""
+    """Split a query at each `or` into groups of INDEX=VALUE terms. Raises UsageError."""
     items: Words = [[]]
     for word in words:
         index, is_term, values = word.partition("=")
@@ -37,7 +37,11 @@ def items_of(words: Sequence[str]) -> Words:
 
 
 def values_of(typed: str, *, is_json: bool, is_text: bool, is_list: bool) -> list[TermValue]:
-    """Parse the values in `a,b,"c,d"`: a list only if `is_list`; one literal if `is_text`."""
+    """Parse the value part of an INDEX=VALUE term.
+
+    With `is_text` it is one literal string. Otherwise, with `is_list`, it is split at commas
+    outside quotes, as in `a,b,"c,d"`.
+    """
     if is_text:
         return [_text(typed)]
     if not is_list:

@@ -16,7 +16,9 @@ from ..positions import has_zone
 
 _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _MS_MIN = 10**9
-"""Times below this, 12 January 1970, come from numbers such as 20260131 or Excel's 46053."""
+"""Smallest plausible timestamp in ms (12 January 1970). Smaller values come from dates written as
+numbers, such as 20260131 or Excel's 46053.
+"""
 
 
 class Fields:

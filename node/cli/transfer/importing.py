@@ -24,7 +24,7 @@ from .other_forms import FIELDS
 BATCH_RECORDS = 1000
 BATCH_BYTES = 1 << 20
 HELD_BYTES_MAX = 16 << 20
-"""Limit of the unsent lines of all partitions together."""
+"""Maximum total size of the lines buffered for all partitions before they are sent."""
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
 
 
@@ -33,7 +33,9 @@ class NoRecord(ValueError):
 
 
 class Importing:
-    """An import. A line that names a partition goes to the target's partition of that number."""
+    """One run of `cute import`. A line that names a source partition is appended to the target
+    stream's partition with the same number.
+    """
 
     def __init__(
         self, client: AsyncClient, stream: str, count_more: Counter, *, is_again: bool = False
@@ -45,9 +47,12 @@ class Importing:
         self._count_more = count_more
         self._targets: dict[str, _Target] = {}
         self._partitions: list[str] = []
-        """Names of the target's partitions; empty until a line names one of the source's."""
+        """Names of the target stream's partitions; empty until an input line names a source
+        partition.
+        """
         self._source_count = 0
-        """Number of partitions that the source has at least, by the lines so far."""
+        """Lower bound of the source stream's partition count, inferred from the lines read so far.
+        """
         self._held_bytes = 0
 
     @property
@@ -100,7 +105,7 @@ class Importing:
             await self.send()
 
     async def send(self) -> None:
-        """Append what was added since the last time."""
+        """Append the buffered records of all partitions."""
         for target in self._targets.values():
             await target.send()
         self._held_bytes = 0
@@ -154,18 +159,26 @@ class _Target:
         self._count_more = count_more
         self._lines = xxhash.xxh3_128()
         self._keys: list[str] = []
-        """Idempotency keys of the records in the batch, each made by all lines up to its own."""
+        """The idempotency key for each buffered record: a digest of all lines up to and including
+        its own.
+        """
         self._batch: list[Record | bytes | str] = []
         self._ahead = range(0)
         """Offsets that an earlier import appended beyond the last record matched so far."""
         self._is_again = is_again
         self._suffix = ""
-        """End of the keys of an import that started over."""
+        """Suffix added to the idempotency keys if the import has started over; otherwise empty."""
         self._kept_from: int | None = None
-        """Offset below which earlier imports' records are removed; None until one is met."""
+        """Offset below which an earlier import's records count as removed; None until a batch of an
+        earlier import is found.
+        """
 
     async def add(self, record: Record, said: bytes, size: int) -> None:
-        """Add a record whose line has `size` bytes; `said` is that line as `record_in` gives it."""
+        """Buffer a record, and send the batch once it is full.
+
+        `size` is the input line's length in bytes, and `said` is the normalized line from
+        `record_in`.
+        """
         if size >= BATCH_BYTES:  # with others it might exceed the limit of a batch
             await self.send()
         self._lines.update(said)
@@ -211,10 +224,11 @@ class _Target:
             key = keys[0] + self._suffix if keys else ""
 
     async def _starts_over(self, key: str, first: int) -> bool:
-        """Choose the keys, once `key` was found at offset `first`; return whether they change.
+        """Choose the idempotency key suffix after finding that an earlier import appended the batch
+        with `key` at offset `first`. Return True if a suffix is needed.
 
-        Records that are appended again would follow newer ones, so without `is_again` an import
-        starts over only in an empty stream.
+        An import starts over, under a new suffix, if the earlier records were removed. Reimported
+        records would follow newer ones, so without `is_again` this happens only in an empty stream.
         """
         info = await self._client.stream(self._stream)
         is_empty = info.log_start_offset == info.high_watermark
@@ -302,7 +316,9 @@ def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
 
 
 def _take_texts(shape: dict[str, object], line: bytes) -> None:
-    """Replace a key or value that is a number, or other JSON, by its text: no digit gets lost."""
+    """Replace a `key` or `value` field that is neither a string nor null by its original JSON text,
+    so that numbers keep all their digits.
+    """
     others = [name for name in ("key", "value") if not isinstance(shape.get(name), str | None)]
     if others:
         texts = msgspec.json.decode(line, type=dict[str, msgspec.Raw])

@@ -1,4 +1,4 @@
-"""Records from the lines that `cute produce` reads, with warnings about surprises."""
+"""Conversion of `cute produce` input lines to records, with warnings about suspicious input."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class LineRecords:
         `fields` a JSON object.
         """
         self.forms: list[str] = []
-        """Names of the encodings that were undone in the input; `lines_of` fills it."""
+        """Names of the input encodings that were decoded, such as gzip; filled in by `lines_of`."""
         self._separator = separator
         self._fields = fields
         self._file = file
@@ -38,11 +38,13 @@ class LineRecords:
         self._has_return = False
         """Whether the first carriage return was reported."""
         self._tells_empty = separator is None and fields is None
-        """Whether empty lines become records, and the first is still to be reported."""
+        """True if empty lines become records and the warning about the first one is still to be
+        printed.
+        """
         self._count = 0
         self._keyless = 0
         self._blank = 0
-        """Count of blank lines skipped with a separator."""
+        """Number of blank lines that were skipped because `--key-sep` is in use."""
 
     def of(self, lines: list[bytes]) -> list[Record | bytes | str]:
         if not self._is_raw:
@@ -56,7 +58,9 @@ class LineRecords:
         return [self._fields.record_of(line, number) for number, line in numbered if line.strip()]
 
     def finish(self) -> None:
-        """Report what can be counted only at the end."""
+        """Report on stderr the total numbers of lines without a separator and of skipped blank
+        lines.
+        """
         if self._keyless > 1:
             _note(f"{self._keyless} lines had no separator: their records have no key")
         if self._blank:

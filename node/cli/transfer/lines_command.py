@@ -29,7 +29,9 @@ from .rows import rows_of, rows_option
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
 """Upper bound of an exported line: JSON spells a control character in six bytes."""
 _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
-"""Programs that undo the encodings which `lines_of` understands and other tools do not."""
+"""Shell commands that decode the input encodings which `lines_of` supports, for use in suggested
+pipelines.
+"""
 
 
 @click.command("export", epilog="Example: cute export orders > orders.jsonl")
@@ -133,7 +135,11 @@ async def _add(
     forms: list[str],
     is_rows: bool,
 ) -> None:
-    """Import a line, or fail with its format and the command to use. `text` is its context."""
+    """Import one line. If it is not a record, raise click.ClickException that names the detected
+    input format and a command that can read it.
+
+    `text` holds the lines read together with this one, which help to detect the format.
+    """
     is_first = not importing.has_begun
     try:
         await importing.add(line)

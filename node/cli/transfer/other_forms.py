@@ -1,4 +1,4 @@
-"""Input that `cute import` does not take: its format, and the command that converts it."""
+"""Detection of input formats that `cute import` does not accept, to suggest a command that does."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Form(NamedTuple):
     command: str = "import"
     """The `cute` command that takes the input; empty if there is none."""
     is_rows: bool = False
-    """Whether `command` takes it with `--rows`."""
+    """True if the suggested `command` needs the `--rows` option."""
 
 
 FIELDS: Final = frozenset(
@@ -41,7 +41,7 @@ _OBJECTS: Final = {
     ),
     frozenset({"records"}): Form("it is an HTTP API response", "jq -c '.records[]'"),
 }
-"""Forms by the fields that identify them."""
+"""Known formats of JSON objects, keyed by the field names that identify them."""
 PLAIN_TEXT: Final = Form("it is plain text", command="produce")
 _OTHER_OBJECT: Final = Form("it is an object with other fields", command="produce")
 _LAID_OUT: Final = Form("it is JSON, but not one object per line", is_rows=True)
@@ -70,7 +70,7 @@ def form_of(line: bytes, *, is_first: bool, text: bytes = b"") -> Form | None:
 
 
 def _form_of_values(form: Form, text: bytes) -> Form:
-    """Return the form that fits JSON by the fields of its first value."""
+    """Refine the detected format `form` by the fields of the first JSON value in `text`."""
     value = first_value(text)
     if value is None or _is_record(value):
         return form

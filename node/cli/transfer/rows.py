@@ -1,4 +1,4 @@
-"""`--rows`: rows of CSV, and values of JSON in any layout, as lines of JSON."""
+"""`--rows`: conversion of CSV rows, and of JSON values in any layout, to JSON Lines."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SEPARATORS: Final = ",;\t|"
 _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
 _HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
 _FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
-"""Excel's line in front of the column names, which names the separator."""
+"""Matches the `sep=` line with which Excel declares the separator before the CSV header."""
 _STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _LITERAL: Final = re.compile(
     r"true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
@@ -39,7 +39,9 @@ _LITERAL: Final = re.compile(
 _BETWEEN: Final = re.compile(r"[ \t\r\n]*")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
 _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
-"""A line end inside a value; it is never inside a string."""
+"""Matches a line break and the whitespace after it in a JSON value. JSON strings cannot contain raw
+line breaks, so this never matches inside one.
+"""
 
 
 @contextmanager
@@ -68,7 +70,7 @@ def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) ->
 
 
 def first_value(text: bytes) -> object:
-    """Return the first value of JSON in any layout; None if `text` does not have all of it."""
+    """Parse the first JSON value in `text`, which may span lines; None if it is incomplete."""
     try:
         return json.loads(next(_values(StringIO(text.decode(errors="replace")))))
     except (click.ClickException, StopIteration):
@@ -86,7 +88,7 @@ def columns_in(line: bytes) -> list[str]:
 
 
 def _save(source: int, saved: IO[bytes]) -> str:
-    """Copy the text in `source`; return its encoding."""
+    """Copy the input from the descriptor `source` to `saved`; return "utf-8" or "cp1252"."""
     encoding, decoder = "utf-8", codecs.getincrementaldecoder("utf-8")()
     chunks = plain(iter(lambda: os.read(source, CHUNK_BYTES), b""))
     for chunk in chain(filter(None, chunks), [b""]):
@@ -108,9 +110,9 @@ def _rows(text: IO[str]) -> Iterator[str]:
 
 
 def _is_json(beginning: str) -> bool:
-    """Return whether the input is JSON values, not CSV.
+    """Return whether the input is JSON rather than CSV, judging by its `beginning`.
 
-    A string that more lines follow is the quoted name of a single column.
+    A quoted string followed by more lines is taken as the header of a single-column CSV file.
     """
     if beginning.startswith(("{", "[")):
         return True
