@@ -8,13 +8,15 @@ import signal
 import sys
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import click
+from click.core import ParameterSource
 
-from ...client import AsyncClient, Record
+from ...client import AsyncClient, Page, Record
 from ...client.errors import BeyondHighWatermark, UnknownKey
 from ...client.partitions import told
 from ...client.protocol.wire import json_shape
@@ -29,6 +31,8 @@ from .positions import Position, PositionType, note_per_partition
 
 Format = Literal["value", "json"]
 
+TAIL_PAGES_MAX = 32
+"""Pages in which `tail --key` looks for earlier records before it follows, without `--from`."""
 _LONG_SEARCH_BYTES = 128 * MiB
 """Amount of data after the first record at or past the `--to` time above which a note on stderr
 explains why the read takes long.
@@ -158,13 +162,12 @@ async def read(
             for name, told_as in await partitions_of(client, stream)
         }
         note_per_partition(len(ranges), start, stop)
-        read: ReadPages = partial(
-            client.read_pages,
-            key=key,
-            from_time=start.timestamp,
-            to_time=end.timestamp,
-            consistency=consistency,
-        )
+        read: ReadPages = partial(client.read_pages, key=key, consistency=consistency)
+        is_to_the_end = {key, end.timestamp, count_max, last} == {None} and not is_reverse
+        if start.timestamp is not None and is_to_the_end:
+            read = partial(_without_older, read, start.timestamp)
+        else:
+            read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
         read = partial(past_gaps, read) if skip_gaps else read
         if last is not None:
             newest = await _newest(read, ranges, start.timestamp, last)
@@ -183,6 +186,16 @@ class Range(NamedTuple):
 Ranges = Mapping[str | None, Range]
 """Ranges to read by the partition's label, which is None for a stream without partitions."""
 Found = AsyncGenerator[tuple[str | None, list[Record]], None]
+
+
+async def _without_older(
+    read: ReadPages, since: int, *args: Any, **options: Any
+) -> AsyncGenerator[Page, None]:
+    """Filter by time here: if nearly all records match, stored batches are much faster."""
+    async with aclosing(read(*args, **options)) as pages:
+        async for page in pages:
+            records = [each for each in page.records if (each.timestamp or 0) >= since]
+            yield replace(page, records=records)
 
 
 def _found(
@@ -294,6 +307,8 @@ async def tail(
     render = FORMATS["json" if as_json else form]
     on_gap: Literal["skip", "raise"] = "skip" if skip_gaps else "raise"
     since = -inf if last is not None else start.timestamp or -inf
+    source = click.get_current_context().get_parameter_source("start")
+    pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     async def follow(client: AsyncClient, told_as: str | None, part: Range) -> None:
         pages = client.tail_pages(part.stream, part.start, key=key, on_gap=on_gap)
@@ -325,7 +340,8 @@ async def tail(
             first = start if last is None else Position(timestamp=END_MS)
             note_per_partition(len(names), first)
             ranges = {
-                told_as: await _range_from(client, name, first, key) for name, told_as in names
+                told_as: await _range_from(client, name, first, key, pages_max)
+                for name, told_as in names
             }
             if last is not None:
                 whole = {told_as: Range(name, None, None) for name, told_as in names}
@@ -348,12 +364,15 @@ async def tail(
         return
 
 
-async def _range_from(client: AsyncClient, stream: str, start: Position, key: str | None) -> Range:
+async def _range_from(
+    client: AsyncClient, stream: str, start: Position, key: str | None, pages_max: float
+) -> Range:
     """Return the offset range that begins at `start`. If `start` is a time, the range ends at the
     current high watermark; otherwise it is unbounded.
     """
     if start.timestamp is None:
-        return Range(stream, await _offset_of(client, stream, start.offset, key), None)
+        first = await _offset_of(client, stream, start.offset, key, pages_max=pages_max)
+        return Range(stream, first, None)
     end = (await client.stream(stream)).high_watermark
     return Range(stream, await client.offset_at(stream, start.timestamp), end)
 
@@ -383,6 +402,7 @@ async def _offset_of(
     offset: int | None,
     key: str | None,
     consistency: str = "local",
+    pages_max: float = inf,
 ) -> int | None:
     """Return `offset`; with a key, a negative one is resolved by counting that key's records."""
     if key is None or offset is None or offset >= 0:
@@ -398,6 +418,13 @@ async def _offset_of(
             elif oldest is None:
                 oldest = page.high_watermark
             if not left:
+                break
+            if (pages_max := pages_max - 1) <= 0 and page.next_offset > page.log_start_offset:
+                click.echo(
+                    f"{stream} was searched for the key back to offset {page.next_offset};"
+                    f" `--from {offset}` searches all of it",
+                    err=True,
+                )
                 break
     return oldest
 

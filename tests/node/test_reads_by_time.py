@@ -14,6 +14,7 @@ import pytest
 from cute_logger.client import AsyncClient, Client, InvalidRequest, OffsetTrimmed, Record
 from cute_logger.client.api import reads
 from cute_logger.node.cli import read_command
+from cute_logger.node.requests.reads import pages
 from support.command import cute_here, start_cute
 
 BASE = 1_769_000_000_000
@@ -180,3 +181,33 @@ async def test_cute_tail_counts_only_the_keys_records_and_then_follows(node, log
     finally:
         tail.kill()
         await tail.communicate()
+
+
+async def test_cute_read_from_a_time_gets_stored_batches(node, log, monkeypatch):
+    """The node would have to decode every record to filter it, although nearly all match."""
+    decoded = []
+    take_records = pages.take_records
+    monkeypatch.setattr(
+        pages,
+        "take_records",
+        lambda *args, **more: decoded.append(1) or take_records(*args, **more),
+    )
+    read = await cute_here("read", "rides", "--from", str(at(20)), "--server", node.config.http_url)
+    assert (read.stdout.split(), decoded) == (b"2 9 10 11 13 14".split(), [])
+
+
+@pytest.mark.beyond_sample
+async def test_cute_tail_limits_the_search_that_its_default_implies(node, log):
+    await log.produce("large", "old", key="k", create=True)
+    for _ in range(3 * read_command.TAIL_PAGES_MAX):
+        await log.produce("large", [bytes(reads.PAGE_BYTES // 8)] * 4, compression="zstd")
+    await log.produce("large", "new", key="k")
+    for flags, first in (((), b"new\n"), (("--from", "-10"), b"old\n")):
+        words = ("large", "--key", "k", *flags, "--server", node.config.http_url)
+        tail = await start_cute("tail", *words)
+        try:
+            assert await asyncio.wait_for(tail.stdout.readline(), 60) == first
+        finally:
+            tail.kill()
+            _, told = await tail.communicate()
+        assert (b"--from -10" in told) == (not flags)
