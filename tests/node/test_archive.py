@@ -746,3 +746,40 @@ async def test_restore_of_a_stream_waits_for_its_deletion_to_be_archived_or_warn
     printed = await site.cute("restore-stream", "orders")
     assert ("may be missing" in printed) != arrives
     assert await values_of(site, "orders") == ["a", "b"][: 1 + arrives]
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_cluster_is_restored_to_just_before_a_streams_last_deletion(
+    site: Site, has_backup: bool
+) -> None:
+    async with site.following():
+        for values in ("a", "bc"):
+            await site.produce(*values)
+            await site.client.delete_stream("orders")
+        await site.produce(*"def")
+        await site.client.create_stream("later")
+        if has_backup:
+            await site.cute("create")
+    streams = (await site.restore("--json", "--until-deleted=orders"))["streams"]
+    assert (streams["orders"]["records"], "later" in streams) == (2, False)
+    assert "orders was deleted at 2" in await site.restore("--until-deleted=orders")
+    for name in ("later", "unknown"):
+        assert f"no deletion of {name}" in await site.restore(f"--until-deleted={name}", code=1)
+    for option in ("--no-archive", "--until-index=5", "--until=orders:1"):
+        assert "combined" in await site.restore("--until-deleted=orders", option, code=2)
+
+
+async def test_deletion_in_a_gap_is_not_taken_for_an_exact_one(
+    open_site: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream_return_command, "ARCHIVE_WAIT_S", 0)
+    site = await open_site(**SHORT_LOG)
+    async with site.following():
+        await site.produce("a")
+    await site.client.delete_stream("orders")
+    await site.drop_log()
+    async with site.following():
+        await site.client.create_stream("later")
+    assert "is in a gap" in await site.restore("--until-deleted=orders", code=1)
+    assert "may be missing" in await site.cute("restore-stream", "orders")
+    assert await values_of(site, "orders") == ["a"]

@@ -353,6 +353,11 @@ def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
     metavar="INDEX",
     help="Restore up to and including this Raft index, from the archive.",
 )
+@click.option(
+    "--until-deleted",
+    metavar="STREAM",
+    help="Restore all streams to just before the last deletion of STREAM in the archive.",
+)
 @click.option("--no-archive", is_flag=True, help="Ignore the archive, and use only the backups.")
 @owner_option
 @json_option
@@ -363,6 +368,7 @@ def restore(
     cluster: str,
     until: RestorePoint | None,
     until_index: int | None,
+    until_deleted: str | None,
     no_archive: bool,
     cluster_id: str | None,
     as_json: bool,
@@ -382,8 +388,7 @@ def restore(
     """
     from .restoring import build
 
-    if until_index is not None and (until is not None or no_archive):
-        raise click.UsageError("--until-index cannot be combined with --until or --no-archive")
+    _check_one_end(until, until_index, until_deleted, no_archive=no_archive)
     addresses = cluster_of(cluster, node)
     others = [name for name in addresses if name != node]
     # Warnings about rebuilt indexes and changed members are expected during a restore.
@@ -394,11 +399,14 @@ def restore(
         location = location_at(url)
         owner = known_owner(location, cluster_id) if cluster_id else one_owner(location)
     with told(), byte_progress("restoring") as bar:
-        replay = None if no_archive else _plan(Archive(location, owner), until, until_index, bar)
+        ends = until, until_index, until_deleted
+        replay = None if no_archive else _plan(Archive(location, owner), *ends, bar)
         if replay is not None:
             bar.restart("restoring", replay.backup.bytes)
             done = build(location, replay.backup, data.rstrip("/"), node, addresses, bar, replay)
     if replay is not None:
+        if replay.deleted_at is not None:
+            _warn([f"{until_deleted} was deleted at {time_text(replay.deleted_at)}"])
         _print_replay(replay, done, data, others, as_json=as_json)
         return
     with told(), byte_progress("restoring") as bar:
@@ -444,6 +452,18 @@ def restore(
     _warn(warnings)
 
 
+def _check_one_end(
+    until: RestorePoint | None, index: int | None, deleted: str | None, *, no_archive: bool
+) -> None:
+    """Raise click.UsageError if the options that end a restore contradict each other."""
+    if index is not None and (until is not None or no_archive):
+        raise click.UsageError("--until-index cannot be combined with --until or --no-archive")
+    if deleted is not None and (until is not None or index is not None or no_archive):
+        raise click.UsageError(
+            "--until-deleted cannot be combined with --until, --until-index or --no-archive"
+        )
+
+
 def _warn(lines: list[str]) -> None:
     """Write to stderr, after everything that was printed so far."""
     sys.stdout.flush()
@@ -452,10 +472,16 @@ def _warn(lines: list[str]) -> None:
 
 
 def _plan(
-    archive: Archive, until: RestorePoint | None, until_index: int | None, bar: ByteBar
+    archive: Archive,
+    until: RestorePoint | None,
+    until_index: int | None,
+    until_deleted: str | None,
+    bar: ByteBar,
 ) -> Replay | None:
-    from .planning import plan_replay, plan_replay_to_index
+    from .planning import plan_replay, plan_replay_to_deletion, plan_replay_to_index
 
+    if until_deleted is not None:
+        return plan_replay_to_deletion(archive, until_deleted, bar)
     if until_index is not None:
         return plan_replay_to_index(archive, until_index, bar)
     return plan_replay(archive, until, bar)

@@ -13,6 +13,7 @@ from cute_logger.replication.state.machine import StateMachine
 from ..output import ByteBar
 from .archive import Archive, BackupFile
 from .catalog import BadBackup, load, state_of, time_text
+from .last_moments import last_moments
 from .point_in_time import RestorePoint
 from .replaying import Replay, replay_in_memory, time_at
 
@@ -41,6 +42,21 @@ def plan_replay_to_index(archive: Archive, index: int, bar: ByteBar) -> Replay:
     if later := archive.backups[len(earlier) :]:
         raise _in_gap(archive, f"index {index}", earlier[-1], later[0])
     raise BadBackup(f"index {index} is not archived: the last restorable moment is {reached.end}")
+
+
+def plan_replay_to_deletion(archive: Archive, stream: str, bar: ByteBar) -> Replay:
+    """Plan a restore that ends just before the stream's last deletion. Raises BadBackup."""
+    if not (archive.pieces and archive.backups):
+        raise BadBackup(f"{archive.location.url} has no archive, which --until-deleted requires")
+    for moment in last_moments(archive, stream, bar):
+        if moment.is_exact:
+            replay = Replay(archive, moment.base, bar, last_index=moment.raft_index)
+            replay.deleted_at = moment.timestamp
+            return replay
+        if later := [each for each in archive.backups if each > moment.base]:
+            raise _in_gap(archive, f"the deletion of {stream}", moment.base, later[0])
+    end = archive.range_from(archive.backups[-1]).end
+    raise BadBackup(f"the archive has no deletion of {stream} up to its end at {end}")
 
 
 def _to_time(archive: Archive, until_ms: int, bar: ByteBar) -> Replay | None:

@@ -69,6 +69,8 @@ class Replay:
             if first > self.range.last_index
         ]
         """Descriptions of missing pieces that hide later ones."""
+        self.deleted_at: int | None = None
+        """Wall time of the deletion that the replay stops before, if it was planned so."""
         self.clock_warning: str | None = None
         """Set by `append_to` if entries after the last applied one claim to precede `until_ms`."""
 
