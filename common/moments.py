@@ -136,13 +136,16 @@ def to_ms(moment: datetime) -> int:
     return (moment - _EPOCH) // timedelta(milliseconds=1)
 
 
-def moment_text(ms: int) -> str:
-    """Return a point in time in this process's zone, to the second: `2026-01-31 13:00:00+01:00`."""
+def moment_text(ms: int, *, exact: bool = False) -> str:
+    """Return a point in time in this process's zone, to the second: `2026-01-31 13:00:00+01:00`.
+
+    With `exact`, milliseconds are included unless they are 0.
+    """
     try:
         moment = (_EPOCH + timedelta(milliseconds=ms)).astimezone()
     except OverflowError:
         return f"{ms} ms"  # after the year 9999
-    return moment.isoformat(" ", "seconds")
+    return moment.isoformat(" ", "milliseconds" if exact and ms % 1000 else "seconds")
 
 
 def looks_like_seconds(ms: int) -> bool:

@@ -783,3 +783,8 @@ async def test_deletion_in_a_gap_is_not_taken_for_an_exact_one(
     assert "is in a gap" in await site.restore("--until-deleted=orders", code=1)
     assert "may be missing" in await site.cute("restore-stream", "orders")
     assert await values_of(site, "orders") == ["a"]
+
+
+async def test_restore_prints_the_milliseconds_of_its_time(site: Site) -> None:
+    await site.cute("create")
+    assert ":15.087" in await site.restore("--until=2999-01-01T00:00:15.087Z")

@@ -394,7 +394,7 @@ def restore(
     # Warnings about rebuilt indexes and changed members are expected during a restore.
     logging.getLogger("cute_logger").setLevel(logging.ERROR)
     if until is not None and until.stream is None:
-        print(f"restoring up to {moment_text(until.timestamp)}", file=sys.stderr)
+        print(f"restoring up to {moment_text(until.timestamp, exact=True)}", file=sys.stderr)
     with told():
         location = location_at(url)
         owner = known_owner(location, cluster_id) if cluster_id else one_owner(location)
