@@ -143,8 +143,10 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 async def claim(client: AsyncClient, name: str) -> None:
-    """Take an id that looks like a number, as a text, once."""
+    """Take an id that looks like a number, as a text, once. The number 7 is taken already."""
     record = Record(json.dumps({"id": name}).encode(), key=name.encode())
+    with pytest.raises(ConditionFailed):
+        await client.produce("ids", record, only_if=NoMatch("by-id", "7", -1))
     await client.produce("ids", record, only_if=NoMatch("by-id", name, -1))
     for index in ("by-id", "by-key"):
         taken = NoMatch(index, name, -1)
@@ -152,7 +154,7 @@ async def claim(client: AsyncClient, name: str) -> None:
             await client.produce("ids", record, only_if=taken)
         with pytest.raises(ConditionFailed):
             await client.transact([TxAppend("ids", record, only_if=taken)])
-    await client.produce("ids", record)
+    await client.produce("ids", [record, Record(b'{"id": %d}' % int(name))])
     for index in ("by-id", "by-key"):
         pages = client.search_pages("ids", index, eq=name, limit=1)
         assert [each.key async for page in pages for each in page.records] == [name.encode()] * 2
@@ -168,7 +170,7 @@ async def test_number_like_text_stays_text_on_both_builds(
     await clients["n1"].create_stream("ids")
     await clients["n1"].create_index("ids", "by-id", "value:/id")
     await clients["n1"].create_index("ids", "by-key", "key")
-    await clients["n1"].produce("ids", [b'{"id": %d}' % number for number in range(6)])
+    await clients["n1"].produce("ids", b'{"id": 7}')
     for number, leader in enumerate(["n1", "n3"]):
         await clients["n3"].transfer_leadership(leader)
         for at, client in enumerate(clients.values()):
