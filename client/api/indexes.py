@@ -167,7 +167,7 @@ class IndexCalls(TermCalls):
         index takes only `eq`.
 
         On a `value:` index a str that is a JSON string, such as '"ann"', loses its quotes:
-        `json.dumps(text)` is exact there for any text.
+        pass `json.dumps(text)` to match any text exactly.
 
         Raises UnknownStream, UnknownIndex, InvalidRequest; Unavailable if the secondary index is
         still being built and the order asked for would need a scan of too many records.

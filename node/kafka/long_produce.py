@@ -24,7 +24,7 @@ REQUEST_BYTES_MAX: Final = 100 * MiB
 NAMED_MAX: Final = 1_000
 """Maximum number of per-record errors listed in one Produce response."""
 _WINDOW_BYTES: Final = 64 * KiB
-"""Maximum size of the request fields between two batches."""
+"""Maximum bytes of topic names and other fields between two batches of a Produce request."""
 
 
 class LongProduce:

@@ -430,7 +430,7 @@ def _sized_records(batch: Batch, offsets: Sequence[int]) -> list[tuple[StoredRec
 
 
 def without_report(work: JobsWork) -> JobsWork:
-    """Return the request without the worker's report, which has been recorded."""
+    """Return a worker's request for jobs without its job states, once those are recorded."""
     return dataclasses.replace(work, done=[], kept=[], returned=[], begun=[])
 
 

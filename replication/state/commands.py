@@ -242,7 +242,7 @@ class EndSegment(msgspec.Struct, frozen=True, array_like=True, tag=21):
     stream_id: Number
     """Id of the intended stream, to detect a recreated one."""
     end_offset: Number
-    """The stream's next offset at the time of the leader's check."""
+    """The stream's next offset when the leader decided to seal the segment."""
     timestamp: Timestamp
 
 

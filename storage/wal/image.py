@@ -93,8 +93,9 @@ class Image:
         self._locate_from = 0
 
     def append(self, end: int, term: int, end_position: int, locations: Sequence[Location]) -> None:
-        """Add entries up to `end` (exclusive), of one term, written up to `end_position`.
+        """Record that Raft entries of one term were appended to the current WAL segment.
 
+        They end before index `end`, and at file position `end_position`.
         `locations` are those of some of these entries, beginning with the first.
         """
         first = locations[0]

@@ -65,7 +65,8 @@ class Fields:
             ms *= 1000
             self._note_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
         elif ms < _MS_MIN:
-            raise ValueError(f"{shown(text)} is in early 1970 or before: expected 2026-01-31 12:00")
+            example = "expected a time such as 2026-01-31 12:00"
+            raise ValueError(f"{shown(text)} is in early 1970 or before: {example}")
         elif not (is_number or "zone" in self._noted or has_zone(text)):
             self._note_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms

@@ -173,7 +173,7 @@ def _bounds_of(stream: ReadResult | StreamInfo) -> Values:
 
 
 def _counted(size: int) -> int:
-    """Cap `size` for the response budget, so that any batch fits the smallest allowed budget."""
+    """Return the bytes to charge to the response budget, capped so that any batch fits it."""
     return min(size, BATCH_BYTES_MAX)
 
 

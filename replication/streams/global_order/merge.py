@@ -56,7 +56,7 @@ class _Source:
         self.offset = offset
         """Offset up to which records were returned; in a descending merge, down to which."""
         self.mark = 0, offset
-        """The Raft index of the last part returned, and the value of `offset` before that entry."""
+        """The last Raft entry whose records were returned, and the stream's offset before it."""
         self.piece_bytes = piece_bytes
         self.batches: list[Batch] = []
         self.head: Part | None = None
