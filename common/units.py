@@ -146,6 +146,11 @@ def _text(number: int, units: dict[str, int], smallest: str) -> str:
     return f"{number}{smallest}" if number > 0 else str(number)
 
 
+def counted(count: int, noun: str) -> str:
+    """Return the count with a regular noun: `1 record`, `2 records`."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
 def about_size(size: int) -> str:
     """Format a size in bytes, rounded: `3.2 GiB`."""
     for unit, one in (("TiB", 1024 * GiB), ("GiB", GiB), ("MiB", MiB), ("KiB", KiB)):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from ...common.units import about_duration, about_size
+from ...common.units import about_duration, about_size, counted
 from ...replication.engine.fenced_folder import fence_in, overrule, rejoin
 from ...replication.engine.forced_recovery import EVENTS, Recovery, force
 from ...replication.streams.inspection.survey import StreamExtent, Survey, survey
@@ -157,7 +157,9 @@ def rejoin_(path: str, discard: bool, target: str | None, as_json: bool) -> None
         done = rejoin(path, discards=discard, save=None if target is None else save)
     except (StorageError, OSError) as error:
         raise click.ClickException(_error_text(path, error)) from error
-    text = "".join(f"saved {count} records in {file}\n" for file, count in saved.items()) + (
+    text = "".join(
+        f"saved {counted(count, 'record')} in {file}\n" for file, count in saved.items()
+    ) + (
         f"{done.node} belongs to cluster {done.cluster_id}, and keeps {about_size(done.kept_bytes)}"
         ": start it, then run `cute cluster failback` or `cute cluster add` unless it is a member"
     )
@@ -242,7 +244,8 @@ def _extent(stream: StreamExtent | None) -> str | None:
         return None
     if not stream.records:
         return f"0 records, next offset {stream.next_offset}"
-    return f"{stream.records} records, {stream.log_start_offset} to {stream.next_offset - 1}"
+    records = counted(stream.records, "record")
+    return f"{records}, {stream.log_start_offset} to {stream.next_offset - 1}"
 
 
 def print_recovery(done: Recovery, others: Sequence[str]) -> None:
@@ -250,10 +253,10 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
     print(f"{done.node} is the new cluster {done.new_cluster_id}")
     for name, stream in done.streams.items():
         print(f"kept {name}: {_extent(stream)}{_until(stream)}")
-    print("whatever was acknowledged behind that is lost")
-    print(f"readers find this in the stream {EVENTS}")
-    print("tokens that were revoked behind that work again: see `cute token ls`, and revoke again")
-    print("groups keep the offsets that they had in this data")
+    print("changes acknowledged after that point are lost")
+    print(f"this recovery is recorded in the stream {EVENTS}")
+    print("tokens revoked after that point are valid: check `cute token ls`, and revoke again")
+    print("groups resume at the offsets that they had at that point")
     if others:
         print(
             f"now start {done.node}, move the data folders of {', '.join(others)} out of the way, "

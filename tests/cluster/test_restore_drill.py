@@ -30,7 +30,7 @@ async def test_restore_drill_and_recovery_of_a_deleted_stream(
             await client.create_stream(name)
             await client.produce(name, ["old", "older"])
         told = await Runbook("restore-drill", cluster, here).do(4)
-        assert "1 backups can be restored, 0 cannot" in told
+        assert "1 backup can be restored, 0 cannot" in told
         assert "one\ntwo\nthree\n" in told
         assert "billing" in told
         assert not (tmp_path / "drill").exists()

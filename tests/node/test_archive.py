@@ -788,3 +788,36 @@ async def test_deletion_in_a_gap_is_not_taken_for_an_exact_one(
 async def test_restore_prints_the_milliseconds_of_its_time(site: Site) -> None:
     await site.cute("create")
     assert ":15.087" in await site.restore("--until=2999-01-01T00:00:15.087Z")
+
+
+async def test_reports_of_one_record_and_one_backup_use_the_singular(site: Site) -> None:
+    await site.client.produce("orders", "a", create=True)
+    await site.client.commit_offset("billing", "orders", 1)
+    await site.cute("create")
+    assert "1 backup can be restored" in await site.cute("verify")
+    assert "kept orders: 1 record," in await site.restore()
+    await site.client.delete_stream("orders")
+    printed = await site.cute("restore-stream", "orders")
+    assert "restored 1 record to orders, as of 2" in printed
+    assert "groups resume at:" in printed
+
+
+async def test_compacted_partitions_of_a_deleted_stream_are_restored(open_site: Callable) -> None:
+    site = await open_site(compaction_period=100)
+    client, streams = site.client, site.node.replica.backups._machine.streams
+
+    async def newest(names: list[str]) -> list[dict[bytes, bytes]]:
+        return [{each.key: each.value async for each in client.read_iter(name)} for name in names]
+
+    async with site.following():
+        await client.create_stream("state", busy.COMPACTED, partitions=2)
+        names = (await client.stream("state")).partitions
+        for number in range(12):
+            for name in names:
+                value = f"{name} {number} ".encode() * 600
+                await client.produce(name, [Record(value, b"k%d" % (number % 5))] * 2)
+        await until(lambda: all(any(r.generation for r in streams[n].segments) for n in names))
+        expected = await newest(names)
+        await client.delete_stream("state")
+    await site.cute("restore-stream", "state")
+    assert await newest(names) == expected

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cute_logger.common.moments import moment_text
+from cute_logger.common.units import counted
 from cute_logger.storage.errors import StorageError
 
 from ..connect import client_of, connected, json_option, on_loop, server_option, urls_of
@@ -120,12 +121,12 @@ async def create(
         print_json(facts)
     else:
         print(
-            f"backup {time_text(made.timestamp)} at index {made.index}: {len(made.streams)} streams"
-            f", {made.bytes} bytes, {taken.sent_bytes} sent in {time.monotonic() - began:.1f} s"
-            f" to {location.url}"
+            f"backup {time_text(made.timestamp)} at index {made.index}:"
+            f" {counted(len(made.streams), 'stream')}, {made.bytes} bytes, {taken.sent_bytes} sent"
+            f" in {time.monotonic() - began:.1f} s to {location.url}"
         )
         if removed:
-            print(f"{len(removed)} older backups removed")
+            print(f"{counted(len(removed), 'older backup')} removed")
     if failure is not None:
         raise click.ClickException(failure)
 
@@ -312,7 +313,7 @@ def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
                 if not as_json:
                     bar.print(f"damage\t{name}\t{error}")
         facts: dict[str, Any] = {"sound": sound, "damages": damages}
-        text = f"{sound} backups can be restored, {len(damages)} cannot"
+        text = f"{counted(sound, 'backup')} can be restored, {len(damages)} cannot"
         for archive in archives_in(location, names):
             count, found = check_archive(archive, bar)
             for name, reason in found:
@@ -443,11 +444,11 @@ def restore(
     print(f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}")
     print(f"to {os.path.abspath(data)}")
     if roll_forward is not None:
-        print(f"and the records until {until}, which the next backup has")
+        print(f"and the records up to {until}, from the next backup")
     elif until is not None:
-        print("what came after it is in no later backup of that cluster")
+        print("that cluster has no later backup, so later changes are not restored")
     for name in lacking:
-        print(f"{name} may end earlier: deleted, trimmed or compacted before that backup")
+        print(f"{name} may lack records: it was deleted, trimmed or compacted before that backup")
     print_recovery(done, others)
     _warn(warnings)
 

@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from cute_logger.client import CuteError, Forbidden, NotReady, Refused, Unauthenticated
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.common.units import counted
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.state.sections import meta_of
 from cute_logger.storage.errors import StorageError
@@ -264,7 +265,7 @@ class Archiver:
         archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
         before_ms = int((time.time() - self._keep_s) * 1000)
         if removed := await asyncio.to_thread(archive.expire, before_ms):
-            _say(f"removed {removed} pieces from before {time_text(max(0, before_ms))}")
+            _say(f"removed {counted(removed, 'piece')} from before {time_text(max(0, before_ms))}")
         # The listing may lack `piece` and its successors, which are being written.
         lost = [
             (first, last)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cute_logger.common.units import counted
 from cute_logger.replication.model.partitions import partition_name, partitions_of
 from cute_logger.replication.model.patterns import is_order, patterns_of
 
@@ -250,9 +251,11 @@ def _check_only_one(location: BackupLocation, backup: Backup, state: State, name
 def _refuse_several(name: str, choices: Sequence[tuple[int, int]]) -> None:
     """Raise click.UsageError if there is a choice of streams, each with its time and records."""
     if len(choices) > 1:
-        lines = "".join(f"  --until {time_text(ms)}  {count} records\n" for ms, count in choices)
+        lines = "".join(
+            f"  --until {time_text(ms)}  {counted(count, 'record')}\n" for ms, count in choices
+        )
         raise click.UsageError(
-            f"{name} was deleted and recreated: the backups have {len(choices)} different streams"
+            f"{name} was deleted and recreated: there are {len(choices)} different streams"
             f" of that name, the newest first:\n{lines}Choose one with --until; nothing was changed"
         )
 
@@ -343,9 +346,12 @@ async def _tell(
         print_json(facts | {"pattern_groups": again})
         return
     is_repeat = count and not placed and all(each.was_there for each in found)
-    ending = "already: nothing was changed" if is_repeat else "again"
-    print(f"{target} has its {count} records of {when} {ending}")
+    records = counted(count, "record")
+    if is_repeat:
+        print(f"{target} already has the {records} as of {when}: nothing was changed")
+    else:
+        print(f"restored {records} to {target}, as of {when}")
     if positions:
-        print("groups are at:" if is_repeat else "groups go on there:")
+        print("groups are at:" if is_repeat else "groups resume at:")
         rows = [(group, each.stream, each.offset, each.lag) for group, each in positions]
         print_table(("GROUP", "STREAM", "OFFSET", "BEHIND"), rows)

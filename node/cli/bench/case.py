@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any, Self
 
+from cute_logger.common.units import counted
+
 CATCH_UP_BYTES = 128 * 1024 * 1024
 CATCH_UP_RECORDS_MAX = 500_000
 BATCH_BYTES = 131_072
@@ -84,11 +86,11 @@ class Case:
         if self.rate and self.kind in (Kind.FIXED_RATE, Kind.TAIL):
             parts.append(f"{self.rate:g}/s")
         if self.kind in (Kind.CATCH_UP, Kind.TAIL):
-            parts.append(_counted(self.readers, "reader"))
+            parts.append(counted(self.readers, "reader"))
         if self.producers > 1 and self.kind is not Kind.CATCH_UP:
-            parts.append(_counted(self.producers, "producer"))
+            parts.append(counted(self.producers, "producer"))
         if self.streams > 1:
-            parts.append(_counted(self.streams, "stream"))
+            parts.append(counted(self.streams, "stream"))
         if self.kind is Kind.PIPELINED and self.batch_bytes != BATCH_BYTES:
             parts.append(f"batches of {self.batch_bytes // 1024} KiB")
         return ", ".join(parts)
@@ -170,7 +172,3 @@ def _assignments(
         rotated = [*servers[first:], *servers[:first]]
         assignments.append(Assignment(case.kind, role, rotated, share, case, rate, records))
     return assignments
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -75,7 +75,7 @@ def test_force_makes_a_new_cluster_of_a_folder_of_any_version(
     words = ("--id", "n1", "--cluster", CLUSTER, "--confirm", before["cluster_id"])
     assert cute("force", str(folder), *words) == 0
     told = capsys.readouterr().out
-    assert "whatever was acknowledged behind that is lost" in told
+    assert "changes acknowledged after that point are lost" in told
     assert "revoke again" in told
     assert "start n1, move the data folders of n2, n3 out of the way" in told
     (after,) = looked_at(capsys, folder)["folders"]
