@@ -151,6 +151,16 @@ async def force_recovery(run: Run) -> None:
     await _check_resumes(run, cursor)
 
 
+async def _restore_from_archive(run: Run, topic: str, until_ms: int) -> bool:
+    """Restore a topic from the archive; return False if that moment is in a gap."""
+    await until_archived(Path(_location(run)), run.log)
+    words = (_location(run), topic, f"--until={until_ms}", "--server", ",".join(run.cluster.urls))
+    done = await cute("backup", "restore-stream", *words)
+    require(done.code == 0 or "is in a gap" in done.stderr, f"restore-stream: {done.stderr}")
+    run.counts["streams restored from the archive"] += done.code == 0
+    return done.code == 0
+
+
 @operation(weight=0.3)
 async def restore_deleted_stream(run: Run) -> None:
     """Delete a topic and bring it back; offsets, groups and jobs move down by what was trimmed."""
@@ -171,9 +181,12 @@ async def restore_deleted_stream(run: Run) -> None:
     limit = (await run.log.stream(topic)).config["max.message.bytes"]
     await run.log.alter_stream(topic, {"max.message.bytes": 1})  # refuses the older records
     await run.cute("backup", "create", location)
+    until_ms = time.time_ns() // 1_000_000
+    await asyncio.sleep(0.002)  # the deletion has a later time
     await delete(run, topic)
     after = await run.applied_index()
-    await run.cute("backup", "restore-stream", location, topic)
+    if not (run.random.random() < 0.5 and await _restore_from_archive(run, topic, until_ms)):
+        await run.cute("backup", "restore-stream", location, topic)
     expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
     await run.log.alter_stream(topic, {"max.message.bytes": limit})
     run.model.add_partitions(topic, len(old), dict(old[0].config), after)
