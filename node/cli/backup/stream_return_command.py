@@ -251,9 +251,8 @@ def _check_only_one(location: BackupLocation, backup: Backup, state: State, name
 def _refuse_several(name: str, choices: Sequence[tuple[int, int]]) -> None:
     """Raise click.UsageError if there is a choice of streams, each with its time and records."""
     if len(choices) > 1:
-        lines = "".join(
-            f"  --until {time_text(ms)}  {counted(count, 'record')}\n" for ms, count in choices
-        )
+        # Scripts parse these lines, so "records" has no singular here.
+        lines = "".join(f"  --until {time_text(ms)}  {count} records\n" for ms, count in choices)
         raise click.UsageError(
             f"{name} was deleted and recreated: there are {len(choices)} different streams"
             f" of that name, the newest first:\n{lines}Choose one with --until; nothing was changed"
