@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import cached_property
 from typing import Any, TypeVar
 
 from ..arguments import (
@@ -19,6 +18,7 @@ from ..arguments import (
     checked_stream,
 )
 from ..errors import BatchTooLarge, CuteError, InvalidRequest, LeaseLost, Refused, UnknownGroup
+from ..lazy import LazyAttribute
 from ..models.groups import (
     CommitReceipt,
     GroupInfo,
@@ -57,7 +57,7 @@ class GroupCalls(TermCalls):
     and a write that is passed a `Lease` goes only to the cluster that granted it.
     """
 
-    @cached_property
+    @LazyAttribute
     def member(self) -> str:
         """This client's default name as a lease holder; random, so that no two clients share it."""
         return secrets.token_hex(8)

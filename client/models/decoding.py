@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Generic, TypeVar, get_type_hints
 
 import msgspec
 
+from ..lazy import LazyAttribute
 from ..protocol.wire import MalformedAnswer
 
 T = TypeVar("T")
@@ -44,7 +45,7 @@ class Decoder(Generic[T]):
             setattr(answer, name, decode(getattr(answer, name)))
         return self._kind(*msgspec.structs.astuple(answer))
 
-    @cached_property  # made at first use, so that importing the client does not pay for it
+    @LazyAttribute  # made at first use, so that importing the client does not pay for it
     def _struct(self) -> type[msgspec.Struct]:
         """A msgspec struct with the fields of the dataclass `kind`, needed because msgspec cannot
         rename the fields of a dataclass.

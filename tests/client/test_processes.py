@@ -267,3 +267,38 @@ async def test_connection_cancelled_just_after_its_tls_handshake_is_closed_at_on
         with silent:
             await asyncio.wait({connecting})
             await asyncio.wait_for(is_lost.wait(), 10)  # asyncio would wait 30 s for the peer
+
+
+FORK_DURING_DECODING = """
+import os, signal, sys, threading
+from cute_logger import Client
+from cute_logger.client.models import decoding
+
+is_decoding, has_forked, type_hints = threading.Event(), threading.Event(), decoding.get_type_hints
+def wait_for_fork(kind):
+    is_decoding.set()
+    has_forked.wait()
+    return type_hints(kind)
+decoding.get_type_hints = wait_for_fork
+log = Client(sys.argv[1])
+call = threading.Thread(target=log.produce, args=["s", "parent"])
+call.start()
+is_decoding.wait()
+decoding.get_type_hints = type_hints
+if not (pid := os.fork()):
+    signal.alarm(120)
+    log.produce("s", "child")
+    os._exit(0)
+has_forked.set()
+call.join()
+sys.exit(os.waitpid(pid, 0)[1] != 0)
+"""
+
+
+async def test_child_works_after_a_fork_during_the_first_decoding(node: ScriptedNode) -> None:
+    """The child inherits every lock that the client's thread holds, but not that thread."""
+    program = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-c", FORK_DURING_DECODING, node.url
+    )
+    assert await program.wait() == 0
+    assert node.values == [b"parent", b"child"]
