@@ -58,7 +58,7 @@ urlpatterns = [path("orders", views.place_order), path("orders/<order_id>", view
 """,
     # Both applications in one server. A client and the log handler work before --preload forks.
     "shop/wsgi.py": """
-import logging, os
+import logging, os, threading
 from django.core.wsgi import get_wsgi_application
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 import downloads
@@ -66,8 +66,13 @@ from shop.cute import create_streams, log
 both = DispatcherMiddleware(get_wsgi_application(), {"/downloads": downloads.app})
 create_streams(log)
 logging.getLogger("shop").info("%d", os.getpid())
+# SQLite's wait for its write lock blocks all greenlets, also the one that holds the lock.
+one_writer = threading.Lock()
 def application(environ, start_response):
     logging.getLogger("shop").info("%d", os.getpid())
+    if environ["PATH_INFO"] == "/orders":
+        with one_writer:
+            return both(environ, start_response)
     return both(environ, start_response)
 """,
 }

@@ -147,7 +147,8 @@ def test_nodes_end_with_the_process_that_started_them(tmp_path: Path) -> None:
     until(lambda: all(map(is_free, ports)))
 
 
-def test_a_cluster_with_a_lease_on_the_global_order_is_not_reused(tmp_path: Path) -> None:
+def test_clear_removes_a_lease_on_the_global_order(tmp_path: Path) -> None:
     with CuteCluster(tmp_path) as cluster:
         cluster.client().lease("billing", "@orders-*", ttl_ms=60_000)
-        assert not cluster.clear()
+        assert cluster.clear()
+        assert cluster.client().groups() == []
