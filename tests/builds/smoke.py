@@ -97,8 +97,8 @@ def use_commands(url: str) -> None:
     assert "lz4lz4" in cute("--server", url, "read", "s", "--from", "-2")
     assert "n1" in cute("--server", url, "cluster", "status", output=Terminal)
     cute("certs", "init", "certs", "--node", "n1=localhost")
-    cute("--server", url, "backup", "create", "s3://bucket/cute")
-    cute("backup", "verify", "s3://bucket/cute")
+    cute("--server", url, "backup", "create", "s3://bucket/smoke")
+    cute("backup", "verify", "s3://bucket/smoke")
 
 
 def use_eventsourcing(url: str) -> None:

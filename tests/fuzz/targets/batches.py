@@ -110,6 +110,7 @@ def _built(batch: Batch) -> Batch:
         sequence=batch.sequence,
         chain=batch.chain,
         codec=batch.codec,
+        number=batch.number,
     )
 
 
