@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from functools import partial
 
 from ..storage.errors import StorageError
@@ -62,6 +63,8 @@ class Replica:
         self.id = config.id
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         """Future that resolves when the node must exit at once, sending no further message."""
+        self.on_check: Callable[[], None] = lambda: None
+        """A callback for every check of the alarms, which saves its owner a timer."""
         self._config = config
         self._is_real = files is OS_FILES
         """False in a simulation, which must not depend on the real process."""
@@ -110,6 +113,7 @@ class Replica:
                 self._alarms.check(self.status.cluster(), no_room)
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
+                self.on_check()
             if self._is_real:
                 self.measures.open_files = descriptors.open_files()
             asyncio.get_running_loop().call_later(CHECK_S, self._check_alarms)

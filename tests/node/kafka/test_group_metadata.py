@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer
 
+from cute_logger.node.kafka.groups.coordinator import Coordinator
 from cute_logger.node.kafka.handlers import membership
 from support.kafka import KafkaEnd, kafka, of, one, raise_level
 
@@ -280,3 +281,20 @@ async def test_apply_validates_the_committer_of_a_negative_offset(
 
     monkeypatch.setattr(node.server.broker.coordinator, "committer", overtaken)
     assert await reader.commit(-2, member="gone") == UNKNOWN_MEMBER
+
+
+async def test_coordinator_has_no_timer_until_a_group_exists(cluster: list[Any]) -> None:
+    def timers() -> int:
+        scheduled = asyncio.get_running_loop()._scheduled
+        owners = (getattr(each._callback, "__self__", None) for each in scheduled)
+        return sum(isinstance(owner, Coordinator) for owner in owners)
+
+    leader = cluster[0]
+    await leader.until(lambda: timers() == 0)
+    await leader.until(lambda: leader.replica.group_metadata.are_kept)
+    async with kafka(leader.config.http) as end:
+        reader = Reader(end)
+        await reader.join()
+        assert timers() == 1
+        await reader.sync(reader)
+    await leader.until(lambda: timers() == 3)  # a follower must notice when it becomes the leader
