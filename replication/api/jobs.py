@@ -3,6 +3,10 @@
 Apply cannot read the stream's files, so the leader reads ahead: it offers the next records before a
 worker's command requests them. The rest is decided in apply (`state/jobs/`). This module counts
 only commands in flight; the next leader starts without these counts.
+
+For workers that are already waiting, both commands go into the entry that appends the records. The
+offer then names the offsets that the records get if every earlier append succeeds. A refused or
+duplicate append can only make the stream shorter, so apply checks that by the stream's end alone.
 """
 
 from __future__ import annotations
@@ -10,30 +14,44 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
 
 from xxhash import xxh3_64_intdigest
 
 from ...common.moments import due_header, due_ms
 from ...common.removed_jobs import COMPACTED, RemovedJobs
 from ...storage.batches.batch import Batch
-from ...storage.batches.record import StoredRecord
+from ...storage.batches.record import StoredRecord, decode_rows
 from .. import levels
+from ..engine.batcher import OnOutcome, Pending
 from ..engine.clocks import Clocks
 from ..engine.engine import TICK_S, Engine
-from ..errors import OffsetTrimmed, unknown_stream
+from ..engine.guards import appends_of
+from ..engine.matching import INLINE_BYTES, small_body
+from ..errors import OffsetTrimmed, OutcomeUnknown, Refused, ReplicationError, unknown_stream
 from ..model.derived_work import reported
 from ..model.open_jobs import JobInfo
 from ..model.types import CommitReceipt, JobsWork, LeasedJobs, OffsetCommit, TakenJobs
-from ..state.commands import OfferJobs, ReleaseLease, WorkJobs
+from ..state.commands import (
+    AppendBatch,
+    Command,
+    EndTransaction,
+    HoldBatch,
+    OfferJobs,
+    ReleaseLease,
+    WorkJobs,
+    check_readable,
+)
 from ..state.groups import unknown_group
 from ..state.jobs.queue import JobQueue
 from ..state.machine import StateMachine, jobs_name
 from ..state.stream import Stream
 from ..streams.search.parts import size_of
+from .batch_reads import resolve
 from .decoder import INLINE_WEIGHT, batch_weight
 from .groups import Groups, check_jobs_level
 from .reads import Reads
@@ -49,6 +67,19 @@ CLOCK_LAG_MS = int(TICK_S * 1000) + 3
 Apply counts the delay from the last `Tick`, and the clocks are rounded down to milliseconds.
 """
 
+OfferRows: TypeAlias = list[tuple[int, int, int]]
+"""The `records` of an `OfferJobs` command."""
+
+
+class _Idle:
+    """A worker's request that waits for a job."""
+
+    def __init__(self, work: JobsWork) -> None:
+        self.work = work
+        self.woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[TakenJobs | ReplicationError] | None = None
+        """Outcome of the `WorkJobs` that an append's entry carries for this request, if any."""
+
 
 class _Dispatcher:
     """The offers and worker requests in flight for one group and stream."""
@@ -63,6 +94,8 @@ class _Dispatcher:
         """End offset of the last `OfferJobs` command in flight; 0 if there is none."""
         self.asked = 0
         """Number of jobs requested by the workers' commands that are not applied yet."""
+        self.idle: dict[_Idle, None] = {}
+        """The requests that an append's entry may assign jobs to, longest waiting first."""
 
 
 class Jobs:
@@ -80,10 +113,12 @@ class Jobs:
         self._machine: StateMachine
         self._clocks: Clocks
         self._dispatchers: dict[tuple[str, str], _Dispatcher]
+        self._awaited: dict[str, dict[_Dispatcher, None]]
+        """The dispatchers that have idle workers, by stream."""
 
     def attach(self, engine: Engine) -> None:
         self._engine, self._machine, self._clocks = engine, engine.machine, engine.clocks
-        self._dispatchers = {}
+        self._dispatchers, self._awaited = {}, {}
 
     # ---- on any node
 
@@ -211,8 +246,8 @@ class Jobs:
                     return self._nothing(work, lost)
                 if is_free or has_report:  # check again: jobs may have arrived meanwhile
                     work, has_report = without_report(work), False
-                else:
-                    await self._wait(work, left_s)
+                elif early := await self._wait(dispatcher, work, left_s, timeout_s):
+                    return dataclasses.replace(early, lost=lost)
 
     async def reopen(
         self, commit: OffsetCommit, offsets: Sequence[int], *, timeout_s: float
@@ -266,7 +301,14 @@ class Jobs:
     async def _propose(
         self, dispatcher: _Dispatcher, work: JobsWork, timeout_s: float
     ) -> TakenJobs:
-        command = WorkJobs(
+        dispatcher.asked += work.take
+        try:
+            return cast("TakenJobs", await self._writes.call(self._command(work), timeout_s))
+        finally:
+            dispatcher.asked -= work.take
+
+    def _command(self, work: JobsWork) -> WorkJobs:
+        return WorkJobs(
             work.group,
             work.stream,
             work.member,
@@ -278,11 +320,6 @@ class Jobs:
             self._writes.wall_ms(),
             *((list(work.begun), work.is_ahead) if self._has_suspects() else ()),
         )
-        dispatcher.asked += work.take
-        try:
-            return cast("TakenJobs", await self._writes.call(command, timeout_s))
-        finally:
-            dispatcher.asked -= work.take
 
     def _nothing(self, work: JobsWork, lost: list[int]) -> TakenJobs:
         position = self._machine.groups.find(work.group, work.stream)
@@ -296,13 +333,138 @@ class Jobs:
     def _has_suspects(self) -> bool:
         return self._machine.feature_level >= levels.JOB_SUSPECTS
 
-    async def _wait(self, work: JobsWork, left_s: float) -> None:
-        """Wait until a job may be free for the worker, or the timeout expires."""
+    async def _wait(
+        self, dispatcher: _Dispatcher, work: JobsWork, left_s: float, timeout_s: float
+    ) -> TakenJobs | None:
+        """Wait until a job may be free for the worker, for `left_s` at most.
+
+        Return the jobs that an append's entry has assigned to the worker meanwhile, if any.
+        """
         queue = self._queue(work)
         free_at = queue.free_at() if queue is not None else None
         if free_at is not None:
             left_s = min(left_s, max(0, free_at - self._now()) / 1000 + TICK_S)
-        await self._reads.wait_changed([work.stream, jobs_name(work.group, work.stream)], left_s)
+        names = [work.stream, jobs_name(work.group, work.stream)]
+        with self._idle(dispatcher, work) as idle:
+            await self._reads.wait_changed(names, left_s, idle.woken)
+        if idle.outcome is None:
+            return None
+        try:
+            async with asyncio.timeout(timeout_s):
+                outcome = await idle.outcome
+        except TimeoutError:
+            raise OutcomeUnknown("timed out waiting for a majority to assign jobs") from None
+        if isinstance(outcome, ReplicationError):
+            raise outcome
+        return outcome if outcome.jobs else None
+
+    @contextmanager
+    def _idle(self, dispatcher: _Dispatcher, work: JobsWork) -> Iterator[_Idle]:
+        """Let the entries that are proposed during the block assign jobs to the worker."""
+        idle, awaited, batcher = _Idle(work), self._awaited, self._engine.batcher
+        if not work.take or self._machine.feature_level < levels.JOBS_WITH_APPEND:
+            yield idle
+            return
+        dispatcher.idle[idle] = awaited.setdefault(work.stream, {})[dispatcher] = None
+        batcher.extend_entry = self._dispatch_appended
+        try:
+            yield idle
+        finally:
+            del dispatcher.idle[idle]
+            if not dispatcher.idle:
+                del awaited[work.stream][dispatcher]
+            if not awaited[work.stream]:
+                del awaited[work.stream]
+            if not awaited:
+                batcher.extend_entry = None
+
+    def _dispatch_appended(
+        self, commands: list[Command], in_flight: Iterator[Command]
+    ) -> list[Pending]:
+        """Return the commands that assign the records of a new entry to idle workers.
+
+        Whatever is left out here is offered after it is applied.
+        """
+        appends = self._awaited_appends(commands)
+        if not appends or not self._writes.knows_all():
+            return []
+        earlier = list(in_flight)
+        if any(isinstance(each, EndTransaction) for each in (*earlier, *commands)):
+            return []  # it appends records that it does not carry
+        ahead, bytes_max = self._awaited_appends(earlier), INLINE_BYTES // len(appends)
+        added: list[Pending] = []
+        for name, batches in appends.items():
+            if (stream := self._machine.streams.get(name)) is None:
+                continue
+            start = stream.next_offset + sum(each.count for each in ahead.get(name, ()))
+            next_offset = start + sum(each.count for each in batches)
+            rows = self._appended_rows(batches, start, bytes_max)
+            for dispatcher in self._awaited[name] if rows else ():
+                with suppress(Refused):  # the worker's own command will report it
+                    added += self._assign(dispatcher, stream, rows, next_offset)
+        return added
+
+    def _awaited_appends(self, commands: Iterable[Command]) -> dict[str, list[AppendBatch]]:
+        """Return the batches that `commands` append to streams with idle workers, by stream."""
+        found = defaultdict(list)
+        for command in commands:
+            for append in appends_of(command):
+                if append.stream in self._awaited and not isinstance(command, HoldBatch):
+                    found[append.stream].append(append)
+        return found
+
+    def _appended_rows(self, appends: list[AppendBatch], start: int, bytes_max: int) -> OfferRows:
+        """Return `OfferJobs` rows for the leading appends that are cheap to decode on the loop."""
+        rows: OfferRows = []
+        with suppress(Exception):  # reading ahead meets the same error, and reports it
+            for append in appends:
+                is_small = len(append.body) <= bytes_max and len(rows) + append.count <= AHEAD_MIN
+                if not is_small or (body := small_body(append, bytes_max)) is None:
+                    break
+                bytes_max -= len(body)
+                offsets = range(start + len(rows), start + len(rows) + append.count)
+                rows += [
+                    (offset, *self._terms(key, headers))
+                    for offset, (key, _, headers, _) in zip(offsets, decode_rows(body), strict=True)
+                ]
+        return rows
+
+    def _assign(
+        self, dispatcher: _Dispatcher, stream: Stream, rows: OfferRows, next_offset: int
+    ) -> list[Pending]:
+        """Return an offer of `rows`, and a request for each idle worker that may get one of them.
+
+        Return nothing if the group has earlier records to read. Raises InvalidRequest.
+        """
+        workers = [each for each in dispatcher.idle if not each.woken.done()]
+        if not workers or dispatcher.lock.locked():
+            return []
+        work, start, end = workers[0].work, rows[0][0], rows[-1][0] + 1
+        is_next = start == max(dispatcher.offered_to, self._start(work, stream))
+        if not is_next or self._room(dispatcher, work) < len(rows):
+            return []
+        now = self._writes.wall_ms()
+        offer = OfferJobs(work.group, work.stream, stream.id, start, end, rows, now, next_offset)
+        due, requests = sum(not delay_ms for _, _, delay_ms in rows), {}
+        for idle in workers:
+            if due <= 0:
+                break
+            requests[idle] = self._command(idle.work)
+            due -= idle.work.take
+        check_readable(offer)
+        for command in requests.values():
+            check_readable(command)
+        added = [Pending(offer, 16 * len(rows), partial(self._offered, dispatcher, stream, offer))]
+        dispatcher.offered += len(rows)
+        dispatcher.offered_to = end
+        return added + [Pending(each, 0, _ask(dispatcher, idle)) for idle, each in requests.items()]
+
+    def _room(self, dispatcher: _Dispatcher, work: JobsWork) -> int:
+        """Return how many more records may be offered to the group."""
+        if (queue := self._queue(work)) is None:
+            return AHEAD_MAX
+        room = self._machine.groups.jobs.room(queue, self._machine.feature_level)
+        return room - dispatcher.offered
 
     async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
         """Offer more records as jobs if too few are unassigned; return whether one is available."""
@@ -315,10 +477,7 @@ class Jobs:
                     + (queue.free_count if queue is not None else 0)
                 )
                 start = max(dispatcher.offered_to, self._start(work, stream))
-                room = AHEAD_MAX
-                if queue is not None:
-                    level = self._machine.feature_level
-                    room = self._machine.groups.jobs.room(queue, level) - dispatcher.offered
+                room = self._room(dispatcher, work)
                 if free >= work.take or start >= stream.next_offset or room <= 0:
                     return free > 0 or (not dispatcher.asked and self._is_due(queue))
                 count = min(max(work.take - free, AHEAD_MIN), room, AHEAD_MAX)
@@ -377,9 +536,9 @@ class Jobs:
 
     def _offer_rows(
         self, batches: Sequence[Batch], start: int, count: int
-    ) -> tuple[list[tuple[int, int, int]], int]:
+    ) -> tuple[OfferRows, int]:
         """Return `OfferJobs` rows for up to `count` records from `start` on, and the end offset."""
-        found: list[tuple[int, int, int]] = []
+        found: OfferRows = []
         for batch in batches:
             offsets, rows = batch.rows()
             for at in range(bisect_left(offsets, start), len(rows)):
@@ -405,6 +564,19 @@ class Jobs:
         except ValueError:
             return 0
         return left_ms + CLOCK_LAG_MS if left_ms >= 0 else 0
+
+
+def _ask(dispatcher: _Dispatcher, idle: _Idle) -> OnOutcome:
+    """Make an idle worker wait for a `WorkJobs` instead; return that command's callback."""
+    outcome = idle.outcome = idle.woken.get_loop().create_future()
+    idle.woken.set_result(None)
+    dispatcher.asked += idle.work.take
+
+    def applied(result: Any) -> None:
+        dispatcher.asked -= idle.work.take
+        resolve(outcome, result)
+
+    return applied
 
 
 def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:

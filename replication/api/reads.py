@@ -199,9 +199,14 @@ class Reads(BatchReads):
             lag_ms(self._core),
         )
 
-    async def wait_changed(self, names: Sequence[str], timeout_s: float) -> None:
-        """Wait until apply changes one of `names`, or the timeout expires. Raises ShuttingDown."""
-        waiter = asyncio.get_running_loop().create_future()
+    async def wait_changed(
+        self, names: Sequence[str], timeout_s: float, waiter: asyncio.Future[None] | None = None
+    ) -> None:
+        """Wait until apply changes one of `names`, or the timeout expires. Raises ShuttingDown.
+
+        Resolving `waiter` ends the wait too.
+        """
+        waiter = waiter or asyncio.get_running_loop().create_future()
         for name in names:
             self._change_waiters[name][waiter] = None
         try:

@@ -246,7 +246,7 @@ class Matcher:
         bytes_max, lookups = INLINE_BYTES // sources, batch.count * table.value_count
         if max(len(batch.body), 4 * batch.count) > bytes_max or lookups > _LOOKUPS_MAX:
             return None
-        if (body := _small_body(batch, bytes_max)) is None:
+        if (body := small_body(batch, bytes_max)) is None:
             self.spend(bytes_max // 16)
             return None
         self.spend(_BATCH_COST + sources * len(body) + lookups // 32)
@@ -256,7 +256,7 @@ class Matcher:
         return matches
 
 
-def _small_body(batch: Batch | AppendBatch, bytes_max: int) -> Buffer | None:
+def small_body(batch: Batch | AppendBatch, bytes_max: int) -> Buffer | None:
     """Return the uncompressed native body; None if the records expand beyond `bytes_max`."""
     if batch.codec == CODEC_KAFKA:  # beyond its limit, `unpack` returns placeholders
         is_fit = is_small(kept_kafka_batch(batch.body), bytes_max)

@@ -262,6 +262,12 @@ class OfferJobs(msgspec.Struct, frozen=True, array_like=True, tag=22):
     records: list[tuple[Number, Number, Number]]
     """Each record's offset, key digest (0: no key), and delay in ms."""
     timestamp: Timestamp
+    if_next_offset: Number | None = None
+    """The stream's next offset if every append before this command succeeds. From feature level 7.
+
+    It is set if the records were not applied yet when they were offered. With any other next offset
+    their offsets may be wrong, so the offer is ignored.
+    """
 
 
 class WorkJobs(msgspec.Struct, frozen=True, array_like=True, tag=23):

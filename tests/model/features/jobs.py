@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 from cute_logger.client import TxAppend
@@ -68,6 +69,30 @@ async def work(run: Run) -> None:
             _check_job(queue, *rows_of([job.record]), last_of_key)
     if not any(_is_delayed(each.row) for each in queue.entries):
         await run.log.wait_for_jobs(queue.name, "workers")
+
+
+@operation(is_retried=True)
+async def append_for_waiting_worker(run: Run) -> None:
+    """Append jobs while a worker waits, so that the entries that append them also assign them."""
+    queue = await ending_in_a_marker(run)
+    queue.allow_removals()
+    last_of_key: dict = {}
+    async with run.log.work(queue.name, group="workers") as worker:
+
+        async def work_until(offset: int) -> None:
+            due = {each.row.offset for each in queue.entries[:offset] if queue.is_certain(each)}
+            due = {each for each in due - queue.done if not _is_delayed(queue.entries[each].row)}
+            while due:
+                async with await anext(worker) as job:
+                    _check_job(queue, *rows_of([job.record]), last_of_key)
+                    due.discard(job.record.offset)
+
+        for number in range(3):
+            await work_until(queue.end)
+            await asyncio.sleep(0.05)  # the worker reports, and waits for the next job
+            key = b"awaited %d %d" % (len(run.steps), number)
+            await run.append(queue, [*run.some(queue)[:3], Content(key, b"job")])
+        await work_until(queue.end)
 
 
 def _check_job(queue: Partition, row: Row, last_of_key: dict) -> None:

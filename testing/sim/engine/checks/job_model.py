@@ -89,6 +89,8 @@ class JobModel:
         offsets = [offset for offset, _, _ in command.records]
         if offsets != list(range(command.start, command.end)):
             self._violate("records are left out", f"entry {index}: {command}")
+        if command.if_next_offset not in (None, len(self._keys)):
+            return
         for offset, _, delay_ms in command.records:
             if command.start <= self._read_to <= offset:
                 self._open[offset] = Open(self._keys[offset], now + delay_ms)
