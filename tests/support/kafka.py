@@ -51,10 +51,14 @@ class KafkaEnd:
 
 
 @asynccontextmanager
-async def kafka(address: tuple[str, int]) -> AsyncIterator[KafkaEnd]:
+async def kafka(address: tuple[str, int], software: str | None = None) -> AsyncIterator[KafkaEnd]:
+    """Connect; with `software`, as a client library of that name."""
     reader, writer = await asyncio.open_connection(*address)
     try:
-        yield KafkaEnd(reader, writer)
+        end = KafkaEnd(reader, writer)
+        if software is not None:
+            await end.ask("ApiVersions", software=software, software_version="1")
+        yield end
     finally:
         writer.transport.abort()
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
-from cute_logger.replication.errors import UnknownGroup
+from cute_logger.replication.errors import ReplicationError, StreamReplaced, UnknownGroup
 from cute_logger.replication.model.group_metadata import Committer
 from cute_logger.replication.model.partitions import split_partition
 from cute_logger.replication.model.patterns import is_order
@@ -13,9 +14,12 @@ from cute_logger.replication.model.types import OffsetCommit
 
 from ..calls import Call, each_once
 from ..protocol.errors import (
+    FENCED_LEADER_EPOCH,
     GROUP_SUBSCRIBED_TO_TOPIC,
     NONE,
     OFFSET_METADATA_TOO_LARGE,
+    OFFSET_OUT_OF_RANGE,
+    UNKNOWN_LEADER_EPOCH,
     UNSTABLE_OFFSET_COMMIT,
     Refusal,
     group_refusal_of,
@@ -68,8 +72,28 @@ async def _committed(call: Call, topic: str, partition: Values, committer: Commi
             commit = commit_of(group, stream, partition)
             await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)
     except Exception as error:
+        if isinstance(error, StreamReplaced) and call.fields["generation"] < 0:
+            return _foreign_epoch(call, stream, partition["leader_epoch"])
         return group_refusal_of(error).number
     return NONE
+
+
+def _foreign_epoch(call: Call, stream: str, epoch: int) -> int:
+    """Log a commit with a foreign leader epoch from outside its group; return the error code.
+
+    A member gets ILLEGAL_GENERATION instead, which makes it rejoin and give up its position.
+    """
+    call.broker.warn_once(
+        f"refused a commit of group {call.fields['group']} in {split_partition(stream)[0]}: its"
+        " leader epoch is from another cluster, an earlier topic or a lost history; commit offsets"
+        " that are copied from elsewhere without their leader epochs"
+    )
+    if call.software == "kafka-python":  # it would retry the other two forever
+        return OFFSET_OUT_OF_RANGE
+    with suppress(ReplicationError):  # the topic was deleted meanwhile
+        if epoch > call.broker.topics.leader_epoch(stream):
+            return UNKNOWN_LEADER_EPOCH
+    return FENCED_LEADER_EPOCH
 
 
 def commit_of(group: str, stream: str, partition: Values) -> OffsetCommit:

@@ -222,3 +222,25 @@ async def test_fetch_after_a_record_of_an_earlier_topic_is_refused(node: Any) ->
         places = (1, own - 1), (0, own - 1), (1, own), (1, -1), (1, 0)
         errors = [(await read(end, *place))["error"] for place in places]
         assert errors == [FENCED_LEADER_EPOCH, 0, 0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("software", "shift", "error"),
+    [("librdkafka", -1, 74), ("apache-kafka-java", 1000, 75), ("kafka-python", -1, 1)],
+)
+async def test_commit_from_outside_a_group_is_told_that_its_epoch_is_foreign(
+    node: Any, caplog: pytest.LogCaptureFixture, software: str, shift: int, error: int
+) -> None:
+    """Whoever copies offsets from Kafka has no generation that could be invalid."""
+
+    async def commit(epoch: int) -> int:
+        outsider = {"group": "g", "generation": -1, "member": "", "instance": None}
+        topics = of("orders", offset=1, leader_epoch=epoch, metadata="")
+        return one((await end.ask("OffsetCommit", **outsider, topics=topics))["topics"])["error"]
+
+    await node.create("orders")
+    await node.append("orders", "a", "b")
+    async with kafka(node.config.http, software) as end:
+        assert await commit(node.server.broker.topics.leader_epoch("orders") + shift) == error
+        assert "without their leader epochs" in caplog.text
+        assert await commit(-1) == 0
