@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Hashable
 from typing import Final, Protocol
 
-from aiohttp import web
+from aiohttp.http import StreamWriter
 
 from ...common.units import KiB
 from ...replication.errors import ReplicationError
@@ -50,8 +50,8 @@ class Source(Protocol):
 class Seat:
     """The state of one streaming read while a shared feed serves it."""
 
-    def __init__(self, request: web.BaseRequest, caller: Caller, position: int) -> None:
-        self.request = request
+    def __init__(self, writer: StreamWriter, caller: Caller, position: int) -> None:
+        self.writer = writer
         self.caller = caller
         self.position = position
         self.held_bytes = 0
@@ -169,7 +169,7 @@ class _Feed:
 
     async def _write(self, seat: Seat, events: bytes, position: int) -> None:
         """Write events to one reader without blocking; a slow reader is dropped from the feed."""
-        transport, size, responses = seat.request.transport, len(events), self._context.responses
+        transport, size, responses = seat.writer.transport, len(events), self._context.responses
         if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():
             seat.leave()
             return
@@ -177,7 +177,7 @@ class _Feed:
             if size > _UNCOUNTED_BYTES:
                 responses.take(size, size)
                 seat.held_bytes = size
-            await seat.request.writer.write(events, drain=False)  # type: ignore[call-arg]  # aiohttp's own writer takes it
+            await seat.writer.write(events, drain=False)
         except (Problem, ConnectionError):
             seat.leave()
             return

@@ -5,11 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
-from typing import Final
+from functools import cache, partial
+from http.client import responses as phrases
+from typing import Final, cast
 
 import msgspec
-from aiohttp import web
+from aiohttp import HttpVersion10, hdrs, web
+from aiohttp.helpers import rfc822_formatted_time
+from aiohttp.http import SERVER_SOFTWARE
+from aiohttp.http_writer import _serialize_headers
+from multidict import CIMultiDict, istr
 
 from ...common.units import MiB
 from ...storage.batches.batch import BATCH_BYTES_MAX
@@ -28,6 +33,13 @@ _WHOLE_BYTES_MAX: Final = 4 * MiB
 _SLICE_BYTES: Final = 1 * MiB
 _ENCODED_PER_WEIGHT: Final = 4
 """Bytes of records that count as one unit of the decoder's CPU cost estimate when encoded."""
+_WITHOUT_BODY: Final = (204, 304)
+_CONSTANT: Final = CIMultiDict(
+    {"X-Content-Type-Options": "nosniff", "X-Frame-Options": "DENY", "Server": SERVER_SOFTWARE}
+)
+_REQUEST_ID, _CLUSTER, _NODE, _LEADER, _TERM, _INDEX = (
+    istr(f"Cute-{name}") for name in ("Request-Id", "Cluster", "Node", "Leader", "Term", "Index")
+)
 
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
@@ -60,50 +72,84 @@ def problem_response(problem: Problem, request_id: str) -> web.Response:
     )
 
 
-def stamp(
-    context: Context, response: web.StreamResponse, request_id: str, *, is_known: bool
-) -> None:
+def refusal_bytes(context: Context, problem: Problem, *, is_known: bool) -> bytes:
+    """Return a whole response with `problem`, after which the connection closes."""
+    request_id = context.request_id(None)
+    response = problem_response(problem, request_id)
+    headers, body = response.headers, cast("bytes", response.body)
+    _stamp(context, headers, request_id, is_known=is_known)
+    headers.update({"Content-Length": str(len(body)), "Connection": "close"})
+    return _serialize_headers(_status_line(1, response.status), headers) + body
+
+
+@cache
+def _status_line(minor: int, status: int) -> str:
+    return f"HTTP/1.{minor} {status} {phrases.get(status, '')}"
+
+
+def _stamp(context: Context, headers: CIMultiDict[str], request_id: str, *, is_known: bool) -> None:
     """Add the headers that identify the responding node and its progress.
 
     A forwarded response keeps its own. An unauthenticated client learns only the node's id.
     Further headers forbid framing, type sniffing and caching: a cached response would be stale.
     """
-    headers = response.headers
-    headers.setdefault("Cache-Control", "no-store")
-    headers["X-Content-Type-Options"] = "nosniff"
-    headers["X-Frame-Options"] = "DENY"
-    headers["Cute-Request-Id"] = request_id
-    replica = context.replica if is_known else None
-    if replica is not None and (cluster_id := replica.status.clients_cluster_id):
-        headers["Cute-Cluster"] = cluster_id
-    if "Cute-Node" in headers:
+    headers.setdefault(hdrs.CACHE_CONTROL, "no-store")
+    headers.extend(_CONSTANT)
+    headers[hdrs.DATE] = rfc822_formatted_time()
+    headers[_REQUEST_ID] = request_id
+    status = context.replica.status if is_known and context.replica is not None else None
+    if status is not None and (cluster_id := status.clients_cluster_id):
+        headers[_CLUSTER] = cluster_id
+    if _NODE in headers:
         return
-    headers["Cute-Node"] = context.config.id
-    headers["Cute-Leader"] = (replica.status.leader_id or "") if replica else ""
-    headers["Cute-Term"] = str(replica.status.term if replica else 0)
-    headers["Cute-Index"] = str(replica.status.applied_index if replica else 0)
+    headers[_NODE] = context.config.id
+    headers[_LEADER] = (status.leader_id or "") if status else ""
+    headers[_TERM] = str(status.term if status else 0)
+    headers[_INDEX] = str(status.applied_index if status else 0)
 
 
-def add_headers(request: Request, response: web.StreamResponse) -> None:
-    """Add the common response headers, and charge the body to the caller's quota.
-
-    Must be called once, before the response is sent.
-    """
-    caller, context, stream = request.caller, request.context, request.names.get("stream")
-    if isinstance(response, web.Response) and isinstance(response.body, bytes):
-        caller.charge(len(response.body))
-    stamp(context, response, request.id, is_known=caller is not STRANGER)
-    if caller is STRANGER and context.replica is not None:
+def _add_headers(request: Request, headers: CIMultiDict[str]) -> None:
+    """Add the headers that all responses to requests have."""
+    context, is_known = request.context, request.caller is not STRANGER
+    _stamp(context, headers, request.id, is_known=is_known)
+    if context.replica is None:
+        pass
+    elif not is_known:
         # A fenced node cannot check tokens. A client that knows the cluster's id was authenticated
         # before, and leaves only once this node responds with another id.
-        successor = context.replica.status.successor_for(request.headers.get("Cute-Cluster"))
+        successor = context.replica.status.successor_for(request.headers.get(_CLUSTER))
         if successor is not None:
-            response.headers["Cute-Cluster"] = successor
-    if stream is not None and context.replica is not None and caller is not STRANGER:
-        count = context.replica.reads.partition_count(stream)
+            headers[_CLUSTER] = successor
+    elif "stream" in request.names:
+        count = context.replica.reads.partition_count(request.names["stream"])
         if count > 1:
-            response.headers["Cute-Partitions"] = str(count)
-    allow_origin(request, response)
+            headers["Cute-Partitions"] = str(count)
+    if request.allowed_origin is not None:
+        allow_origin(request.allowed_origin, headers)
+
+
+def send(request: Request, response: web.Response) -> None:
+    """Write a whole response at once, and charge its body to the caller's quota.
+
+    Raises ConnectionResetError if the client has disconnected.
+    """
+    transport = request.connection.transport
+    if transport is None or transport.is_closing():
+        raise ConnectionResetError("the client disconnected")
+    status, headers, body = response.status, response.headers, response.body or b""
+    assert isinstance(body, bytes)
+    request.caller.charge(len(body))
+    _add_headers(request, headers)
+    if status not in _WITHOUT_BODY:
+        headers[hdrs.CONTENT_LENGTH] = str(len(body))
+    is_old = request.version == HttpVersion10
+    if not request.keeps_alive:
+        headers[hdrs.CONNECTION] = "close"
+    elif is_old:
+        headers[hdrs.CONNECTION] = "keep-alive"
+    head = _serialize_headers(_status_line(0 if is_old else 1, status), headers)
+    request.response = response
+    transport.write(head if request.method == "HEAD" else head + body)
 
 
 @asynccontextmanager
@@ -126,24 +172,34 @@ async def delivering(request: Request) -> AsyncIterator[None]:
 
 async def begin(request: Request, response: web.StreamResponse) -> None:
     """Send the headers of a streamed response. Raises as `delivering` does."""
-    add_headers(request, response)
+    _add_headers(request, response.headers)
+    if not request.keeps_alive or request.version == HttpVersion10:  # it has no chunks
+        request.keeps_alive = False
+        response.force_close()
+    request.response = response
     async with delivering(request):
-        await response.prepare(request)
+        await response.prepare(request.full)
 
 
 async def deliver(request: Request, response: web.Response) -> None:
-    """Send a whole response, then free its body. Raises as `delivering` does.
+    """Send a whole response, free its body, and wait until the socket has taken most of it.
 
-    aiohttp keeps a response until the connection's next one, which is too long for a large body.
+    Raises as `delivering` does.
     """
-    await begin(request, response)
-    async with delivering(request):
-        body = response.body
-        if isinstance(body, bytes) and len(body) > _WHOLE_BYTES_MAX and request.method != "HEAD":
-            response.body = None
+    body = response.body
+    if isinstance(body, bytes) and len(body) > _WHOLE_BYTES_MAX and request.method != "HEAD":
+        request.caller.charge(len(body))
+        await begin(request, response)
+        response.body = None
+        async with delivering(request):
             await write_in_slices(response, body)
-        await response.write_eof()
+            await response.write_eof()
+        return
+    send(request, response)
     response.body = None
+    if request.connection.writing_paused:
+        async with delivering(request):
+            await request.writer.drain()
 
 
 async def write_in_slices(response: web.StreamResponse, data: bytes) -> None:

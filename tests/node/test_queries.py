@@ -11,6 +11,7 @@ from msgspec import UNSET
 from cute_logger.node.http.request import read_query
 from cute_logger.node.requests.problems import Problem
 from cute_logger.node.requests.queries import Query, ReadQuery, WriteQuery
+from cute_logger.node.requests.reads.log_query import LogQuery
 
 
 def parse(query: str, wanted: type[Query] = ReadQuery) -> Any:
@@ -80,3 +81,9 @@ def test_until_refuses_a_timestamp_as_an_offset() -> None:
     for no_end in (2**31, 10**12, 2**40, 2**53, 2**62):
         assert parse(f"until={no_end}").until == no_end
     assert parse(f"offset={now - 5}&until={now}").until == now
+
+
+def test_a_relative_time_is_resolved_for_each_request() -> None:
+    first = parse("streams=a&from_time=-10m", LogQuery).from_time
+    time.sleep(0.005)
+    assert parse("streams=a&from_time=-10m", LogQuery).from_time > first

@@ -77,7 +77,7 @@ async def _respond(request: Request, name: str) -> web.Response:
     file = (await asyncio.to_thread(_files)).get(name)
     if file is None:
         raise Problem("not_found", f"no such path: {request.path[:200]}")
-    known = any(tag.value == file.etag for tag in request.if_none_match or ())
+    known = any(tag.value == file.etag for tag in request.full.if_none_match or ())
     response = web.Response(status=304) if known else web.Response(body=file.content)
     response.headers.update(
         {

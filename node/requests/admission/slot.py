@@ -21,12 +21,13 @@ class ConnectionSlot:
     lowers both bounds.
     """
 
-    __slots__ = ("_context", "_is_left", "_silence", "_transport", "is_surplus", "share")
+    __slots__ = ("_context", "_is_left", "_peer", "_silence", "_transport", "is_surplus", "share")
 
     def __init__(self, context: Context, transport: asyncio.Transport) -> None:
         self._context = context
         self.share = Share()
         self._transport = transport
+        self._peer = transport.get_extra_info("peername")
         self._silence: asyncio.TimerHandle | None = None
         self._is_left = False
         shares = context.shares
@@ -41,6 +42,11 @@ class ConnectionSlot:
         loop = asyncio.get_running_loop()
         self._silence = loop.call_later(FIRST_REQUEST_TIMEOUT_S, transport.close)
         self.rest()
+
+    @property
+    def address(self) -> str | None:
+        """The client's IP address."""
+        return str(self._peer[0]) if self._peer else None
 
     def rest(self) -> None:
         """Mark the connection as idle: the node waits for the client."""

@@ -75,14 +75,19 @@ class TimeSlices:
 
     async def take(self, share: Share, cost_us: int = REQUEST_US) -> None:
         """Wait until a time slice has room, then charge `cost_us` to the slice and to `share`."""
+        granted = asyncio.get_running_loop().create_future()
+        self.grant(share, cost_us, granted)
+        await granted
+
+    def grant(self, share: Share, cost_us: int, granted: asyncio.Future[None]) -> None:
+        """Like `take`, but resolve `granted` instead of waiting; at once if there is room."""
         until_us = share.until_us = max(share.until_us, self._clock_us - _CREDIT_US) + cost_us
-        if self._left_us > 0:
+        if self._left_us <= 0:
+            heappush(self._waiting, (until_us, next(self._numbers), cost_us, granted))
+        elif not granted.done():
             self._clock_us = max(self._clock_us, until_us - cost_us)
             self.spend(cost_us)
-            return
-        granted = asyncio.get_running_loop().create_future()
-        heappush(self._waiting, (until_us, next(self._numbers), cost_us, granted))
-        await granted
+            granted.set_result(None)
 
     def spend(self, cost_us: int) -> None:
         """Charge `cost_us` to the current time slice without waiting."""

@@ -1,0 +1,149 @@
+"""The framing of HTTP requests and responses on one connection, and when it closes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from cute_logger.node.http import connection
+
+LIVE = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
+RECORDS = "/v1/streams/orders/records"
+DEADLINE_S = 60
+
+
+class End:
+    """A client's end of a connection."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.write, self.close = reader, writer.write, writer.close
+
+    async def head(self) -> tuple[str, dict[str, str]]:
+        async with asyncio.timeout(DEADLINE_S):
+            line, *rest = (await self.reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+        return line, dict(each.split(": ", 1) if ": " in each else (each, "") for each in rest)
+
+    async def json(self) -> Any:
+        _, headers = await self.head()
+        return json.loads(await self.reader.readexactly(int(headers["Content-Length"])))
+
+    async def rest(self) -> bytes:
+        """Return what arrives until the node closes the connection."""
+        async with asyncio.timeout(DEADLINE_S):
+            return await self.reader.read()
+
+
+@pytest.fixture
+async def end(node: Any) -> AsyncIterator[End]:
+    await node.create("orders")
+    made = End(*await asyncio.open_connection(*node.config.http))
+    yield made
+    made.close()
+
+
+def post(value: str, path: str = RECORDS) -> bytes:
+    body = json.dumps({"records": [{"value": value}]})
+    return f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+
+
+async def test_pipelined_appends_of_all_sizes_are_served_in_order(node: Any, end: End) -> None:
+    sizes = [*[1] * 70, 40_000, 1, 200_000, 32_768, 33_000, *[1] * 5]
+    end.write(b"".join(post("x" * size) for size in sizes))
+    assert [(await end.json())["first_offset"] for _ in sizes] == list(range(len(sizes)))
+    assert [len(each["value"]) for each in (await node.read("orders"))["records"]] == sizes
+    assert node.context.bodies.taken == 0
+
+
+async def test_responses_without_a_body_leave_the_connection_usable(end: End) -> None:
+    end.write(
+        b"HEAD /livez HTTP/1.1\r\nHost: x\r\n\r\n"
+        b"DELETE /v1/streams/orders HTTP/1.1\r\nHost: x\r\n\r\n" + LIVE
+    )
+    assert int((await end.head())[1]["Content-Length"]) > 0
+    line, headers = await end.head()
+    assert line == "HTTP/1.1 204 No Content"
+    assert "Content-Length" not in headers
+    assert (await end.json())["status"] == "alive"
+
+
+async def test_late_body_of_a_refused_request_is_skipped(end: End) -> None:
+    request = post("x" * 100, "/nowhere")
+    end.write(request[:-50])
+    assert (await end.json())["code"] == "not_found"
+    end.write(request[-50:] + LIVE)
+    assert (await end.json())["status"] == "alive"
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"GET /livez HTTP/1.0\r\n\r\n",
+        b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
+        b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n",
+    ],
+)
+async def test_last_response_announces_the_close(end: End, request_: bytes) -> None:
+    end.write(request_)
+    assert (await end.head())[1]["Connection"] == "close"
+    assert json.loads(await end.rest())["status"] == "alive"
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",
+        b"GET http://x/livez HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n",
+    ],
+)
+async def test_rare_forms_of_requests_keep_the_connection(end: End, request_: bytes) -> None:
+    for _ in range(2):
+        end.write(request_)
+        assert (await end.json())["status"] == "alive"
+
+
+async def test_malformed_request_is_refused_after_the_one_in_flight(node: Any, end: End) -> None:
+    end.write(f"GET {RECORDS}?offset=0&wait_ms=60000 HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+    await node.until(lambda: node.context.polls)
+    end.write(b"\x16\x03 nonsense\r\n\r\n")
+    await node.append("orders", "a")
+    assert len((await end.json())["records"]) == 1
+    assert (await end.json())["code"] == "invalid_request"
+    assert await end.rest() == b""
+
+
+async def test_late_broken_chunk_is_refused_at_once(node: Any, end: End) -> None:
+    end.write(f"POST {RECORDS} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".encode())
+    await node.until(lambda: node.context.in_flight)
+    end.write(b"zz\r\n")
+    assert "invalid transfer encoding" in (await end.json())["detail"]
+    assert await end.rest() == b""
+
+
+async def test_only_an_idle_connection_times_out(
+    node: Any, end: End, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "KEEPALIVE_TIMEOUT_S", 0.05)
+    end.write(f"GET {RECORDS}?offset=0&wait_ms=200 HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+    assert (await end.json())["records"] == []
+    assert await end.rest() == b""
+
+
+async def test_failure_in_a_streamed_response_closes_the_connection(
+    node: Any, end: End, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b"a"
+        raise OSError("the disk failed")
+
+    async def checkpoint(**_: object) -> AsyncIterator[bytes]:
+        return pieces()
+
+    monkeypatch.setattr(node.replica.backups, "checkpoint", checkpoint)
+    end.write(b"GET /v1/backup/checkpoint HTTP/1.1\r\nHost: x\r\n\r\n")
+    await end.head()
+    assert await end.rest() == b"1\r\na\r\n"  # neither a last chunk nor a second response
