@@ -89,8 +89,7 @@ class Append(msgspec.Struct, frozen=True):
     """Number of records without a key: a compacted stream refuses a batch that has any."""
 
 
-@dataclass(frozen=True, slots=True)
-class Receipt:
+class Receipt(msgspec.Struct, frozen=True, gc=False):
     """The acknowledgement of an appended batch; its offsets never change."""
 
     stream: str

@@ -12,10 +12,11 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 from operator import attrgetter
 from typing import NamedTuple
 
-from ...storage.batches.batch import Batch
+from ...storage.batches.batch import Batch, size_of
 from ...storage.batches.segment_reference import is_reference
 
 OBJECTS_BYTES = 450
@@ -52,10 +53,10 @@ class BatchCache:
         self._bytes_max = bytes_max
         self._evict()
 
-    def add(self, stream_id: int, batch: Batch) -> None:
-        self._streams.setdefault(stream_id, deque()).append(batch)
-        self._order.append((stream_id, batch))
-        self._bytes += batch.size + OBJECTS_BYTES
+    def add(self, stream_id: int, *batches: Batch) -> None:
+        self._streams.setdefault(stream_id, deque()).extend(batches)
+        self._order.extend(zip(repeat(stream_id), batches))
+        self._bytes += size_of(batches) + OBJECTS_BYTES * len(batches)
         self._evict()
 
     def written(self, stream_id: int, end_offset: int) -> None:
@@ -66,26 +67,26 @@ class BatchCache:
 
     def _evict(self) -> None:
         stretches = self._stretches
-        while self.size_bytes > self._bytes_max:
+        while self._bytes + stretches.size_bytes > self._bytes_max:
             is_over_half = stretches.size_bytes > self._bytes_max // 2
-            if is_over_half or not self._drop_oldest():
+            if is_over_half or not self._shrink_to(self._bytes_max - stretches.size_bytes):
                 if not stretches.size_bytes:
                     return
                 stretches.drop_oldest()
 
-    def _drop_oldest(self) -> bool:
-        """Evict the oldest appended batch; return False if there is none, or it is unwritten."""
-        if not self._order:
-            return False
-        stream_id, batch = self._order[0]
-        batches = self._streams.get(stream_id)
-        # The batch may have left `_streams` already: its stream was deleted, or compacted.
-        if batches and batches[0] is batch:
-            if batch.next_offset > self._written.get(stream_id, 0):
-                return False
-            batches.popleft()
-        self._order.popleft()
-        self._bytes -= batch.size + OBJECTS_BYTES
+    def _shrink_to(self, bytes_max: int) -> bool:
+        """Evict the oldest appended batches; return False if an unwritten one is in the way."""
+        order = self._order
+        while self._bytes > bytes_max:
+            stream_id, batch = order[0]
+            batches = self._streams.get(stream_id)
+            # The batch may have left `_streams` already: its stream was deleted, or compacted.
+            if batches and batches[0] is batch:
+                if batch.base_offset + batch.span > self._written.get(stream_id, 0):
+                    return False
+                batches.popleft()
+            order.popleft()
+            self._bytes -= batch.size + OBJECTS_BYTES
         return True
 
     def keep(self, stream_id: int, batches: list[Batch], swaps: int) -> None:

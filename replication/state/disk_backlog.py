@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from ...storage.batches.batch import Batch
+from ...storage.batches.batch import Batch, size_of
 from .batch_cache import BatchCache
 from .compacted_run import CompactedRun
 from .stream import Stream
@@ -81,16 +81,16 @@ class DiskBacklog:
 
     # ---- changes from apply
 
-    def add(self, stream: Stream, batch: Batch, *, begins_segment: bool) -> None:
-        """Queue a batch; until it is written, readers get it from the cache."""
-        self._cache.add(stream.id, batch)
-        unwritten = self.unwritten[stream.id]
+    def add(self, stream: Stream, batches: list[Batch], *, begins_segment: bool) -> None:
+        """Queue batches of one segment; until they are written, readers get them from the cache."""
+        self._cache.add(stream.id, *batches)
+        unwritten, size = self.unwritten[stream.id], size_of(batches)
         if begins_segment:
             unwritten.runs.append([])
-        unwritten.runs[-1].append(batch)
-        unwritten.end_offset = batch.next_offset
-        unwritten.size_bytes += batch.size
-        self.unwritten_bytes += batch.size
+        unwritten.runs[-1] += batches
+        unwritten.end_offset = batches[-1].next_offset
+        unwritten.size_bytes += size
+        self.unwritten_bytes += size
 
     def end_segment(self, stream: Stream) -> None:
         self.unwritten[stream.id].runs.append([])

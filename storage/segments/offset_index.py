@@ -124,7 +124,7 @@ class OffsetIndex:
 
         Batches must be added in file order.
         """
-        if position - self.last().position >= self._interval_bytes:
+        if position - (self._entries[-1] & _LOW if self._entries else 0) >= self._interval_bytes:
             self._entries.append(pack_entry(relative_offset, position))
 
     def replace(self, entries: Iterable[IndexEntry]) -> None:

@@ -52,7 +52,7 @@ APPLY = Path(__file__).parents[1] / "builds" / "apply.py"
 STREAMS, GROUPS, KEYS = ("s", "t", "u"), ("g", "h"), ("a", "b", "c", "d", "e")
 SETTINGS = {
     "segment.bytes": (300, 2_000),
-    "segment.ms": (1_000, HOUR_MS),
+    "segment.ms": (0, 1_000, HOUR_MS),
     "retention.ms": (-1, 5_000),
     "dedupe.window.ms": (1_000, 24 * HOUR_MS),
     "dedupe.max.entries": (1, 100),
@@ -98,6 +98,10 @@ class Life:
         ahead = random.choices((1, 500, HOUR_MS, -HOUR_MS, 10_000 * HOUR_MS), (60, 30, 5, 5, 0.3))
         self._now += ahead[0]
         self._log_time += max(0, min(ahead[0], HOUR_MS))
+        if random.random() < 0.1:  # consecutive appends to one stream are stored together
+            stream = random.choice(STREAMS)
+            self._add(*(self._append(stream=stream) for _ in range(random.randint(2, 12))))
+            return
         weights = (70, 8, 12, 8, 2, 10, 20, 2)[: len(self._kinds)]
         (kind,) = random.choices(self._kinds, weights)
         self._add(*(kind() for _ in range(random.choice((1, 1, 1, 3)))))
@@ -110,10 +114,10 @@ class Life:
         if isinstance(commands[0], RegisterProducer) and len(commands) == 1:
             self._producers.append(results[-1])
 
-    def _append(self, *, is_part: bool = False) -> AppendBatch:
+    def _append(self, *, is_part: bool = False, stream: str | None = None) -> AppendBatch:
         random = self._random
-        stream = random.choice(STREAMS)
-        fields = {"stream": stream, "timestamp": self._now}
+        timestamp = self._now + random.choice((0, 0, 0, 700, -700))
+        fields = {"stream": stream or random.choice(STREAMS), "timestamp": timestamp}
         if random.random() < 0.3 and not is_part:
             fields["key"] = random.choice(KEYS)
         elif random.random() < 0.4:

@@ -28,23 +28,23 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Clocks, "log_ms", lambda self: self._own_ms())
 
 
-@mutation("a stamp that is ahead ends windows", "StateMachine.write", "clocks")
+@mutation("a stamp that is ahead ends windows", "StateMachine._build", "clocks")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine.write
+    original = StateMachine._build
 
     def write(self: StateMachine, stream: Stream, command: AppendBatch, *where: int) -> Any:
         self.log_time = max(self.log_time, command.timestamp)
         return original(self, stream, command, *where)
 
-    patch.setattr(StateMachine, "write", write)
+    patch.setattr(StateMachine, "_build", write)
 
 
 @mutation("a record is as old as its stamp", "Stream.add", "clocks", is_rare=True)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Stream.add
 
-    def add(self: Stream, batch: Batch, at: int, last_index: int) -> bool:
-        return original(self, batch, batch.timestamp, last_index)
+    def add(self: Stream, batches: list[Batch], at: int, last_index: int) -> bool:
+        return original(self, batches, batches[-1].timestamp, last_index)
 
     patch.setattr(Stream, "add", add)
 

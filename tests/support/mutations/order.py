@@ -28,7 +28,7 @@ ORDER = Mode(
 )
 
 
-@mutation("the batches of an entry are not numbered", "StateMachine.write", ORDER)
+@mutation("the batches of an entry are not numbered", "StateMachine._build", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = machine.build_batch
     patch.setattr(machine, "build_batch", lambda *args, number, **rest: original(*args, **rest))
