@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from ...replication.model.types import Receipt
 from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, Problem, describe
@@ -25,11 +27,16 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
     return frames.frame(frames.HELLO, 0, greeting)
 
 
-def receipt_frame(context: Context, request_id: int, receipt: Receipt) -> bytes:
-    response = frames.ReceiptResponse(
-        receipt, *_seen(context), _partitions(context, receipt.stream)
-    )
-    return frames.frame(frames.RECEIPT, request_id, response)
+def receipt_frames(context: Context, receipts: Iterable[tuple[int, Receipt]]) -> list[bytes]:
+    """Return a RECEIPT for each request id and receipt."""
+    node, leader, term, index = _seen(context)
+    stream, partitions, made = None, 1, []
+    for request_id, receipt in receipts:
+        if receipt.stream != stream:
+            stream, partitions = receipt.stream, _partitions(context, receipt.stream)
+        response = frames.ReceiptResponse(receipt, node, leader, term, index, partitions)
+        made.append(frames.frame(frames.RECEIPT, request_id, response))
+    return made
 
 
 def problem_frame(

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, cast
+from operator import attrgetter
+from typing import Any, TypeAlias, cast
 
 from ...storage.batches.codec import CODEC_KAFKA
 from ...storage.batches.record import Record, encode_records
 from .. import levels
 from ..config import Limits
-from ..engine.batcher import OnOutcome, Pending
+from ..engine.batcher import COMMAND_OVERHEAD_BYTES, OnOutcome, Pending, Vector
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition, Guard, UnlessDuplicate, Verdict
 from ..errors import (
@@ -48,6 +49,7 @@ from ..state.commands import (
 from ..state.dedupe import body_digest
 from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.machine import StateMachine
+from ..state.settings import APPEND_BYTES
 from .batch_reads import resolve
 from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
 from .reads import Reads
@@ -60,6 +62,9 @@ _TAKEN_WHEN_CRITICAL = (
     *(EndTransaction, RefuseParts, DeleteToken),
     AppendBatch,  # only to system streams: `_excess_of` refuses clients' appends
 )
+_body = attrgetter("body")
+
+OnOutcomes: TypeAlias = Callable[[int, Sequence[Receipt | ReplicationError]], None]
 
 
 class Writes:
@@ -72,6 +77,7 @@ class Writes:
 
     def __init__(self, limits: Limits, reads: Reads) -> None:
         self._waiting_bytes_max = limits.uncommitted_bytes
+        self._vector_bytes_max = min(limits.entry_bytes, APPEND_BYTES)
         self._reads = reads
         self._engine: Engine
         self.wall_ms: Callable[[], int]
@@ -126,6 +132,57 @@ class Writes:
 
         pending = self.submit(command, len(append.body), resolved, guard)
         self._end_after(timeout_s, pending)
+
+    def submit_appends(
+        self, appends: Sequence[Append], on_outcomes: OnOutcomes, *, timeout_s: float
+    ) -> None:
+        """Like `submit_append` for each of `appends`, none of which has `conditions`.
+
+        Nothing is raised: `on_outcomes(at, outcomes)` gets the receipts and errors of the appends
+        from number `at` on. Unless one is about to be refused, they travel as one `Vector`.
+        """
+        now_ms = self.wall_ms()
+        commands = [batch_of(each, now_ms, each.idempotency_key) for each in appends]
+        body_bytes = sum(map(len, map(_body, commands)))
+        if not self._admits_together(commands, body_bytes):
+            for at, append in enumerate(appends):
+                try:
+                    self.submit_append(append, partial(_one, on_outcomes, at), timeout_s=timeout_s)
+                except ReplicationError as refusal:
+                    on_outcomes(at, [refusal])
+            return
+
+        def resolved(outcome: list[Any] | ReplicationError) -> None:
+            del self._deadlines[vector]
+            on_outcomes(0, outcome if isinstance(outcome, list) else [outcome] * len(commands))
+
+        vector = Vector(commands, body_bytes, resolved)
+        self._engine.submit(vector)
+        self._end_after(timeout_s, vector)
+
+    def _admits_together(self, commands: list[AppendBatch], body_bytes: int) -> bool:
+        """Return whether `submit_append` would queue every one of `commands` without a guard."""
+        engine = self._engine
+        machine, batcher = engine.machine, engine.batcher
+        size = body_bytes + COMMAND_OVERHEAD_BYTES * len(commands)
+        if self._is_closed or not engine.core.is_leader or size > self._vector_bytes_max:
+            return False
+        if batcher.held_bytes + size > min(self._waiting_bytes_max, engine.background.room_bytes):
+            return False
+        for command in commands:
+            stream = machine.streams.get(command.stream)
+            if stream is None or command.record_bytes_max > stream.record_bytes_max:
+                return False
+            if command.codec == CODEC_KAFKA:
+                return False
+            if command.if_offset is not None and passed_offset(machine, command) is not None:
+                return False
+        # A guard that holds back one stream must not hold back others through the vector.
+        return not batcher.has_guards or len({each.stream for each in commands}) == 1
+
+    def wake(self) -> None:
+        """Schedule the engine's next iteration, for commands that an earlier callback submits."""
+        self._engine.pump()
 
     def check_append(self, append: Append) -> None:
         """Raise the error that the append would get now, for a caller that buffers it."""
@@ -410,6 +467,10 @@ def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> Append
 
 def _conditions_of(append: Append) -> list[AppendCondition]:
     return [AppendCondition(append.stream, each, None) for each in append.conditions]
+
+
+def _one(on_outcomes: OnOutcomes, at: int, outcome: Receipt | ReplicationError) -> None:
+    on_outcomes(at, [outcome])
 
 
 def _same(refusal: Refused) -> Refused:

@@ -33,10 +33,10 @@ class Durations:
         self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_MAX)
         """Pairs of end time and duration."""
 
-    def add(self, seconds: float) -> None:
-        self._counts[bisect_left(self.bounds_s, seconds)] += 1
-        self.sum_s += seconds
-        self._recent.append((clock.now(), seconds))
+    def add(self, seconds: float, count: int = 1) -> None:
+        self._counts[bisect_left(self.bounds_s, seconds)] += count
+        self.sum_s += seconds * count
+        self._recent.extend([(clock.now(), seconds)] * count)
 
     def recent(self, share: float, within_s: float = RECENT_S) -> float | None:
         """Return the quantile `share` (below 1) of the recent durations; None if there are none."""

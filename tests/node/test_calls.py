@@ -13,15 +13,14 @@ import pytest
 
 from cute_logger.client.protocol.batches import pack_rows
 from cute_logger.client.protocol.frames import AppendHead, append_frame, packed_head
-from cute_logger.node.frames.append_call import AppendCall
-from cute_logger.node.frames.codec import FrameReader
+from cute_logger.node.frames.codec import FRAME, RECEIPT, FrameReader
 from cute_logger.node.requests.queries import ReadQuery
 from cute_logger.node.requests.reads import pages
 from cute_logger.replication.model.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
 
-TO_THE_QUEUE_MAX = 52
-IN_ALL_MAX = 230
+ALONE_MAX = 230
+TOGETHER_MAX = 40
 """On a cluster of one node, with the turns of its engine. Calls within asyncio do not count."""
 DEADLINE_S = 30
 """On a busy machine the engine turns more often until a record is on disk, but not each time."""
@@ -52,32 +51,30 @@ class Calls:
             self.count += 1
 
 
-async def test_an_append_takes_few_calls(node) -> None:
+@pytest.mark.parametrize(("together", "calls_max"), [(1, ALONE_MAX), (100, TOGETHER_MAX)])
+async def test_an_append_takes_few_calls(node, together, calls_max) -> None:
     await node.create("orders")
-    to_the_queue, in_all = await _count(node, 0)
     ends_at = time.monotonic() + DEADLINE_S
-    for sequence in itertools.count(1):
-        if in_all <= IN_ALL_MAX or time.monotonic() > ends_at:
+    for first in itertools.count(0, together):
+        calls = await _count(node, range(first, first + together)) / together
+        if calls <= calls_max or time.monotonic() > ends_at:
             break
-        to_the_queue, in_all = map(min, (to_the_queue, in_all), await _count(node, sequence))
-    assert to_the_queue <= TO_THE_QUEUE_MAX
-    assert in_all <= IN_ALL_MAX
+    assert calls <= calls_max
 
 
-async def _count(node: Any, sequence: int) -> tuple[int, int]:
-    """Append a record; return the calls until it is queued, and until it is answered."""
-    batch = pack_rows([b"x" * 1000]).with_stamp((1, 0, sequence))
+async def _count(node: Any, sequences: range) -> int:
+    """Append a record for each sequence at once; return the calls until all have a receipt."""
     reader = FrameReader(1 << 20)
-    reader.feed(append_frame(1, packed_head(AppendHead("orders", 10_000)), batch))
-    frame = reader.next()
-    assert frame is not None
-    answered: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-    call = AppendCall(node.context, frame, answered.set_result)
+    for sequence in sequences:
+        batch = pack_rows([b"x" * 1000]).with_stamp((1, 0, sequence))
+        reader.feed(append_frame(1, packed_head(AppendHead("orders", 10_000)), batch))
+    frames, responses = list(iter(reader.next, None)), asyncio.Queue[bytes]()
     with Calls(*OURS) as calls:
-        call.begin(None)
-        to_the_queue = calls.count
-        await answered
-    return to_the_queue, calls.count
+        for frame in frames:
+            node.server.appends.begin(frame, responses.put_nowait)
+        kinds = {FRAME.unpack_from(await responses.get())[2] for _ in frames}
+    assert kinds == {RECEIPT}
+    return calls.count
 
 
 async def test_an_append_by_http_takes_few_calls(node) -> None:

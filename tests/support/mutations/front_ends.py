@@ -57,13 +57,13 @@ BUGS = {
     ),
     "a frame's idempotency key is dropped": Bug(
         "node.frames.append_call:_sent",
-        "isinstance(head.idempotency_key, UnsetType)",
+        "head.idempotency_key is UNSET",
         "True",
         "appender",
     ),
     "a frame's if_offset is dropped": Bug(
         "node.frames.append_call:_sent",
-        "isinstance(head.if_offset, UnsetType)",
+        "head.if_offset is UNSET",
         "True",
         "appender producer",
     ),
