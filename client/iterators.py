@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Any, NoReturn, TypeVar
 
@@ -74,6 +74,12 @@ class ResumablePages(_Generator[T]):
                 return page
             self._is_closed = True
         raise StopAsyncIteration
+
+    async def only_first(self) -> T:
+        """Fetch the first page in the caller's own task, and end the iteration."""
+        self._is_closed = True
+        async with aclosing(self._pages):
+            return await anext(self._pages)
 
     async def aclose(self) -> None:
         """End the iteration, also for a caller that is waiting."""

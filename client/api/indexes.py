@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from ...common.moments import moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_index, checked_stream
@@ -172,8 +172,7 @@ class IndexCalls(TermCalls):
         Raises UnknownStream, UnknownIndex, InvalidRequest; Unavailable if the secondary index is
         still being built and the order asked for would need a scan of too many records.
         """
-        async with aclosing(self.search_pages(*args, **terms)) as pages:
-            return await anext(pages)
+        return await _first(self.search_pages(*args, **terms))
 
     @takes_as(search_pages)
     def search(self, *args: Any, **terms: Any) -> AsyncGenerator[Record, None]:
@@ -220,6 +219,11 @@ class IndexCalls(TermCalls):
             return lambda at: Call("POST", path, query, body=wire.json_body(body | {"cursor": at}))
 
         return self._pages_from(cursor, prepare, timeout)
+
+    @takes_as(query_pages)
+    async def query_page(self, *args: Any, **options: Any) -> SearchPage:
+        """Return one page of `query_pages`, with the same arguments; its `cursor` gets the next."""
+        return await _first(self.query_pages(*args, **options))
 
     async def query(
         self,
@@ -276,3 +280,7 @@ class IndexCalls(TermCalls):
         assert seen is not None
         condition = NoMatch.any(*items, after=seen, stream_id=stream_id)
         return QueryResult(records, page.high_watermark, condition)
+
+
+async def _first(pages: AsyncGenerator[SearchPage, None]) -> SearchPage:
+    return await cast("ResumablePages[SearchPage]", pages).only_first()

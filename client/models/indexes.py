@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..protocol.wire import record_from
+from ..protocol.wire import records_from
 from ..record import Record
 from .conditions import NoMatchAny
 from .decoding import Decoder, field_of, list_of
@@ -57,6 +57,4 @@ class QueryResult:
 
 index_from = Decoder(IndexInfo)
 indexes_from = field_of("indexes", list_of(index_from))
-search_page_from = Decoder(
-    SearchPage, renamed={"stream_id": "id"}, parts={"records": list_of(record_from)}
-)
+search_page_from = Decoder(SearchPage, renamed={"stream_id": "id"}, parts={"records": records_from})

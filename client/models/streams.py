@@ -12,7 +12,7 @@ from ..protocol.wire import (
     STREAM_ID_HEADER,
     TERM_HEADER,
     MalformedAnswer,
-    record_from,
+    records_from,
 )
 from ..record import Record
 from .decoding import Decoder, field_of, list_of, typed
@@ -93,7 +93,7 @@ stream_info_from = Decoder(
 )
 streams_from = field_of("streams", list_of(stream_info_from))
 log_start_from = field_of("log_start_offset", typed(int))
-_page_from = Decoder(Page, renamed={"stream_id": "id"}, parts={"records": list_of(record_from)})
+_page_from = Decoder(Page, renamed={"stream_id": "id"}, parts={"records": records_from})
 
 
 def producer_from(shape: Any) -> tuple[int, int]:

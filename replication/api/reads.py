@@ -68,7 +68,7 @@ class Reads(BatchReads):
         """Read from this engine from now on; waiting readers keep waiting."""
         super().attach(engine)
         self._core = engine.core
-        self.searches = Searches(engine.background.indexer, self)
+        self.searches = Searches(engine.background.indexer, self, lambda: engine.core.is_leader)
         self.order.attach(self._machine, self._files)
 
     def close(self) -> None:

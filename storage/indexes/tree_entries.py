@@ -18,6 +18,8 @@ META_KEY: Final = b"\0"
 FIRST_KEY: Final = b"\1"
 """A lower bound of all entries' keys."""
 OFFSET_SIZE: Final = 8
+_new: Final = tuple.__new__
+"""Makes a named tuple in a third of the time that calling its class takes."""
 
 
 class Hit(NamedTuple):
@@ -54,8 +56,9 @@ def find_entries(
     for number, key in enumerate(keys_between(cursor, start, end, is_reverse)):
         if len(hits) == count_max or number == visits_max:
             return Found(through, hits, last)
-        last = split(key)
-        if last.offset in offsets and last.offset < through:
+        offset = int.from_bytes(key[-OFFSET_SIZE:])
+        last = _new(Hit, (key[:-OFFSET_SIZE], offset))
+        if offset in offsets and offset < through:
             hits.append(last)
     return Found(through, hits, None)
 

@@ -378,13 +378,15 @@ class ValueIndex:
         count_max: int,
         visits_max: int,
         is_reverse: bool = False,
+        waits: bool = True,
     ) -> Found:
         """Return the entries with keys in `[start, end)`, descending if `is_reverse`.
 
         Only records in `offsets` and below `through` count: entries above it may be incomplete.
         Stops after `count_max` hits, or after visiting `visits_max` entries. Raises BadIndex.
+        If `reading` yields no cursor, the result covers no offsets.
         """
-        with self.reading() as (cursor, through):
+        with self.reading(waits=waits) as (cursor, through):
             if cursor is None:
                 return Found(0, [], None)
             return find_entries(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Final
 
@@ -21,39 +21,14 @@ from cute_logger.storage.indexes.values import encode
 from ...errors import NotReady
 from ...state.stream import Stream
 from ..indexes.tree_content import TreeContent
-from .fetched import RecordCache
-from .parts import Page, Reader, index_newest
-from .scan import ROUNDS, SCAN_BYTES, VISITS_MAX, Scan
+from .parts import Page, index_newest
+from .scan import ON_LOOP_HITS, ROUNDS, SCAN_BYTES, VISITS_MAX, Scan, Shared
 from .terms import Terms
 
 TAIL_RECORDS_MAX: Final = 20_000
 """Maximum number of records by which the secondary index may lag."""
 TAIL_WAIT_S: Final = 2.0
 TAIL_CHECK_S: Final = 0.02
-FIRST_HITS_MAX: Final = 100_000
-"""Maximum number of records in `FirstHits`, for all searches together."""
-
-
-class FirstHits:
-    """The value at which a range search of an array index first found each record.
-
-    Every further array element in the range is also a hit. Remembering the first across pages saves
-    parsing the record again.
-    """
-
-    def __init__(self) -> None:
-        self._hashes: dict[tuple[Hashable, int], int] = {}
-
-    def keep(self, search: Hashable, firsts: Mapping[int, bytes]) -> None:
-        """Remember the encoded value at which `search` first finds each record, by offset."""
-        if len(self._hashes) + len(firsts) > FIRST_HITS_MAX:
-            self._hashes = {}
-        self._hashes.update({(search, offset): hash(value) for offset, value in firsts.items()})
-
-    def rules_out(self, search: Hashable, hit: Hit) -> bool:
-        """Return True if `search` returns this record at a different value than the hit's."""
-        known = self._hashes.get((search, hit.offset))
-        return known is not None and known != hash(hit.value)
 
 
 class _InRange:
@@ -88,21 +63,16 @@ class ValueSearch(Scan):
         self,
         stream: Stream,
         terms: Terms,
-        reader: Reader,
-        cache: RecordCache,
         page: Page,
+        shared: Shared,
+        identity: Hashable,
         *,
         tree: TreeContent | None,
         hurry: Callable[[], None],
-        first_hits: FirstHits,
-        identity: Hashable,
     ) -> None:
-        """Prepare one page; `identity` is shared by all pages of a search, and by no other."""
         wanted = _InRange(terms)
-        super().__init__(stream, wanted, reader, cache, page)
+        super().__init__(stream, wanted, page, shared, identity)
         self._firsts = wanted.firsts
-        self._first_hits = first_hits
-        self._identity = identity
         self._terms = terms
         self._tree = tree
         self._hurry = hurry
@@ -111,16 +81,10 @@ class ValueSearch(Scan):
     async def after(self, after: Hit | None) -> Hit | None:
         """Fill the page with the hits after `after`; return where to resume, None at the end."""
         await self._catch_up()
-        after = await self._fill(after)
-        if after is not None and self._terms.source.is_array:
-            self._first_hits.keep(self._identity, self._firsts)
-        return after
-
-    async def _fill(self, after: Hit | None) -> Hit | None:
         # The last round skips the remaining elements of large arrays.
         for least in (*ROUNDS, VISITS_MAX):
             hits, stop = await self._hits(after, max(least, self.page.room + 1))
-            done = await self._take([hit.offset for hit in hits], partial(self._is_duplicate, hits))
+            done = await self._take([hit.offset for hit in hits], [hash(hit.value) for hit in hits])
             if done < len(hits):
                 return hits[done - 1] if done else after
             after = stop
@@ -138,11 +102,14 @@ class ValueSearch(Scan):
             low = _key(after) + b"\0"
         uncommitted, covered = self._uncommitted(low, high)
         through, hits, stop = await self._look_up(low, high, count)
+        newer: list[Hit] = []
         if through in covered:  # otherwise the tree has failed, or has advanced meanwhile
-            hits += (hit for hit in map(split, uncommitted) if through <= hit.offset < self._end)
+            newer = [hit for hit in map(split, uncommitted) if through <= hit.offset < self._end]
             through = covered.stop
-        hits += await self._tail(max(through, self.stream.log_start_offset), low, high)
-        hits.sort(key=_key, reverse=is_reverse)
+        newer += await self._tail(max(through, self.stream.log_start_offset), low, high)
+        if not newer:
+            return hits, stop
+        hits = sorted(hits + newer, key=_key, reverse=is_reverse)
         if stop is not None:
             end = _key(stop)
             hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
@@ -161,29 +128,27 @@ class ValueSearch(Scan):
         # Arrays may have far more entries than records, and then a scan is cheaper.
         return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
 
-    def _is_duplicate(self, hits: list[Hit], number: int) -> bool:
-        """Return True if the record of `hits[number]` is returned at a different value."""
-        hit = hits[number]
-        if (first := self._firsts.get(hit.offset)) is not None:
-            return first != hit.value
-        return self._first_hits.rules_out(self._identity, hit)
+    def _mark(self, offset: int) -> int:
+        return hash(self._firsts[offset])
 
     async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
         """Look up `[low, high)` in the tree; if it is unusable, the result covers nothing."""
         opened = self._tree.tree if self._tree is not None else None
         if opened is None:
             return Found(0, [], None)
-        job = partial(
+        find = partial(
             opened.find,
             low,
             high,
             offsets=range(self.stream.log_start_offset, self._end),
             count_max=count,
-            visits_max=VISITS_MAX,
             is_reverse=self._terms.is_descending,
         )
+        found = self._on_loop(partial(find, visits_max=ON_LOOP_HITS, waits=False))
+        if found and found.through and (found.stopped_at is None or len(found.hits) == count):
+            return found
         try:
-            found = await self._reader.run(job)
+            found = await self._reader.run(partial(find, visits_max=VISITS_MAX))
         except BadIndex:
             return Found(0, [], None)
         return found if found.through else Found(0, [], None)
@@ -219,6 +184,7 @@ class ValueSearch(Scan):
             records, at = await self._read_matches(at, self._end)
             for record in records:
                 value = self._firsts[record.offset]
+                self._verdicts[record.offset] = hash(value)
                 if low <= entry(value, record.offset) < high:
                     hits.append(Hit(value, record.offset))
             if at is not None and self._left_bytes < -3 * SCAN_BYTES:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -31,6 +31,10 @@ _RECORD_BYTES: Final = 600
 """Memory overhead of a decoded record with a few headers."""
 CHUNK: Final = 128
 """Number of hits loaded together, so that a batch with several is decoded only once."""
+KNOWN_MAX: Final = 100_000
+"""Maximum number of records in `KnownMatches`, for all searches together."""
+_SEARCH_WEIGHT: Final = 4
+"""Memory that `KnownMatches` needs for one more search, in records."""
 
 Sized: TypeAlias = tuple[StoredRecord, int]
 """A record and its `size_of`."""
@@ -75,6 +79,30 @@ class RecordCache:
                 self._young, self._old, self._young_bytes = {}, self._young, 0
             self._young[stream_id, offset] = each
             self._young_bytes += each[1] + _RECORD_BYTES
+
+
+class KnownMatches:
+    """The records that recent searches have checked and found to match, each with its mark.
+
+    A record never changes, so a repeated search, or its next page, need not parse it again. A mark
+    identifies the index entry at which the search returns the record: an array has many.
+    """
+
+    def __init__(self) -> None:
+        self._marks: dict[Hashable, dict[int, int]] = {}
+        self._count = 0
+
+    def get(self, search: Hashable, offsets: Sequence[int]) -> dict[int, int]:
+        """Return the marks of the known matches among `offsets`, by offset."""
+        marks = self._marks.get(search)
+        return {offset: marks[offset] for offset in offsets if offset in marks} if marks else {}
+
+    def keep(self, search: Hashable, marks: Mapping[int, int]) -> None:
+        """Remember matches of `search`; if there is no room, forget all earlier ones."""
+        if self._count + len(marks) > KNOWN_MAX:
+            self._marks, self._count = {}, 0
+        self._count += len(marks) + _SEARCH_WEIGHT
+        self._marks.setdefault(search, {}).update(marks)
 
 
 class Fetched:

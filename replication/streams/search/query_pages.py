@@ -84,7 +84,8 @@ async def query_page(
     # Records carry their own timestamps, in any order, so a time range has no end offset.
     to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
     times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
-    search = searches.of(stream, searches.query(stream, asked.items, times), page)
+    query = searches.query(stream, asked.items, times)
+    search = searches.of(stream, query, page, (stream.id, digest, times))
     if asked.is_descending:
         start, position = moment.start, await search.down(moment.start, at)
     else:

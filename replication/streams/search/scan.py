@@ -11,17 +11,20 @@ awaits go through `Reader`, so that a simulator can drive a search.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.value_tree import BadIndex
 from cute_logger.storage.indexes.values import DECODED_BYTES_MAX
 
 from ...errors import OffsetTrimmed, unknown_stream
+from ...runtime.mapped import MappedReads
 from ...state.stream import Stream
-from .fetched import CHUNK, Fetched, RecordCache
+from .fetched import CHUNK, Fetched, KnownMatches, RecordCache
 from .parts import (
     JOB_COST,
     ON_LOOP_BYTES,
@@ -52,49 +55,79 @@ ON_LOOP_PARSED_BYTES: Final = 256 << 10
 
 They count once for each source, and `_ARRAY_WEIGHT` times for an array.
 """
+ON_LOOP_HITS: Final = 256
+"""Maximum number of consecutive entries that a search reads from a tree on the event loop."""
 _ARRAY_WEIGHT: Final = 4
+_NO_MATCH: Final = -1
+"""The verdict on a record that is gone or does not match. No hash, and so no mark, equals it."""
+
+
+class Shared(NamedTuple):
+    """The parts of a node that its searches share."""
+
+    reader: Reader
+    cache: RecordCache
+    known: KnownMatches
+    mapped: MappedReads | None
+    """None if trees must not be read on the event loop."""
 
 
 class Scan:
     """One page of one search on one stream."""
 
     def __init__(
-        self, stream: Stream, wanted: Wanted, reader: Reader, cache: RecordCache, page: Page
+        self, stream: Stream, wanted: Wanted, page: Page, shared: Shared, identity: Hashable
     ) -> None:
+        """Prepare one page. Searches with the same `identity` must have the same stream and
+        predicate; with None, no matches are remembered.
+        """
         self.stream = stream
         self.page = page
         self._wanted = wanted
-        self._reader = reader
+        self._reader, cache, self._known, self._mapped = shared
+        self._identity = identity
         self._left_bytes = SCAN_BYTES
-        self._fetched = Fetched(stream, reader, cache)
+        self._fetched = Fetched(stream, self._reader, cache)
         self._misses = 0
         """Number of hits whose record was gone or did not match."""
-        self._is_match: dict[int, bool] = {}
-        """Whether the record matches, by offset: an array has many hits, but is parsed once."""
+        self._verdicts: dict[int, int] = {}
+        """Each checked record's mark or `_NO_MATCH`: an array has many hits, but is parsed once."""
         self._parsed_on_loop = 0
 
-    async def _take(
-        self, offsets: Sequence[int], is_duplicate: Callable[[int], bool] | None = None
-    ) -> int:
+    def _on_loop(self, find: Callable[[], T]) -> T | None:
+        """Return the result of a short look-up in trees; None if a worker thread has to do it."""
+        if self._mapped is not None:
+            with suppress(BadIndex):
+                return self._mapped.attempt(find)
+        return None
+
+    def _mark(self, offset: int) -> int:
+        """Return the mark of the hit at which the matching record at `offset` is returned."""
+        return 0
+
+    async def _take(self, offsets: Sequence[int], marks: Sequence[int] | None = None) -> int:
         """Add the matching records at the hit `offsets` to the page.
 
-        A hit is skipped if `is_duplicate` returns True for its position in `offsets`. Return the
-        number of hits processed: fewer than all if the page is full or its read budget is used up.
+        A hit is skipped unless its mark, by default 0, is its record's `_mark`. Return the number
+        of hits processed: fewer than all if the page is full or its read budget is used up.
         """
-        page, fetched, verdicts = self.page, self._fetched, self._is_match
+        page, fetched, verdicts = self.page, self._fetched, self._verdicts
+        if self._identity is not None:
+            verdicts |= self._known.get(self._identity, offsets)
         for number, offset in enumerate(offsets):
-            if verdicts.get(offset) is False or (is_duplicate and is_duplicate(number)):
+            mark, verdict = marks[number] if marks else 0, verdicts.get(offset)
+            if verdict is not None and verdict != mark:
+                self._misses += verdict == _NO_MATCH
                 continue
             if offset not in fetched.records:
                 if page.is_full or fetched.is_spent:
                     return number
                 await fetched.load(offsets[number : number + page.room + self._misses])
-            elif offset not in verdicts and fetched.is_spent:
+            elif verdict is None and fetched.is_spent:
                 return number
-            if offset not in verdicts:
+            if verdict is None:
                 await self._check(offsets[number : number + CHUNK])
-            found = fetched.records[offset]
-            if found is None or not verdicts[offset] or (is_duplicate and is_duplicate(number)):
+            if (found := fetched.records[offset]) is None or verdicts[offset] != mark:
                 self._misses += 1
             elif not page.take(*found):
                 return number
@@ -102,19 +135,25 @@ class Scan:
 
     async def _check(self, offsets: Sequence[int]) -> None:
         """Evaluate the predicate on the loaded records at `offsets`, until `JOB_COST` is spent."""
-        wanted, verdicts, loaded = self._wanted, self._is_match, self._fetched.records
+        wanted, verdicts, loaded = self._wanted, self._verdicts, self._fetched.records
         due = {each: loaded[each] for each in offsets if each in loaded and each not in verdicts}
         seen = wanted.values_seen
         seen_max = seen + JOB_COST // VALUE_COST
+        marks: dict[int, int] = {}
 
         def job() -> None:
             for offset, found in due.items():
-                verdicts[offset] = found is not None and is_match(wanted, found[0])
+                if found is not None and is_match(wanted, found[0]):
+                    verdicts[offset] = marks[offset] = self._mark(offset)
+                else:
+                    verdicts[offset] = _NO_MATCH
                 if wanted.values_seen >= seen_max:
                     return
 
         await self._parse(job, sum([found[1] for found in due.values() if found is not None]))
         self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
+        if marks and self._identity is not None:
+            self._known.keep(self._identity, marks)
 
     async def _read_matches(self, start: int, end: int) -> Part:
         """Return the matches among the next records from `start` on, and where to continue."""

@@ -6,6 +6,7 @@ one does the reverse. A scan skips the segments that Bloom filters rule out.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from functools import partial
 from typing import Final
 
@@ -17,13 +18,14 @@ from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
 from ..indexes.filter_content import filter_name
 from .downward import Descent
-from .fetched import RecordCache
-from .parts import FilterCounts, Page, Reader, size_of
+from .parts import FilterCounts, Page, size_of
 from .query import Query
-from .scan import PIECE_BYTES, ROUNDS, VISITS_MAX, Scan
+from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, Shared
 
 ON_LOOP_SEEKS: Final = 500
 """Maximum number of in-memory seeks on the event loop, about 5 µs each."""
+MAPPED_SEEKS: Final = 16
+"""Most values, and most seeks in trees, of a look-up on the event loop."""
 _FILTERS_A_JOB: Final = 8
 
 
@@ -34,14 +36,14 @@ class Search(Scan):
         self,
         stream: Stream,
         query: Query,
-        reader: Reader,
-        cache: RecordCache,
         page: Page,
+        shared: Shared,
+        identity: Hashable,
         *,
         files: IndexFiles,
         counts: FilterCounts,
     ) -> None:
-        super().__init__(stream, query, reader, cache, page)
+        super().__init__(stream, query, page, shared, identity)
         self._query = query
         self._files = files
         self._counts = counts
@@ -99,31 +101,31 @@ class Search(Scan):
             if page.is_full or len(hits) < count or not offsets:
                 return offsets, False
         # Entries of compacted records stay until the tree is rebuilt; their segments may be tiny.
-        return offsets, not page.records and self._fetched.records[hits[-1]] is None
+        return offsets, not page.records and self._fetched.records.get(hits[-1]) is None
 
     async def _look_up(
         self, items: Items, offsets: range, count: int, *, is_reverse: bool
     ) -> Matched | None:
         """Return the first `count` offsets whose entries match; None if a tree cannot be used."""
-        find = partial(
-            find_matches,
-            items,
-            offsets,
-            count_max=count,
-            seeks_max=VISITS_MAX,
-            is_reverse=is_reverse,
-        )
-        terms = [term for item in items for term in item]
-        is_in_memory = all(view.through <= offsets.start for view, _ in terms)
-        if is_in_memory and len(offsets) * sum(len(each) for _, each in terms) <= ON_LOOP_SEEKS:
-            return find()
+        find = partial(find_matches, items, is_reverse=is_reverse)
+        values = sum([len(each) for item in items for _, each in item])
+        is_in_memory = all(view.through <= offsets.start for item in items for view, _ in item)
+        if is_in_memory and len(offsets) * values <= ON_LOOP_SEEKS:
+            return find(offsets, count_max=count, seeks_max=VISITS_MAX)
+        hits: list[int] = []
+        most = min(count, ON_LOOP_HITS)
+        quick = partial(find, offsets, count_max=most, seeks_max=MAPPED_SEEKS, waits=False)
+        if values <= MAPPED_SEEKS and (first := self._on_loop(quick)) is not None:
+            hits, offsets = first
+            if len(hits) == count or not offsets:
+                return first
 
         def job() -> Matched:
-            matched = find()
-            if matched.offsets and count == 1:
+            more, rest = find(offsets, count_max=count - len(hits), seeks_max=VISITS_MAX)
+            if more and count == 1:
                 # A second thread switch would cost more than the read.
-                self._fetched.load_from_file(matched.offsets[0])
-            return matched
+                self._fetched.load_from_file(more[0])
+            return Matched(hits + more, rest)
 
         try:
             return await self._reader.run_together(job)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -24,12 +25,13 @@ from ..indexes.files import KEY
 from ..indexes.filter_content import FilterContent
 from ..indexes.indexer import Indexer
 from ..indexes.tree_content import TreeContent, find_source
-from .by_value import FirstHits, ValueSearch
+from .by_value import ValueSearch
 from .cursors import Cursor, pack_cursor, unpack_cursor
-from .fetched import RecordCache
+from .fetched import KnownMatches, RecordCache
 from .parts import ON_LOOP_BYTES, FilterCounts, Page, Reader
 from .query import Query, Term
-from .search import Search
+from .scan import Shared
+from .search import MAPPED_SEEKS, Search
 from .terms import Asked, Terms, parsed
 
 logger = logging.getLogger("cute_logger.replication.search.searches")  # the released name
@@ -38,8 +40,6 @@ WARN_FROM_RECORDS: Final = 1_000
 """Number of records that a read by key may scan before a missing index causes a warning."""
 NEWEST_S: Final = 10.0
 """Time limit for scanning a stream for a key's newest record."""
-_MAPPED_SEEKS: Final = 16
-"""Most values and index seeks of a condition that are looked up on the event loop."""
 _NEEDLE_BATCHES: Final = 8
 """Maximum number of newest batches that a condition byte-searches instead of decoding."""
 _KEYS: Final = source_of(KEY)
@@ -54,13 +54,18 @@ class Searches:
     not indexed yet are scanned.
     """
 
-    def __init__(self, indexer: Indexer, reader: Reader) -> None:
+    def __init__(
+        self, indexer: Indexer, reader: Reader, is_leader: Callable[[], bool] = lambda: False
+    ) -> None:
         self.counts = FilterCounts()
         self._indexer = indexer
         self._reader = reader
-        self._cache = RecordCache()
-        self._first_hits = FirstHits()
+        self._is_leader = is_leader
+        # A follower reads no tree on the loop, so that it serves from memory while its disk hangs.
+        self._following = Shared(reader, RecordCache(), KnownMatches(), None)
+        self._leading = self._following._replace(mapped=MappedReads())
         self._mapped = MappedReads()
+        """For conditions only, so that a search's page fault does not slow appends down."""
         self._warned: WeakSet[Stream] = WeakSet()
         """Streams for which the warning about a missing key index has been logged."""
 
@@ -86,23 +91,17 @@ class Searches:
         digest = asked.digest()
         at = None if cursor is None else checked_cursor(cursor, stream, definition.id, digest)
         page, end = Page(limit, bytes_max), stream.next_offset
+        identity = stream.id, definition.id, digest
         position: int | Hit | None
         if terms.eq is None:
             tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.hurry
             by_value = ValueSearch(
-                stream,
-                terms,
-                self._reader,
-                self._cache,
-                page,
-                tree=tree,
-                hurry=hurry,
-                first_hits=self._first_hits,
-                identity=(definition.id, digest),
+                stream, terms, page, self._shared(), identity, tree=tree, hurry=hurry
             )
             position = await by_value.after(at.hit if at is not None else None)
         else:
-            search = self.of(stream, Query([[self._term(stream, definition, [terms.eq])]]), page)
+            query = Query([[self._term(stream, definition, [terms.eq])]])
+            search = self.of(stream, query, page, identity)
             if asked.is_descending:
                 position = await search.down(0, min(at.offset, end) if at is not None else end)
             else:
@@ -215,22 +214,23 @@ class Searches:
 
     def _seek(self, items: Items, offsets: range) -> int:
         """Return the first of the offsets that a few seeks in the indexes do not rule out."""
-        if not offsets or sum(len(values) for item in items for _, values in item) > _MAPPED_SEEKS:
+        if not offsets or sum(len(values) for item in items for _, values in item) > MAPPED_SEEKS:
             return offsets.start
         find = partial(
-            find_matches, items, offsets, count_max=1, seeks_max=_MAPPED_SEEKS, waits=False
+            find_matches, items, offsets, count_max=1, seeks_max=MAPPED_SEEKS, waits=False
         )
         with suppress(BadIndex):
             if (matched := self._mapped.attempt(find)) is not None:
                 return matched.offsets[0] if matched.offsets else matched.rest.start
         return offsets.start
 
-    def of(self, stream: Stream, query: Query, page: Page) -> Search:
-        """Return a search that fills `page`."""
-        files = self._indexer.files
-        return Search(
-            stream, query, self._reader, self._cache, page, files=files, counts=self.counts
-        )
+    def of(self, stream: Stream, query: Query, page: Page, identity: Hashable = None) -> Search:
+        """Return a search that fills `page`; see `Scan` for `identity`."""
+        files, shared = self._indexer.files, self._shared()
+        return Search(stream, query, page, shared, identity, files=files, counts=self.counts)
+
+    def _shared(self) -> Shared:
+        return self._leading if self._is_leader() else self._following
 
     def query(
         self, stream: Stream, items: AskedItems, times: range | None = None, *, start: int = 0

@@ -1,0 +1,107 @@
+"""The work of loading an aggregate's events, in parsed records and thread switches."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from unittest.mock import Mock
+
+import pytest
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.replication.runtime import mapped
+from cute_logger.replication.streams.search import fetched, scan
+
+EVENTS = 20
+
+
+def event(name: str, version: int) -> Record:
+    headers = {"tags": f'["{name}","all"]', "event": f"{name}/{version:03}"}
+    return Record(b"x", name.encode(), headers, timestamp=1_800_000_000_000 + version)
+
+
+async def fill(node, log: AsyncClient, count: int = EVENTS) -> None:
+    await log.create_stream("s")
+    for name, on in {"tag": "header:tags[]", "event": "header:event", "key": "key"}.items():
+        await log.create_index("s", name, on)
+    await log.produce("s", [event(name, version) for version in range(count) for name in "ab"])
+    indexes = node.replica.indexes
+    await node.until(
+        lambda: all(it.state == "ready" and not it.lag for it in indexes.of_stream("s"))
+    )
+
+
+@pytest.fixture
+async def log(node, monkeypatch) -> AsyncIterator[AsyncClient]:
+    monkeypatch.setattr(mapped, "page_faults", lambda: 0)
+    async with AsyncClient([node.config.http_url]) as client:
+        yield client
+
+
+async def by_tag(log: AsyncClient, name: str = "a", **options) -> list[int]:
+    page = await log.query_page("s", {"tag": name}, **options)
+    return [each.offset for each in page.records]
+
+
+async def by_id(log: AsyncClient, name: str = "a") -> list[int]:
+    page = await log.search_page("s", "event", prefix=f"{name}/")
+    return [each.offset for each in page.records]
+
+
+@pytest.mark.parametrize("load", [by_tag, by_id])
+async def test_loading_again_parses_only_new_events(node, log, monkeypatch, load) -> None:
+    await fill(node, log)
+    monkeypatch.setattr(scan, "is_match", parsed := Mock(wraps=scan.is_match))
+    own = list(range(0, 2 * EVENTS, 2))
+    assert (await load(log), parsed.call_count) == (own, EVENTS)
+    await log.produce("s", event("a", EVENTS))
+    assert (await load(log), parsed.call_count) == ([*own, 2 * EVENTS], EVENTS + 1)
+    await log.trim("s", 10)
+    assert await load(log) == [*own[5:], 2 * EVENTS]
+    assert await load(log, "b") == list(range(11, 2 * EVENTS, 2))
+
+
+async def test_known_matches_do_not_leak_into_other_searches(node, log) -> None:
+    await fill(node, log)
+    assert len(await by_tag(log)) == EVENTS
+    assert await by_tag(log, to_time=1_800_000_000_002) == [0, 2]
+    # The index keeps only the first 480 bytes, so both values have the same entries.
+    long = "x" * 500
+    await log.produce("s", [event(long + "1", 0), event(long + "2", 0)])
+    for _ in range(2):
+        assert await by_tag(log, long + "1") == await by_id(log, long + "1") == [2 * EVENTS]
+        assert await by_tag(log, long + "2") == await by_id(log, long + "2") == [2 * EVENTS + 1]
+
+
+def test_known_matches_are_bounded(monkeypatch) -> None:
+    monkeypatch.setattr(fetched, "KNOWN_MAX", 100)
+    known = fetched.KnownMatches()
+    for search in range(1000):
+        known.keep(search, {7: 0})
+    assert 0 < sum(len(known.get(search, [7])) for search in range(1000)) <= 20
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+async def test_only_a_leader_reads_trees_on_the_loop(node, log, monkeypatch, is_leader) -> None:
+    await fill(node, log)
+    reads, jobs = node.replica.reads, Mock()
+    monkeypatch.setattr(reads.searches, "_is_leader", lambda: is_leader)
+    for name in ("run", "run_together"):
+        setattr(jobs, name, Mock(wraps=getattr(reads, name)))
+        monkeypatch.setattr(reads, name, getattr(jobs, name))
+    switches = []
+    for _ in range(3):  # the index thread may be holding a tree
+        before = jobs.run.call_count + jobs.run_together.call_count
+        assert len(await by_tag(log)) == len(await by_id(log)) == EVENTS
+        assert (await log.get("s", "b")).offset == 2 * EVENTS - 1
+        switches.append(jobs.run.call_count + jobs.run_together.call_count - before)
+    assert min(switches) == (0 if is_leader else 3)
+
+
+async def test_a_long_look_up_continues_on_a_thread(node, log) -> None:
+    count = scan.ON_LOOP_HITS + 50
+    await fill(node, log, count)
+    own = list(range(0, 2 * count, 2))
+    assert await by_tag(log) == await by_id(log) == own
+    assert await by_tag(log, order="desc") == own[::-1]
+    page = await log.query_page("s", [("tag", "all"), ("tag", "a")])
+    assert ([each.offset for each in page.records], page.cursor) == (own, None)
