@@ -215,6 +215,17 @@ class NodeConfig:
         Number(1, PARTITIONS_MAX),
         "Default partition count of topics created by Kafka clients; the leader's value applies.",
     )
+    kafka_session_timeout: int = _setting(
+        45_000,
+        duration(1000, 1_800_000),
+        "Time after which a silent Kafka consumer with `group.protocol=consumer` loses its"
+        " partitions; the leader's value applies.",
+    )
+    kafka_heartbeat_interval: int = _setting(
+        3000,
+        duration(50, 60_000),
+        "Heartbeat interval of those consumers, capped at a third of `kafka_session_timeout`.",
+    )
     append_period: int = _setting(
         100, duration(5, 10_000), "Heartbeat interval of an idle leader.", replica="append_period_s"
     )

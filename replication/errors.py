@@ -262,8 +262,8 @@ class LeaseLost(Refused):
 class StaleMember(Refused):
     """A Kafka consumer's group membership is out of date, so it may have lost its partitions.
 
-    `reason` is `unknown` (not a member), `replaced` (another consumer has its instance id) or
-    `generation` (its generation is old).
+    `reason` is `unknown` (not a member), `replaced` (another consumer has its instance id),
+    `generation` (its generation is old) or `epoch` (its member epoch is old).
     """
 
     code = "lease_lost"

@@ -76,6 +76,9 @@ Trims and deletions are recorded. Both are needed to read all streams in one glo
 FENCING: Final = 6
 """A forced recovery fences the old cluster."""
 
+KAFKA_CONSUMER_PROTOCOL: Final = 7
+"""Kafka groups can use the consumer protocol (KIP-848), whose members have their own epochs."""
+
 JOBS_WITH_APPEND: Final = 7
 """The entry that appends a job can also assign it: `OfferJobs.if_next_offset`."""
 

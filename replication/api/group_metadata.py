@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from .. import levels
 from ..engine.engine import Engine
 from ..model.group_metadata import GroupMetadata
+from ..model.partitions import partitions_of, whole_of
 from ..state.commands import PutGroup
 from ..state.machine import StateMachine
 from .writes import Writes
@@ -26,6 +27,25 @@ class GroupMetadataStore:
     def are_kept(self) -> bool:
         """True once all members of the cluster support replicated group metadata (level 6)."""
         return self._machine.feature_level >= levels.KAFKA_GROUPS
+
+    @property
+    def has_consumer_protocol(self) -> bool:
+        return self._machine.feature_level >= levels.KAFKA_CONSUMER_PROTOCOL
+
+    @property
+    def topics_version(self) -> object:
+        """A value that changes whenever a stream is created or deleted."""
+        return self._machine.cluster_id, self._machine.next_stream_id, len(self._machine.streams)
+
+    def topic_names(self) -> list[str]:
+        return [name for name in self._machine.streams if whole_of(name) == name]
+
+    def topic(self, name: str) -> tuple[int, list[str]] | None:
+        """Return the number of a topic's first stream, and its partitions; None if unknown."""
+        streams = self._machine.streams
+        if name not in streams or whole_of(name) != name:
+            return None
+        return streams[name].id, partitions_of(streams, name)
 
     def all(self) -> Mapping[str, GroupMetadata]:
         """Return the applied group metadata, by group."""

@@ -11,6 +11,66 @@ from ...common.units import KiB
 
 MEMBER_BYTES: Final = 3 * KiB
 """Bytes counted for each member beside its metadata: its ids, its address and its timers."""
+_TOPIC_BYTES: Final = 64
+_PARTITION_BYTES: Final = 256
+"""Bytes counted beside the name, for each topic and partition of a `ConsumerState`."""
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A member's ownership of a partition."""
+
+    topic: int
+    """The number of the topic's first stream, which differs once the topic is recreated."""
+    epoch: int
+    """The member epoch at which the partition was assigned."""
+
+
+class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
+    """A member's state in Kafka's consumer protocol. Partitions go by their streams' names."""
+
+    topics: tuple[str, ...] = ()
+    pattern: str = ""
+    matched: tuple[str, ...] = ()
+    """The topics that match `pattern`, and that the member may read."""
+    assignor: str | None = None
+    rack: str | None = None
+    epoch: int = 0
+    """The member epoch; negative while a static member is away."""
+    previous_epoch: int = 0
+    """The epoch that the client still has if it missed the response with `epoch`."""
+    target: Mapping[str, int] = {}
+    """The partitions that the assignor chose for the member, each with its `Claim.topic`."""
+    assigned: Mapping[str, Claim] = {}
+    revoking: Mapping[str, Claim] = {}
+    """The partitions that the member was told to give up, and still owns."""
+
+    @property
+    def subscribed(self) -> set[str]:
+        return {*self.topics, *self.matched}
+
+    @property
+    def size(self) -> int:
+        texts = "".join((self.pattern, self.rack or "", *self.topics, *self.matched))
+        partitions = {*self.target, *self.assigned, *self.revoking}
+        return (
+            len(texts.encode())
+            + _TOPIC_BYTES * (len(self.topics) + len(self.matched))
+            + _PARTITION_BYTES * len(partitions)
+            + sum(map(len, partitions))
+        )
+
+    def is_reconciled(self, group_epoch: int) -> bool:
+        """Return whether the member has been assigned its whole target, and nothing else."""
+        return self.epoch == group_epoch and len(self.assigned) == len(self.target)
+
+    def may_commit(self, stream: str, epoch: int) -> bool:
+        """Return whether a commit at `epoch` is valid.
+
+        An older epoch is valid for a partition that the member has owned ever since (KIP-1251), so
+        a rebalance does not abort transactions on the partitions that stay.
+        """
+        claim = self.assigned.get(stream) or self.revoking.get(stream)
+        return 0 < (self.epoch if claim is None else claim.epoch) <= epoch <= self.epoch
 
 
 class MemberRow(msgspec.Struct, frozen=True, array_like=True):
@@ -26,13 +86,16 @@ class MemberRow(msgspec.Struct, frozen=True, array_like=True):
     protocols: dict[str, bytes]
     """Metadata for the group's leader by supported protocol, the preferred one first."""
     assignment: bytes = b""
+    consumer: ConsumerState | None = None
+    """Replaces `protocols` and `assignment` in the consumer protocol, from feature level 7 on."""
 
     @property
     def size(self) -> int:
         """Size of this member in bytes, as counted against the `kafka_members` limit."""
         said = sum(len(name.encode()) + len(data) for name, data in self.protocols.items())
         instance = 2 * len((self.instance or "").encode())  # the member id begins with it
-        return MEMBER_BYTES + instance + said + len(self.assignment)
+        state = 0 if self.consumer is None else self.consumer.size
+        return MEMBER_BYTES + instance + said + len(self.assignment) + state
 
 
 class GroupMetadata(msgspec.Struct, frozen=True, array_like=True):
@@ -47,6 +110,8 @@ class GroupMetadata(msgspec.Struct, frozen=True, array_like=True):
     """False if a rebalance is due, because a member left or rejoined with changes."""
     members: Mapping[str, MemberRow] = {}
     """The members by id. Never changed in place, so that a snapshot may share it."""
+    is_incremental: bool = False
+    """True for the consumer protocol: `generation` is the group epoch, `protocol` the assignor."""
 
 
 class Committer(msgspec.Struct, frozen=True, array_like=True):
@@ -55,4 +120,7 @@ class Committer(msgspec.Struct, frozen=True, array_like=True):
     member: str
     instance: str | None
     generation: int
-    """The group generation; negative for a non-member, which may commit only to an empty group."""
+    """The group generation or member epoch.
+
+    Negative for a non-member, which may commit only to an empty group.
+    """

@@ -36,10 +36,20 @@ class Draft:
         self._head, self.rows = metadata, dict(metadata.members)
         self._changed()
 
-    def remove(self, member_id: str) -> None:
-        """Remove a member, which requires a rebalance."""
+    def put_head(self, metadata: GroupMetadata) -> None:
+        """Record everything but the members."""
+        self._head = metadata
+        self._changed()
+
+    def update(self, row: MemberRow) -> None:
+        """Add or replace a member."""
+        self.rows[row.id] = row
+        self._changed()
+
+    def remove(self, member_id: str, *, is_stable: bool = False) -> None:
+        """Remove a member, which requires a rebalance unless `is_stable`."""
         if self.rows.pop(member_id, None) is not None:
-            self._head = replace(self._head, is_stable=False)
+            self._head = replace(self._head, is_stable=is_stable)
             self._changed()
 
     def succeed(self, member_id: str, row: MemberRow, *, keeps_generation: bool) -> None:

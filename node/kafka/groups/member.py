@@ -12,7 +12,16 @@ from typing import Final
 from cute_logger.replication.model.group_metadata import MemberRow
 
 from ..protocol.errors import Refusal
-from ..protocol.fields import KINDS, Array, MalformedRequest, Reader, Values
+from ..protocol.fields import (
+    KINDS,
+    Array,
+    Field,
+    MalformedRequest,
+    Reader,
+    Structure,
+    Values,
+    Writer,
+)
 
 CONSUMER: Final = "consumer"
 """The protocol type of Kafka consumers; member metadata of other types is not parsed."""
@@ -20,6 +29,9 @@ _KAFKAJS: Final = "RoundRobinAssigner"
 """The name of kafkajs's partition assignor, which identifies that client."""
 _VERSION: Final = struct.Struct(">h")
 _TOPICS: Final = Array(KINDS["text"])
+_PARTITIONS: Final = Array(
+    Structure(Field("name", KINDS["text"]), Field("partitions", Array(KINDS["int32"])))
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -68,6 +80,21 @@ def topics_of(row: MemberRow, protocol: str | None) -> set[str] | None:
         return set(_TOPICS.read(reader) or ())
     except MalformedRequest:
         return None
+
+
+def classic_metadata(topics: list[str], partitions: list[Values]) -> Values:
+    """Encode a subscription and an assignment as a consumer of the classic protocol does."""
+    encoded = {}
+    for name, kind, value in (
+        ("metadata", _TOPICS, topics),
+        ("assignment", _PARTITIONS, partitions),
+    ):
+        writer = Writer(0, is_flexible=False)
+        writer.parts.append(_VERSION.pack(0))
+        kind.write(writer, value)
+        KINDS["bytes"].write(writer, ())  # the assignor's own data
+        encoded[name] = writer.parts
+    return encoded
 
 
 def common_protocols(rows: Sequence[MemberRow]) -> list[str]:

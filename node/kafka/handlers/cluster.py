@@ -9,9 +9,9 @@ from cute_logger.replication.model.partitions import partition_name
 from ...stream_settings import complete_stream_config
 from ..audit_events import note_creation
 from ..broker import Cluster
-from ..calls import SYSTEMS, Call, each_once
+from ..calls import Call, each_once
 from ..fenced import reset_if_fenced
-from ..partitions import NO_ID
+from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
     INVALID_TOPIC,
     LEADER_NOT_AVAILABLE,

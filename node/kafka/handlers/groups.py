@@ -8,9 +8,12 @@ from cute_logger.replication.errors import ReplicationError, UnknownGroup
 
 from ...requests.problems import Problem
 from ..calls import Call
-from ..groups.group import EMPTY
+from ..groups.consumer_group import Consumer, ConsumerGroup
+from ..groups.group import EMPTY, STABLE, SYNCING
+from ..groups.member import classic_metadata
 from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
 from ..protocol.fields import Values
+from .consumer_groups import described_member
 
 _SEVERAL_SINCE = 4
 """First version of FindCoordinator that asks for several groups."""
@@ -42,14 +45,20 @@ async def list_groups(call: Call) -> Values:
         known = call.broker.coordinator.groups()
     except Refusal:
         return {"error": COORDINATOR_NOT_AVAILABLE}
-    groups = dict.fromkeys(call.broker.context.live_replica().groups.names(), ("", EMPTY))
-    groups |= {name: (group.protocol_type, group.state) for name, group in known.items()}
+    groups = dict.fromkeys(
+        call.broker.context.live_replica().groups.names(), ("", EMPTY, "classic")
+    )
+    for name, group in known.items():
+        kind = "consumer" if isinstance(group, ConsumerGroup) else "classic"
+        groups[name] = group.protocol_type, group.state, kind
+    states, types = ({each.lower() for each in call.fields[name]} for name in ("states", "types"))
     return {
         "groups": [
-            {"group": name, "protocol_type": protocol_type, "state": state}
-            for name, (protocol_type, state) in sorted(groups.items())
+            {"group": name, "protocol_type": protocol_type, "state": state, "type": kind}
+            for name, (protocol_type, state, kind) in sorted(groups.items())
             if call.caller.may("read", group=name)
-            and (not call.fields["states"] or state in call.fields["states"])
+            and (not states or state.lower() in states)
+            and (not types or kind in types)
         ]
     }
 
@@ -69,12 +78,15 @@ def _described(call: Call, name: str) -> Values:
         return {"group": name, "state": _DEAD}
     except Exception as error:
         return {"group": name, "error": group_refusal_of(error).number}
-    protocol = group.protocol or ""
-    return {
-        "group": name,
-        "state": group.state,
-        "protocol_type": group.protocol_type,
-        "protocol": protocol,
+    protocol, state = group.protocol or "", group.state
+    head = {"group": name, "protocol_type": group.protocol_type, "protocol": protocol}
+    if isinstance(group, ConsumerGroup):  # Kafka reports it as dead, which misleads older tools
+        return head | {
+            "state": state if state in (EMPTY, STABLE) else SYNCING,
+            "members": [_as_classic(call, member) for member in group.members.values()],
+        }
+    return head | {
+        "state": state,
         "members": [
             {
                 "member": member.id,
@@ -87,6 +99,11 @@ def _described(call: Call, name: str) -> Values:
             for member in (each.row for each in group.members.values())
         ],
     }
+
+
+def _as_classic(call: Call, member: Consumer) -> Values:
+    described = described_member(call, member)
+    return described | classic_metadata(described["topics"], described["assignment"]["topics"])
 
 
 async def delete_groups(call: Call) -> Values:

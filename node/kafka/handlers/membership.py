@@ -9,6 +9,7 @@ from typing import Final
 from cute_logger.replication.model.group_metadata import MemberRow
 
 from ..calls import Call, address_of
+from ..groups.coordinator import AnyGroup
 from ..groups.group import JOINING, Group
 from ..groups.member import Member
 from ..protocol.errors import (
@@ -16,7 +17,6 @@ from ..protocol.errors import (
     MEMBER_ID_REQUIRED,
     NONE,
     REBALANCE_IN_PROGRESS,
-    UNSUPPORTED_VERSION,
     Refusal,
     group_refusal_of,
 )
@@ -48,17 +48,17 @@ def _or_refused(handler: _Handler) -> _Handler:
     return handle
 
 
-def _group_of(call: Call) -> Group:
+def _group_of(call: Call, *, is_joining: bool = False) -> Group:
     """Return the request's group, after checking the caller's rights. Raises Refusal, Problem."""
     name = call.fields["group"]
     call.check("write", group=name)
-    return call.broker.coordinator.find(name)
+    return call.broker.coordinator.for_classic(name, is_joining=is_joining)
 
 
 @_or_refused
 async def join_group(call: Call) -> Values:
     """Handle JoinGroup; the response is delayed until the group's join phase completes."""
-    fields, group = call.fields, _group_of(call)
+    fields, group = call.fields, _group_of(call, is_joining=True)
     session_s, rebalance_ms = fields["session_ms"] / 1000, fields["rebalance_ms"]
     if not SESSION_S_MIN <= session_s <= _S_MAX:
         detail = f"expected a session timeout of {SESSION_S_MIN} to {_S_MAX} s, got {session_s} s"
@@ -109,31 +109,27 @@ async def heartbeat(call: Call) -> Values:
     return {"error": REBALANCE_IN_PROGRESS if group.state == JOINING else NONE}
 
 
-async def consumer_group_heartbeat(call: Call) -> Values:
-    """Reject the KIP-848 consumer protocol, as a Kafka broker does when it is disabled."""
-    detail = "group.protocol=consumer is not supported: set group.protocol=classic"
-    call.broker.warn_once(f"unsupported Kafka request: {detail}")
-    return {"error": UNSUPPORTED_VERSION, "message": detail}
-
-
 @_or_refused
 async def leave_group(call: Call) -> Values:
-    group, fields = _group_of(call), call.fields
+    """Handle LeaveGroup, with which admin clients also remove members of the consumer protocol."""
+    fields = call.fields
+    call.check("write", group=fields["group"])
+    group = call.broker.coordinator.find(fields["group"])
     if call.version < _MANY_SINCE:
-        group.leave(group.member(fields["member"], None))
+        group.remove(fields["member"], None)
     response = {"members": [_left(group, each) for each in fields["members"] or ()]}
     await call.broker.coordinator.save(group)
     return response
 
 
-def _left(group: Group, named: Values) -> Values:
+def _left(group: AnyGroup, named: Values) -> Values:
     """Remove one member named in a LeaveGroup; return its entry of the response.
 
     Admin clients identify a static member by its instance id alone.
     """
     response = {"member": named["member"], "instance": named["instance"]}
     try:
-        group.leave(group.member(named["member"], named["instance"]))
+        group.remove(named["member"], named["instance"])
     except Refusal as refusal:
         response["error"] = refusal.number
     return response

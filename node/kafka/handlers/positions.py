@@ -13,12 +13,14 @@ from cute_logger.replication.model.patterns import is_order
 from cute_logger.replication.model.types import OffsetCommit
 
 from ..calls import Call, each_once
+from ..groups.consumer_group import ConsumerGroup
 from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
     GROUP_SUBSCRIBED_TO_TOPIC,
     NONE,
     OFFSET_METADATA_TOO_LARGE,
     OFFSET_OUT_OF_RANGE,
+    STALE_MEMBER_EPOCH,
     UNKNOWN_LEADER_EPOCH,
     UNSTABLE_OFFSET_COMMIT,
     Refusal,
@@ -146,6 +148,8 @@ def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, st
     group = wanted["group"]
     try:
         call.check("read", group=group)
+        if not refused and wanted.get("member") and wanted["epoch"] > 0:
+            _check_epoch(call, group, wanted["member"], wanted["epoch"])
     except Exception as error:
         refused = group_refusal_of(error).number
     known: dict[tuple[str, int], Values] = {}
@@ -176,6 +180,13 @@ def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, st
             for topic, indexes in named.items()
         ],
     }
+
+
+def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
+    """Check a member of the consumer protocol that fetches offsets. Raises Refusal."""
+    group = call.broker.coordinator.groups().get(name)
+    if isinstance(group, ConsumerGroup) and not group.member(member, None).has_epoch(epoch):
+        raise Refusal(STALE_MEMBER_EPOCH, f"member epoch {epoch} is out of date")
 
 
 def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:

@@ -49,6 +49,7 @@ INVALID_TRANSACTION_TIMEOUT: Final = 50
 TRANSACTIONAL_ID_AUTHORIZATION_FAILED: Final = 53
 SASL_AUTHENTICATION_FAILED: Final = 58
 NON_EMPTY_GROUP: Final = 68
+GROUP_ID_NOT_FOUND: Final = 69
 FENCED_LEADER_EPOCH: Final = 74
 UNKNOWN_LEADER_EPOCH: Final = 75
 MEMBER_ID_REQUIRED: Final = 79
@@ -58,7 +59,12 @@ GROUP_SUBSCRIBED_TO_TOPIC: Final = 86
 UNSTABLE_OFFSET_COMMIT: Final = 88
 PRODUCER_FENCED: Final = 90
 UNKNOWN_TOPIC_ID: Final = 100
+FENCED_MEMBER_EPOCH: Final = 110
+UNRELEASED_INSTANCE_ID: Final = 111
+UNSUPPORTED_ASSIGNOR: Final = 112
+STALE_MEMBER_EPOCH: Final = 113
 TRANSACTION_ABORTABLE: Final = 120
+INVALID_REGULAR_EXPRESSION: Final = 128
 
 _NUMBERS: Final[Mapping[str, int]] = {
     "batch_too_large": MESSAGE_TOO_LARGE,
@@ -84,7 +90,7 @@ _NUMBERS: Final[Mapping[str, int]] = {
     "stream_replaced": UNKNOWN_TOPIC_OR_PARTITION,
     "throttled": REQUEST_TIMED_OUT,
     "unauthenticated": SASL_AUTHENTICATION_FAILED,
-    "unknown_group": 69,
+    "unknown_group": GROUP_ID_NOT_FOUND,
     "unknown_stream": UNKNOWN_TOPIC_OR_PARTITION,
 }
 """Kafka's error codes by the codes of `requests/problems.py`. A retriable problem needs a code that
@@ -93,6 +99,7 @@ _STALE: Final[Mapping[object, int]] = {
     "unknown": UNKNOWN_MEMBER_ID,
     "replaced": FENCED_INSTANCE_ID,
     "generation": ILLEGAL_GENERATION,
+    "epoch": STALE_MEMBER_EPOCH,
 }
 """Kafka's error codes by the `reason` of StaleMember."""
 _SENT_AGAIN: Final = frozenset(

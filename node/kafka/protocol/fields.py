@@ -23,6 +23,7 @@ LATEST: Final = 99
 """A version number higher than any real one, meaning "no upper bound"."""
 _SIZE: Final = struct.Struct(">i")
 _SHORT: Final = struct.Struct(">h")
+_PRESENCE: Final = struct.Struct(">b")
 _VARINT_BYTES_MAX: Final = 5
 
 Values: TypeAlias = dict[str, Any]
@@ -218,6 +219,18 @@ class Structure:
             if since <= version <= until:
                 kind.write(writer, value.get(name, default))
         writer.tags()
+
+
+class Nullable(Structure):
+    """A structure that may be null, which a byte before it indicates."""
+
+    def read(self, reader: Reader) -> Any:
+        return None if reader.number(_PRESENCE) < 0 else super().read(reader)
+
+    def write(self, writer: Writer, value: Values | None) -> None:
+        writer.parts.append(_PRESENCE.pack(-1 if value is None else 1))
+        if value is not None:
+            super().write(writer, value)
 
 
 class Array:

@@ -4,7 +4,7 @@
         > fields of the request
         < fields of the response
 
-    name kind           `[…]` is an array; `?` after a text or an array: it may be null
+    name kind           `[…]` is an array, `{…}` a structure; with `?` it may be null
     name kind 5+        only from version 5 on; 8-10: only in these
     name kind =-1       default, if a request's version lacks the field or a response omits it
 
@@ -13,7 +13,7 @@ versions are Kafka's (kafka.apache.org/protocol).
 
 Produce is advertised from version 0, although records that old are refused: librdkafka sends gzip,
 snappy and lz4 batches uncompressed to a broker that lacks those versions, even though it never uses
-them. ConsumerGroupHeartbeat is advertised only to be refused: without it a client waits silently.
+them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from .fields import KINDS, LATEST, Array, Field, Kind, Structure
+from .fields import KINDS, LATEST, Array, Field, Kind, Nullable, Structure
 
 PRODUCE: Final = 0
 FETCH: Final = 1
@@ -126,10 +126,10 @@ _TABLE: Final = """
       assignment bytes] =empty,
     operations int32 3+ =-2147483648]
 
-16 ListGroups 0-4, flexible 3
-> states [text] 4+ =empty
+16 ListGroups 0-5, flexible 3
+> states [text] 4+ =empty, types [text] 5+ =empty
 < throttle_ms int32 1+ =0, error int16 =0,
-  groups [group text, protocol_type text, state text 4+] =empty
+  groups [group text, protocol_type text, state text 4+, type text 5+] =empty
 
 17 SaslHandshake 0-1
 > mechanism text
@@ -233,7 +233,17 @@ _TABLE: Final = """
 > group text, member text, epoch int32, instance text?, rack text?, rebalance_ms int32,
   topics [text]?, pattern text? 1+, assignor text?, owned [id uuid, partitions [int32]]?
 < throttle_ms int32 =0, error int16 =0, message text?, member text?, epoch int32 =0,
-  heartbeat_ms int32 =0, no_assignment int8 =-1
+  heartbeat_ms int32 =0, assignment {topics [id uuid, partitions [int32]]}?
+
+69 ConsumerGroupDescribe 0-1, flexible 0
+> groups [text], wants_operations bool
+< throttle_ms int32 =0,
+  groups [error int16 =0, message text?, group text, state text ="", epoch int32 =0,
+    assignment_epoch int32 =0, assignor text ="",
+    members [member text, instance text?, rack text?, epoch int32, client text, host text,
+      topics [text], pattern text?, assignment {topics [id uuid, name text, partitions [int32]]},
+      target {topics [id uuid, name text, partitions [int32]]}, type int8 1+ =1] =empty,
+    operations int32 =-2147483648]
 """
 
 
@@ -249,9 +259,9 @@ class Message(NamedTuple):
 
 
 _HEAD: Final = re.compile(r"(\d+) (\w+) (\d+)-(\d+)(?:, flexible (\d+))?")
-_TOKEN: Final = re.compile(r"\[|\]\??|,|[^\s,\[\]]+")
+_TOKEN: Final = re.compile(r"[\[{,]|[\]}]\??|[^\s,\[\]{}]+")
 _EMPTY: Final[Mapping[str, object]] = {"=empty": (), '=""': ""}
-_ENDS: Final = (",", "]", "]?")
+_ENDS: Final = (",", "]", "]?", "}", "}?")
 
 
 def _message(text: str) -> Message:
@@ -285,6 +295,9 @@ def _fields(tokens: deque[str]) -> tuple[list[Field], str]:
 
 def _kind(tokens: deque[str]) -> Kind:
     name = tokens.popleft()
+    if name == "{":
+        fields, end = _fields(tokens)
+        return Nullable(*fields) if end == "}?" else Structure(*fields)
     if name != "[":
         return KINDS[name]
     member: Kind

@@ -43,7 +43,9 @@ class GroupMetadataTable:
     def has_members(self, group: str) -> bool:
         return group in self.by_group and group not in self._empty
 
-    def refusal_of(self, group: str, committer: Committer | None) -> StaleMember | None:
+    def refusal_of(
+        self, group: str, stream: str, committer: Committer | None
+    ) -> StaleMember | None:
         """Return a refusal if the partition may have been reassigned to another member."""
         if committer is None or (committer.generation < 0 and not self.has_members(group)):
             return None
@@ -56,7 +58,11 @@ class GroupMetadataTable:
                     f"instance {instance} has rejoined as a new member", reason="replaced"
                 )
             return StaleMember(f"{committer.member} is not a member of {group}", reason="unknown")
-        if committer.generation != metadata.generation:
+        if (state := metadata.members[committer.member].consumer) is not None:
+            if not state.may_commit(stream, committer.generation):
+                detail = f"expected member epoch {state.epoch}, got {committer.generation}"
+                return StaleMember(detail, reason="epoch")
+        elif committer.generation != metadata.generation:
             detail = f"the generation of {group} is {metadata.generation}"
             return StaleMember(detail, reason="generation")
         return None

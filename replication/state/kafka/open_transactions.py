@@ -241,7 +241,9 @@ class OpenTransactionTable:
         """
         refused, size = self._refusal_of_write(command.producer), 0
         for commit in command.commits:
-            refused = refused or self._group_metadata.refusal_of(commit.group, commit.committer)
+            refused = refused or self._group_metadata.refusal_of(
+                commit.group, commit.stream, commit.committer
+            )
             size += WRITE_BYTES + len(commit.group) + len(commit.stream) + len(commit.metadata)
         transaction = refused or self._take(command.producer, size, now)
         if isinstance(transaction, Refused):

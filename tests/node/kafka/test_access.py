@@ -29,6 +29,7 @@ ROLES = {
     "OffsetForLeaderEpoch": "read",
     "OffsetFetch": "read",
     "DescribeGroups": "read",
+    "ConsumerGroupDescribe": "read",
     "DescribeConfigs": "read",
     "Produce": "write",
     "OffsetCommit": "write",
@@ -36,6 +37,7 @@ ROLES = {
     "Heartbeat": "write",
     "SyncGroup": "write",
     "LeaveGroup": "write",
+    "ConsumerGroupHeartbeat": "write",
     "InitProducerId": "write",
     "AddPartitionsToTxn": "write",
     "AddOffsetsToTxn": "write",
@@ -51,7 +53,7 @@ ROLES = {
     "DeleteTopics": "admin",
 }
 """The least role that each takes, in the order in which they are asked."""
-FOR_ALL = {"ConsumerGroupHeartbeat", "FindCoordinator", "ListGroups", "DescribeCluster"}
+FOR_ALL = {"FindCoordinator", "ListGroups", "DescribeCluster"}
 """With any token: these tell what it may know."""
 FOR_STRANGERS = {"ApiVersions", "SaslHandshake", "SaslAuthenticate"}
 FORBIDDEN = {29, 30, 53}

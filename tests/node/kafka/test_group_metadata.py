@@ -9,7 +9,6 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer
 
 from cute_logger.node.kafka.groups.coordinator import Coordinator
 from cute_logger.node.kafka.handlers import membership
@@ -250,21 +249,6 @@ async def test_active_group_keeps_its_offsets_in_subscribed_topics(
     assert [told["error"], *(one([each])["error"] for each in told["topics"])] == errors
     kept = [each.stream for each in node.replica.groups.info("billing").streams]
     assert kept == (["orders"] if errors[-1] == 0 else ["clicks", "orders"])
-
-
-async def test_new_consumer_protocol_is_reported_as_unsupported(node: Any) -> None:
-    def run() -> Any:
-        at = ":".join(map(str, node.config.http))
-        settings = {"bootstrap.servers": at, "group.id": "billing", "group.protocol": "consumer"}
-        consumer = Consumer(settings)
-        consumer.subscribe(["orders"])
-        try:
-            return consumer.poll(30).error()
-        finally:
-            consumer.close()
-
-    await node.create("orders")
-    assert "not supported" in (await asyncio.to_thread(run)).str()
 
 
 async def test_apply_validates_the_committer_of_a_negative_offset(

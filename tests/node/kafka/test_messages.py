@@ -25,8 +25,8 @@ CASES = [
     for message in MESSAGES.values()
     for version in range(message.oldest, message.newest + 1)
 ]
-SHARED_CASES = [case for case in CASES if "ConsumerGroupHeartbeat" not in case.id]
-"""kafka-python lacks it; `test_group_metadata.py` has librdkafka send it and read the answer."""
+SHARED_CASES = [case for case in CASES if "ConsumerGroup" not in case.id]
+"""kafka-python lacks these; in `test_consumer_protocol.py` librdkafka sends and reads them."""
 
 
 def theirs(name: str) -> Any:

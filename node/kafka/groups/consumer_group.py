@@ -1,0 +1,328 @@
+"""A group that uses Kafka's consumer protocol (KIP-848), in which the coordinator assigns.
+
+A change of members, subscriptions or topics makes a new target assignment due. The next heartbeat
+computes it (`assignors.py`) under a new group epoch, and each member then moves towards its target
+with its own heartbeats (`reconciliation.py`). No member waits for the whole group.
+
+Everything but the timers is in the group metadata, so the next Raft leader continues even a
+rebalance.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from cute_logger.replication.api.group_metadata import GroupMetadataStore
+from cute_logger.replication.model.group_metadata import ConsumerState, GroupMetadata, MemberRow
+
+from ...requests.admission.context import Budget
+from ...requests.problems import Problem
+from ..protocol.errors import (
+    FENCED_INSTANCE_ID,
+    FENCED_MEMBER_EPOCH,
+    GROUP_FULL,
+    UNKNOWN_MEMBER_ID,
+    UNRELEASED_INSTANCE_ID,
+    Refusal,
+)
+from .assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Topic
+from .draft import Draft
+from .group import EMPTY, STABLE
+from .member import CONSUMER
+from .reconciliation import Owned, as_owned, reconcile
+
+ASSIGNING: Final = "Assigning"
+RECONCILING: Final = "Reconciling"
+JOIN: Final = 0
+LEAVE: Final = -1
+AWAY: Final = -2
+"""Special member epochs. A static member that is away keeps its partitions for one session."""
+MEMBERS_MAX: Final = 1000
+"""Maximum number of members of one group, which bounds the time to compute an assignment."""
+
+
+@dataclass(slots=True, eq=False)
+class Consumer:
+    """A member of a `ConsumerGroup`. Only `row` is replicated."""
+
+    row: MemberRow
+    session: asyncio.TimerHandle | None = None
+    revocation: asyncio.TimerHandle | None = None
+    """The timer that removes the member unless it revokes its partitions in time."""
+    heard_epoch: int = 0
+    """The epoch in its last heartbeat to this leader."""
+    caller: object = None
+    """The identity under which it sent that heartbeat."""
+    is_informed: bool = False
+    """Whether it has reported its current assignment back."""
+
+    @property
+    def state(self) -> ConsumerState:
+        assert self.row.consumer is not None
+        return self.row.consumer
+
+    def has_epoch(self, epoch: int) -> bool:
+        """Return whether the client can be at `epoch`; responses with later ones may be lost."""
+        return max(self.state.previous_epoch, self.heard_epoch) <= epoch <= self.state.epoch
+
+
+class ConsumerGroup:
+    """One group's members and their assignments, charged to the coordinator's memory budget."""
+
+    protocol_type: Final = CONSUMER
+
+    def __init__(
+        self,
+        name: str,
+        room: Budget,
+        draft: Draft,
+        metadata: GroupMetadata,
+        store: GroupMetadataStore,
+    ) -> None:
+        """Restore the group from `metadata`, giving each member its full timeouts."""
+        self.name = name
+        self._room = room
+        self.draft = draft
+        self._store = store
+        self.generation = metadata.generation
+        """The group epoch, which increases with each target assignment."""
+        self.protocol = metadata.protocol or DEFAULT_ASSIGNOR
+        self._is_due = not metadata.is_stable
+        """Whether members or subscriptions have changed since the last target assignment."""
+        self._topics_version: object = None
+        self._topics: dict[str, tuple[int, list[str]]] | None = None
+        """Number and streams of each topic in the target assignment, if this leader computed it."""
+        self.members = {key: Consumer(row) for key, row in metadata.members.items()}
+        self._taken = set[str]()
+        """Streams that a member owns or has yet to revoke."""
+        for member in self.members.values():
+            room.take(member.row.size)
+            self._taken.update(member.state.assigned, member.state.revoking)
+            self._renew_session(member)
+            self._time_revocation(member)
+
+    @property
+    def state(self) -> str:
+        if not self.members:
+            return EMPTY
+        if self._is_due:
+            return ASSIGNING
+        is_stable = all(each.state.is_reconciled(self.generation) for each in self.members.values())
+        return STABLE if is_stable else RECONCILING
+
+    def subscribed_topics(self) -> set[str]:
+        return set[str]().union(*(each.state.subscribed for each in self.members.values()))
+
+    # ---- membership
+
+    def member(self, member_id: str, instance: str | None) -> Consumer:
+        """Return a member; an admin client names only its instance. Raises Refusal."""
+        member = self.members.get(member_id)
+        if instance is not None and (member is None or member.row.instance != instance):
+            member = self._static(instance)
+            if member is not None and member_id:
+                raise Refusal(FENCED_INSTANCE_ID, f"another member has the instance id {instance}")
+        if member is None:
+            raise Refusal(UNKNOWN_MEMBER_ID, "unknown member id: rejoin the group")
+        return member
+
+    def _static(self, instance: str | None) -> Consumer | None:
+        if instance is None:
+            return None
+        return next((m for m in self.members.values() if m.row.instance == instance), None)
+
+    def current_member(
+        self, member_id: str, instance: str | None, epoch: int, owned: Owned | None
+    ) -> Consumer:
+        """Return the member that sent a heartbeat. Raises Refusal if it has to rejoin."""
+        member = self.member(member_id, instance)
+        state = member.state
+        if not member.has_epoch(epoch) or (
+            epoch < state.epoch
+            and owned
+            and not owned <= as_owned(state.assigned) | as_owned(state.revoking)
+        ):
+            raise Refusal(FENCED_MEMBER_EPOCH, f"expected member epoch {state.epoch}, got {epoch}")
+        return member
+
+    def join(self, row: MemberRow) -> Consumer:
+        """Add a member, or let it continue as its former self. Raises Refusal, Problem."""
+        known = self._static(row.instance) or self.members.get(row.id)
+        if known is None:
+            if len(self.members) >= MEMBERS_MAX:
+                raise Refusal(GROUP_FULL, f"group {self.name} already has {MEMBERS_MAX} members")
+            self._room.take(row.size)
+            known = self.members[row.id] = Consumer(row)
+            self.draft.update(row)
+            self._make_due()
+        elif (former := known.row.id) == row.id:
+            self._put(known, replace(row, consumer=known.state))
+        elif known.state.epoch != AWAY or row.id in self.members:
+            detail = f"instance id {row.instance} is in use until its member leaves or times out"
+            raise Refusal(UNRELEASED_INSTANCE_ID, detail)
+        else:
+            self._put(known, replace(row, consumer=known.state))
+            self.members[row.id] = self.members.pop(former)
+            self.draft.remove(former, is_stable=not self._is_due)
+        self._renew_session(known)
+        return known
+
+    def remove(self, member_id: str, instance: str | None) -> None:
+        """Remove a member by request. Raises Refusal."""
+        self.leave(self.member(member_id, instance))
+
+    def leave(self, member: Consumer) -> None:
+        self._release(member)
+        self.draft.remove(member.row.id)
+        self._is_due = True
+
+    def suspend(self, member: Consumer) -> None:
+        """Keep a static member's partitions for the instance that replaces it."""
+        self._set(member, replace(member.state, epoch=AWAY, revoking={}))
+        self._renew_session(member)
+
+    def end(self, _: Refusal) -> None:
+        """Cancel the timers and release all members; no request ever waits in this group."""
+        for member in list(self.members.values()):
+            self._release(member)
+
+    def _release(self, member: Consumer) -> None:
+        for timer in (member.session, member.revocation):
+            if timer is not None:
+                timer.cancel()
+        self._taken.difference_update(member.state.assigned, member.state.revoking)
+        self._room.give_back(member.row.size)
+        del self.members[member.row.id]
+
+    def _renew_session(self, member: Consumer) -> None:
+        if member.session is not None:
+            member.session.cancel()
+        member.session = self._leave_after(member, member.row.session_ms)
+
+    def _time_revocation(self, member: Consumer) -> None:
+        if member.revocation is not None:
+            member.revocation.cancel()
+        if member.state.revoking:
+            member.revocation = self._leave_after(member, member.row.rebalance_ms)
+
+    def _leave_after(self, member: Consumer, delay_ms: int) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(delay_ms / 1000, self.leave, member)
+
+    # ---- heartbeats
+
+    def subscribe(self, member: Consumer, row: MemberRow, caller: object) -> None:
+        """Record a member's settings and subscription. Raises Problem `throttled`."""
+        member.caller, old = caller, member.state
+        if row == member.row:
+            return
+        self._put(member, row)
+        new = member.state
+        if (new.subscribed, new.assignor) != (old.subscribed, old.assignor):
+            self._make_due()
+        if new.matched != old.matched:
+            # Otherwise a new topic would go to this member alone, and move with each heartbeat.
+            for other in self.members.values():
+                if other.caller is caller and other.state.pattern == new.pattern:
+                    self._set(other, replace(other.state, matched=new.matched))
+
+    def heartbeat(self, member: Consumer, epoch: int, owned: Owned | None) -> None:
+        """Renew a member's session, and move it towards its target. Raises Problem `throttled`."""
+        member.heard_epoch = epoch
+        self._renew_session(member)
+        if member.state.epoch == JOIN:
+            self._assign()
+        else:
+            with suppress(Problem):  # without room for a new assignment, the old one stays
+                self._assign()
+        state = reconcile(member.state, self.generation, owned, self._taken)
+        if state.epoch != member.state.epoch:
+            state = replace(state, previous_epoch=epoch)
+        self._set(member, state)
+        if owned is not None:
+            member.is_informed = owned == as_owned(state.assigned)
+
+    def _make_due(self) -> None:
+        self._is_due = True
+        self._record_head()
+
+    def _record_head(self) -> None:
+        self.draft.put_head(
+            GroupMetadata(
+                self.generation,
+                CONSUMER,
+                self.protocol,
+                is_stable=not self._is_due,
+                is_incremental=True,
+            )
+        )
+
+    def _set(self, member: Consumer, state: ConsumerState) -> None:
+        if state is not member.state and state != member.state:
+            self._put(member, replace(member.row, consumer=state))
+
+    def _put(self, member: Consumer, row: MemberRow) -> None:
+        """Replace a member's row. Raises Problem `throttled` if it grows beyond the budget."""
+        if row == member.row:
+            return
+        self._room.take(max(growth := row.size - member.row.size, 0))
+        self._room.give_back(max(-growth, 0))
+        old, member.row = member.state, row
+        new = member.state
+        self.draft.update(row)
+        self._taken.difference_update(old.assigned, old.revoking)
+        self._taken.update(new.assigned, new.revoking)
+        if new.assigned != old.assigned:
+            member.is_informed = False
+        if new.revoking != old.revoking:
+            self._time_revocation(member)
+
+    # ---- the target assignment
+
+    def _assign(self) -> None:
+        """Compute the target assignment if its inputs have changed. Raises Problem `throttled`."""
+        version = self._store.topics_version
+        if not self._is_due and version == self._topics_version:
+            return
+        found = ((name, self._store.topic(name)) for name in sorted(self.subscribed_topics()))
+        topics = {name: topic for name, topic in found if topic is not None}
+        if self._is_due or topics != self._topics:
+            votes = Counter(each.state.assignor for each in self.members.values())
+            assignor = max(ASSIGNORS, key=votes.__getitem__)
+            rows = self._retargeted(assignor, topics)
+            growths = {member: row.size - member.row.size for member, row in rows.items()}
+            self._room.take(growth := max(sum(growths.values()), 0))  # all of them, or none
+            self._room.give_back(growth)
+            for member in sorted(rows, key=growths.__getitem__):
+                self._put(member, rows[member])
+            if rows or self._is_due:
+                self.generation, self.protocol, self._is_due = self.generation + 1, assignor, False
+                self._record_head()
+        self._topics_version, self._topics = version, topics
+
+    def _retargeted(
+        self, assignor: str, topics: dict[str, tuple[int, list[str]]]
+    ) -> dict[Consumer, MemberRow]:
+        """Run an assignor; return the new rows of the members whose target changes."""
+        # A static member keeps its place, and so its ranges, under a new member id.
+        members = sorted(self.members.values(), key=lambda each: each.row.instance or each.row.id)
+        subscribers: dict[str, list[str]] = {name: [] for name in topics}
+        for member in members:
+            for name in member.state.subscribed & topics.keys():
+                subscribers[name].append(member.row.id)
+        targets = ASSIGNORS[assignor](
+            [Topic(streams, tuple(subscribers[name])) for name, (_, streams) in topics.items()],
+            {member.row.id: member.state.target for member in members},
+        )
+        numbers = {stream: number for number, streams in topics.values() for stream in streams}
+        rows = {}
+        for member in members:
+            target = {stream: numbers[stream] for stream in targets[member.row.id]}
+            if target != member.state.target:
+                rows[member] = replace(member.row, consumer=replace(member.state, target=target))
+        return rows
