@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from os import PathLike
 from threading import get_ident
 from time import monotonic
 
+from ..common.log_lines import add_fields
 from .arguments import checked_stream
 from .errors import ClientUnusable
+from .json_values import to_json
 from .producer.sent_future import SentFuture
 from .record import Record
 from .sync_client import Client
@@ -22,6 +26,55 @@ KEPT_S = 3600.0
 """Longest time that buffered records wait for an unreachable cluster."""
 LINGER_MS = 100
 REPORT_EVERY_S = 60.0
+_STANDARD = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+"""Attributes that every log record has; the others come from `extra`."""
+
+
+class _JsonFormatter(logging.Formatter):
+    """A formatter of flat JSON objects, with the field names of lines that arrive by OTLP."""
+
+    def __init__(self, service: str | None) -> None:
+        super().__init__()
+        self._service = {"service": service} if service else {}
+
+    def format(self, record: logging.LogRecord) -> str:
+        line: dict[str, object] = {
+            "time": datetime.fromtimestamp(record.created, UTC),
+            "level": record.levelname,
+            "logger": record.name,
+            **self._service,
+            "message": record.getMessage(),
+        }
+        if record.exc_info and record.exc_info[0] is not None:
+            line["exception.type"] = record.exc_info[0].__name__
+            line["exception.message"] = _as_text(record.exc_info[1])
+            line["exception.stacktrace"] = self.formatException(record.exc_info)
+        elif record.exc_text:  # from another process
+            line["exception.stacktrace"] = record.exc_text
+        if record.stack_info:
+            line["code.stacktrace"] = record.stack_info
+        extra = {name: value for name, value in vars(record).items() if name not in _STANDARD}
+        add_fields(line, extra, "attribute")
+        try:
+            return to_json(line).decode()
+        except (TypeError, ValueError):
+            return to_json({_as_text(k): _encodable(v) for k, v in line.items()}).decode()
+
+
+def _encodable(value: object) -> object:
+    """Return `value` if JSON can represent it, else its text."""
+    try:
+        to_json(value)
+    except (TypeError, ValueError):
+        return _as_text(value)
+    return value
+
+
+def _as_text(value: object) -> str:
+    try:
+        return str(value).encode(errors="backslashreplace").decode()
+    except Exception:  # a broken `__str__` must not cost the line
+        return object.__repr__(value)
 
 
 class _Outcome(SentFuture[int]):
@@ -52,14 +105,24 @@ class LogHandler(logging.Handler):
         token: str | None = None,
         ca: str | PathLike[str] | None = None,
         buffer_bytes: int = 8 * 1024 * 1024,
+        json: bool = False,
+        service: str | None = None,
+        create: bool = False,
     ) -> None:
-        """`stream` is required. `urls`, `token` and `ca` are as in `Client`."""
+        """`stream` is required. `urls`, `token` and `ca` are as in `Client`.
+
+        With `json` or a `service`, values are JSON objects: time, level, logger, service, message,
+        any exception, and the fields of `extra`. The default service is `$OTEL_SERVICE_NAME`. With
+        `create`, a missing stream is created with the default settings.
+        """
         self._stream = stream = checked_stream(stream)
         self._client = client = Client(urls, token=token, ca=ca)
         self._producer = client.producer(
-            stream, linger_ms=LINGER_MS, buffer_bytes=buffer_bytes, timeout=KEPT_S
+            stream, linger_ms=LINGER_MS, buffer_bytes=buffer_bytes, create=create, timeout=KEPT_S
         )
         super().__init__()  # last: `logging` closes every handler at exit, even a half-made one
+        if json or service is not None:
+            self.setFormatter(_JsonFormatter(service or os.environ.get("OTEL_SERVICE_NAME")))
         # Drop what the client's own thread logs: it would cause more logging, and could deadlock.
         self.addFilter(lambda record: not client._thread.is_current)
         self._entries: deque[logging.LogRecord] = deque()
@@ -93,7 +156,11 @@ class LogHandler(logging.Handler):
         count = self._take_lost()
         if count:
             headers = {"level": "WARNING", "logger": __name__, "lost": str(count)}
-            self._send(Record(b"%d log records are missing here" % count, None, headers), count)
+            text = f"{count} log records are missing here"
+            if isinstance(self.formatter, _JsonFormatter):
+                fields = {"name": __name__, "levelname": "WARNING", "msg": text, "lost": count}
+                text = self.format(logging.makeLogRecord(fields))
+            self._send(Record(text.encode(), None, headers), count)
 
     def _take_lost(self) -> int:
         count = 0

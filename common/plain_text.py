@@ -54,7 +54,7 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
     first = _beginning(rest)
     if first.startswith(GZIP):
         forms.append("gzip")
-        rest = _unzipped(chain([first], rest))
+        rest = unzipped(chain([first], rest))
         first = _beginning(rest)
     for beginning, (name, program) in _PACKED.items():
         if first.startswith(beginning):
@@ -109,8 +109,8 @@ def _beginning(chunks: Iterator[bytes]) -> bytes:
     return first
 
 
-def _unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Decompress gzip, several concatenated members too."""
+def unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Decompress gzip, several concatenated members too. Raises NoPlainText."""
     unpacker, is_within = zlib.decompressobj(_GZIP_WINDOW), False
     try:
         for chunk in chunks:

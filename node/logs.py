@@ -26,8 +26,10 @@ logger = logging.getLogger(__name__)
 LINES_KEPT: Final = 200
 QUIET_S: Final = 10.0
 """Minimum time between two lines about the same event, for events that any client can cause."""
+REJECTED_LINES: Final = "rejected %d OTLP log records for stream %s: they exceed max.message.bytes"
 _RATE_LIMITED: Final = frozenset(
     {
+        REJECTED_LINES,
         "refused a connection",
         "refused a node",
         "request failed",

@@ -28,5 +28,6 @@ async def append_creating(request: Request, batch: Append, timeout_s: float) -> 
 
     with suppress(UnknownStream):
         return await writes.append(batch, timeout_s=timeout_s)
-    await audited(request, {"create": 1}, create, (201,), noted_first=False)
+    named = {} if "stream" in request.names else {"stream": batch.stream}
+    await audited(request, {"create": 1, **named}, create, (201,), noted_first=False)
     return await writes.append(batch, timeout_s=max(deadline - clock(), 0.001))

@@ -58,6 +58,11 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     """A packed batch's other conditions, as the JSON of the field `if` in other bodies."""
     create: Literal[0, 1] = 0
     """If 1, create the stream with default settings if it does not exist."""
+    key_field: str | UnsetType = UNSET
+    """The field of each JSON line or array element that holds the record's key."""
+    time_field: str | UnsetType = UNSET
+    """The field of each JSON line or array element that holds the record's time: ISO 8601 with a
+    zone, or seconds or ms since the Unix epoch."""
 
 
 class LevelQuery(Query, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from itertools import takewhile
 
 import pytest
@@ -184,3 +185,31 @@ def test_forking_script_with_a_root_handler_flushes_all_records(
     ]
     assert sorted(logged) == [b"before", b"behind", b"behind"], ended.stderr
     assert not ended.stderr
+
+
+def test_json_format_keeps_any_extra_and_the_handler_creates_its_stream(
+    cute_cluster: CuteCluster, logger: logging.Logger
+) -> None:
+    handler = LogHandler(cute_cluster.urls, "app", service="till", create=True)
+    logger.addHandler(handler)
+    extra = {"cart": {"pears": 2}, "level": 7, "ratio": float("nan"), "kind": int}
+    logger.error("no %s: \ud800", "apples", extra=extra, exc_info=KeyError("pears"))
+    handler._lose(3, "the send buffer is full")
+    handler.close()
+    record, gap = cute_cluster.client().read("app", consistency="linearizable")
+    line = record.json()
+    assert int(datetime.fromisoformat(line.pop("time")).timestamp()) == record.timestamp // 1000
+    assert line == {
+        "level": "ERROR",
+        "logger": "shop",
+        "service": "till",
+        "message": r"no apples: \ud800",
+        "exception.type": "KeyError",
+        "exception.message": "'pears'",
+        "exception.stacktrace": "KeyError: 'pears'",
+        "cart": {"pears": 2},
+        "attribute.level": 7,
+        "ratio": "nan",
+        "kind": "<class 'int'>",
+    }
+    assert gap.json()["lost"] == 3

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import UnsetType, inspect
 
-from cute_logger.node.http.bodies import BATCHES, JSON, MSGPACK, Form
+from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, Form
 from cute_logger.node.http.handlers import events, health
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
 from cute_logger.node.http.handlers.global_order.forms import LOG
@@ -22,6 +22,7 @@ from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
 from cute_logger.node.http.handlers.tx import transact
+from cute_logger.node.http.ingest.otlp import PROTOBUF, export_logs
 from cute_logger.node.http.responses import PROBLEM
 from cute_logger.node.http.routes import ROUTES, Route, get_metrics
 from cute_logger.node.requests.problems import TABLE, Facts
@@ -108,7 +109,29 @@ def _operation(route: Route, tag: str) -> Json:
             "content": _content(route.body),
         }
     operation["responses"] = _responses(route)
+    if route.handler == append_records:
+        _add_plain_bodies(operation)
+    elif route.handler == export_logs:
+        _as_otlp(operation)
     return operation
+
+
+def _add_plain_bodies(operation: Json) -> None:
+    content = operation["requestBody"]["content"]
+    content[JSON]["schema"] = {"anyOf": [content[JSON]["schema"], {"type": "array", "items": {}}]}
+    content |= {kind: {"schema": {"type": "string"}} for kind in (TEXT, JSON_LINES[0])}
+    operation["responses"]["204"] = {"description": "A plain body has no records."}
+
+
+def _as_otlp(operation: Json) -> None:
+    """Give an operation OTLP's bodies and statuses; its specification defines the messages."""
+    content = {JSON: {"schema": {"type": "object"}}, PROTOBUF: {"schema": _BYTES}}
+    operation["requestBody"] = {"required": False, "content": content}
+    responses = operation["responses"]
+    responses["503"]["description"] += "\n\n" + responses.pop("507")["description"]
+    responses["415"] = {"description": "The `Content-Type` is neither of OTLP's."}
+    for response in responses.values():
+        response["content"] = content
 
 
 # ---- requests
@@ -139,8 +162,11 @@ def _parameter(place: str, name: str, text: str, schema: Json, *, required: bool
 
 
 def _request_headers(route: Route) -> Iterator[str]:
-    if route.handler in (append_records, transact):
+    if route.handler == export_logs:
+        yield "Cute-Stream"
+    if route.handler in (append_records, transact, export_logs):
         yield "Idempotency-Key"
+        yield "Content-Encoding"
     if route.handler in (read_records, read_log):
         yield "Last-Event-ID"
     if route.query is not None:

@@ -35,6 +35,15 @@ CODES: Final = {
     "patch_stream": ("not_implemented",),
     "trim_stream": ("beyond_high_watermark",),
     "append_records": _APPEND,
+    "export_logs": (
+        "unknown_stream",
+        "idempotency_conflict",
+        "record_too_large",
+        "batch_too_large",
+        "no_leader",
+        "outcome_unknown",
+        "disk_full",
+    ),
     "transact": (
         *_APPEND,
         "unknown_stream",
@@ -142,6 +151,8 @@ IN_PATH: Final = {
 REQUEST_HEADERS: Final = {
     "Cute-Request-Id": "An id for this request, used in responses and logs. Generated if missing.",
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
+    "Cute-Stream": "The stream that gets the logs; `logs` by default.",
+    "Content-Encoding": "`gzip` for a compressed body. Size limits apply to the decompressed body.",
     "Cute-Stream-Id": "The same as the parameter `stream_id`.",
     "Idempotency-Key": "1 to 256 visible ASCII characters. A retry with the same key is applied"
     " once, and returns the original receipt.",

@@ -8,17 +8,10 @@ import click
 import msgspec
 
 from cute_logger.client import Record
-from cute_logger.common.moments import Local, looks_like_seconds, moment_text, parse_moment
-from cute_logger.common.units import shown
+from cute_logger.common.moments import Local, looks_like_seconds, moment_text
 
-from ...nearest import unknown
+from ...json_fields import field_ms, field_text, fields_of
 from ..positions import has_zone
-
-_OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_MS_MIN = 10**9
-"""Smallest plausible timestamp in ms (12 January 1970). Smaller values come from dates written as
-numbers, such as 20260131 or Excel's 46053.
-"""
 
 
 class Fields:
@@ -33,22 +26,20 @@ class Fields:
     def record_of(self, line: bytes, number: int) -> Record:
         """Return a record whose value is `line`, unchanged. Raises click.ClickException."""
         place = f"{self._unit} {number}"
-        try:
-            fields = _OBJECT.decode(line)
-        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        if (fields := fields_of(line)) is None:
             hint = (
                 "; use --rows for CSV, arrays and multi-line JSON" if self._unit == "line" else ""
             )
-            raise click.ClickException(f"{place} is not a JSON object{hint}") from error
+            raise click.ClickException(f"{place} is not a JSON object{hint}")
         try:
             return Record(line, self._key(fields, place), timestamp=self._time(fields))
-        except (ValueError, msgspec.DecodeError) as error:
+        except ValueError as error:
             raise click.ClickException(f"{place}: {error}") from error
 
     def _key(self, fields: Mapping[str, msgspec.Raw], place: str) -> bytes | None:
         if self._key_field is None:
             return None
-        key = _text(fields, self._key_field)
+        key = field_text(fields, self._key_field)
         if not key:
             self._note_once(
                 "key", f"{self._key_field} is empty in {place}: such records have no key"
@@ -58,15 +49,11 @@ class Fields:
     def _time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
         if self._time_field is None:
             return None
-        text = _text(fields, self._time_field)
-        ms = parse_moment(text, Local.ALL)
-        is_number = text.strip().isdigit()
-        if is_number and looks_like_seconds(ms):
-            ms *= 1000
+        text = field_text(fields, self._time_field)
+        ms = field_ms(text, Local.ALL)
+        is_number = text.strip().replace(".", "", 1).isdigit()
+        if is_number and looks_like_seconds(int(float(text))):
             self._note_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
-        elif ms < _MS_MIN:
-            example = "expected a time such as 2026-01-31 12:00"
-            raise ValueError(f"{shown(text)} is in early 1970 or before: {example}")
         elif not (is_number or "zone" in self._noted or has_zone(text)):
             self._note_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms
@@ -75,13 +62,3 @@ class Fields:
         if kind not in self._noted:
             self._noted.add(kind)
             click.echo(f"cute: {text}", err=True)
-
-
-def _text(fields: Mapping[str, msgspec.Raw], name: str) -> str:
-    """Return a field's string, "" for null, or other JSON as it is written. Raises ValueError."""
-    if name not in fields:
-        raise ValueError(unknown("field", name, fields))
-    raw = bytes(fields[name])
-    if raw.startswith(b'"'):
-        return msgspec.json.decode(raw, type=str)
-    return "" if raw == b"null" else raw.decode()

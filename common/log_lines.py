@@ -1,0 +1,15 @@
+"""The JSON object of a log line, as `LogHandler` and a node's OTLP endpoint write it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def add_fields(line: dict[str, Any], fields: Mapping[str, Any], origin: str) -> None:
+    """Add `fields` to `line`; a name that is already taken becomes `origin.name`."""
+    if line.keys().isdisjoint(fields):
+        line.update(fields)
+        return
+    for name, value in fields.items():
+        line.setdefault(f"{origin}.{name}" if name in line else name, value)

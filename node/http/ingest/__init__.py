@@ -1,0 +1,1 @@
+"""Bodies that log shippers send, converted to batches by the node that receives them."""

@@ -1,0 +1,204 @@
+"""Packing of a request's lines into batches, and their delivery to the leader.
+
+The whole body is converted before anything is appended, so a malformed one stores nothing. The
+leader gets ordinary packed batches: it does not pay for the conversion, and may be an older build.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+from urllib.parse import urlencode
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from cute_logger.replication.errors import ReplicationError, UnknownStream
+from cute_logger.replication.model.types import Receipt
+from cute_logger.replication.state.settings import APPEND_BYTES
+from cute_logger.storage.batches.batch import build_batch
+from cute_logger.storage.batches.record import Row, encode_rows, row_size
+
+from ...requests.problems import TABLE, Facts, Problem, problem_of
+from ...requests.queries import AppendQuery, WriteQuery
+from ...requests.reads.freshness import started, with_stream
+from ...requests.writes.appends import Sent, append_of
+from ...requests.writes.conditions import conditions_of
+from ...stream_settings import RECORDS_MAX, whole_stream_config
+from ..bodies import BATCHES, JSON, read_body
+from ..first_append import append_creating
+from ..forward import on_leader
+from ..handlers.records import idempotency_key
+from ..request import Converted, Request
+
+LINES_MAX: Final = 250_000
+"""Limit on the lines of one request; a line costs time even if it is empty."""
+_ROW_BYTES: Final = 48
+"""Upper bound on what a row's encoding adds to its size, with two headers."""
+_PROGRESS: Final = ("Cute-Node", "Cute-Leader", "Cute-Term", "Cute-Index")
+
+
+class Packer:
+    """A collector of rows, which starts a new batch whenever one is full."""
+
+    def __init__(self, record_bytes_max: int, body_bytes_max: int, bytes_max: int) -> None:
+        self.record_bytes_max = record_bytes_max
+        self.body_bytes_max = body_bytes_max
+        self.batches: list[bytes] = []
+        self.rejected = 0
+        """Number of lines that were left out because they exceed `record_bytes_max`."""
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self._rows: list[Row] = []
+        self._rows_bytes = 0
+
+    def add(self, row: Row) -> bool:
+        """Add a row, and return True; False if it is too large. Raises Problem."""
+        size = row_size(row)
+        self._bytes += size + _ROW_BYTES
+        if self._bytes > self._bytes_max:
+            detail = f"as records, the lines exceed {self._bytes_max} bytes: send fewer at a time"
+            raise Problem("batch_too_large", detail, limit_bytes=self._bytes_max)
+        if size > self.record_bytes_max:
+            self.rejected += 1
+            return False
+        if len(self._rows) == RECORDS_MAX or self._rows_bytes + size + _ROW_BYTES > APPEND_BYTES:
+            self.flush()
+        self._rows.append(row)
+        self._rows_bytes += size + _ROW_BYTES
+        return True
+
+    def flush(self) -> None:
+        """Close the current batch, if it has rows."""
+        rows, self._rows, self._rows_bytes = self._rows, [], 0
+        if rows:
+            newest = max([row[3] or 0 for row in rows])
+            batch = build_batch(
+                encode_rows(rows), count=len(rows), base_offset=0, timestamp=0, max_timestamp=newest
+            )
+            self.batches.append(bytes(batch.data))
+
+
+def too_many(what: str, limit: int) -> Problem:
+    return Problem("batch_too_large", f"the body has more than {limit} {what}: split it")
+
+
+async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer], None]) -> Packer:
+    """Convert the request's body on a thread; the batches take its place in the body budget."""
+    context, raw = request.context, await read_body(request)
+    if not context.has_caught_up:
+        await started(context)
+    with suppress(UnknownStream):  # a follower may not know a new stream's settings yet
+        await with_stream(context, stream)
+    config = whole_stream_config(context.stream_config(stream))
+    record_bytes_max = min(int(config["max.message.bytes"]), context.append_bytes_max - _ROW_BYTES)
+    bytes_max = max(context.body_bytes_max, context.bodies.bytes_max * 3 // 4)
+    packer = Packer(record_bytes_max, context.body_bytes_max, bytes_max)
+
+    def run() -> None:
+        convert(raw, packer)
+        packer.flush()
+
+    async with context.unpacking:
+        await asyncio.to_thread(run)
+    request.body = b""
+    size = sum(map(len, packer.batches))
+    if (more := size - request.body_bytes_taken) > 0:
+        context.bodies.take(more, size)
+        request.body_bytes_taken = size
+    return packer
+
+
+async def append_all(
+    request: Request,
+    query: AppendQuery,
+    stream: str,
+    batches: list[bytes],
+    respond: Callable[[Receipt], web.Response],
+) -> web.StreamResponse:
+    """Append the batches in order; `respond` gets a receipt that spans them all.
+
+    Raises Problem; `outcome_unknown` if a batch fails after another was appended.
+    """
+    key = idempotency_key(request)
+    if len(batches) > 1 and (key or query.if_offset is not UNSET or query.condition is not UNSET):
+        detail = (
+            "with an Idempotency-Key or a condition, the lines must fit in one batch of"
+            f" {RECORDS_MAX} records and {APPEND_BYTES} bytes"
+        )
+        raise Problem("batch_too_large", detail, limit_bytes=APPEND_BYTES)
+    total: Receipt | None = None
+    for batch in batches:
+        try:
+            response = await _append(request, query, stream, batch, key)
+            if response.status == 307:
+                return response
+            receipt = _receipt_in(response)
+        except (Problem, ReplicationError) as error:
+            if total is None:
+                raise
+            reason = problem_of(error, writes=True).detail
+            detail = f"the first {total.count} records were appended, then: {reason}"
+            raise Problem("outcome_unknown", detail) from error
+        if total is not None:
+            count = total.count + receipt.count
+            receipt = replace(receipt, first_offset=total.first_offset, count=count)
+        total = receipt
+    assert total is not None
+    final = respond(total)
+    final.headers.update({n: response.headers[n] for n in _PROGRESS if n in response.headers})
+    return final
+
+
+async def _append(
+    request: Request, query: AppendQuery, stream: str, batch: bytes, key: str | None
+) -> web.Response:
+    """Append one batch, here or on the leader; return the response, which is in JSON."""
+
+    async def here(request: Request, _: WriteQuery) -> web.Response:
+        if_offset = None if query.if_offset is UNSET else query.if_offset
+        sent = Sent(stream, batch, if_offset, conditions_of(query.condition), key)
+        append, timeout_s = await append_of(request.context, sent), query.timeout_ms / 1000
+        if query.create:
+            receipt = await append_creating(request, append, timeout_s)
+        else:
+            writes = request.context.live_replica().writes
+            receipt = await writes.append(append, timeout_s=timeout_s)
+        return web.Response(body=msgspec.json.encode(receipt))
+
+    given = {"if_offset": query.if_offset, "if": query.condition}
+    parameters = {"timeout_ms": query.timeout_ms, "create": query.create}
+    text = urlencode(
+        parameters | {name: value for name, value in given.items() if value is not UNSET},
+        errors="surrogateescape",
+    )
+    headers = {"Content-Type": BATCHES, "Accept": JSON}
+    request.converted = Converted(f"/v1/streams/{stream}/records?{text}", headers, batch)
+    try:
+        response = await on_leader(request, query, here)
+    finally:
+        request.converted = None
+    assert isinstance(response, web.Response)
+    return response
+
+
+def _receipt_in(response: web.Response) -> Receipt:
+    """Return the receipt in the leader's response, or raise its Problem."""
+    body = response.body if isinstance(response.body, bytes) else b""
+    try:
+        if response.status == 200:
+            return msgspec.json.decode(body, type=Receipt)
+        fields = msgspec.json.decode(body, type=dict)
+    except msgspec.DecodeError:
+        fields = {}
+    if fields.get("code") not in TABLE:
+        raise Problem("outcome_unknown", f"unexpected response from the leader: {response.status}")
+    facts = {name: fields[name] for name in Facts.__struct_fields__ if name in fields}
+    problem = Problem(fields["code"], fields["detail"], **facts)
+    if "Retry-After" in response.headers:
+        problem.headers["Retry-After"] = response.headers["Retry-After"]
+    raise problem

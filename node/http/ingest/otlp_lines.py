@@ -1,0 +1,121 @@
+"""Conversion of OTLP's log records to records whose values are flat JSON objects."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import msgspec
+
+from cute_logger.common.log_lines import add_fields
+from cute_logger.common.units import MiB
+from cute_logger.storage.batches.record import Row
+
+from ...requests.problems import invalid
+from .batches import Packer
+from .otlp_messages import from_json, from_protobuf
+
+_LEVELS: Final = {
+    number: ("TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")[(number - 1) // 4]
+    for number in range(1, 25)
+}
+"""Python's level names, by severity number."""
+_SYNONYMS: Final = {"WARN": "WARNING", "FATAL": "CRITICAL"}
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def convert(raw: bytes, packer: Packer, *, is_json: bool) -> None:
+    """Add the log records of an export request to `packer`. Raises Problem."""
+    if is_json:
+        resources = from_json(raw, packer.body_bytes_max)
+    else:
+        resources = from_protobuf(raw, max(packer.record_bytes_max, MiB))
+    try:
+        for resource, scopes in resources:
+            of_resource = _fields(resource.attributes)
+            service = of_resource.pop("service.name", None)
+            for scope, records in scopes:
+                logger, of_scope = _text(scope.name), _fields(scope.attributes)
+                if scope.version:
+                    of_scope["logger.version"] = _text(scope.version)
+                for record in records:
+                    if record is None:
+                        packer.rejected += 1
+                    else:
+                        packer.add(_row(record, logger, service, of_scope, of_resource))
+    except RecursionError:
+        raise invalid("body", "a value is nested too deeply") from None
+
+
+def _row(
+    record: Any, logger: str, service: object, of_scope: dict[str, Any], of_resource: dict[str, Any]
+) -> Row:
+    line: dict[str, Any] = {}
+    headers = {}
+    if nanos := record.time_unix_nano or record.observed_time_unix_nano:
+        line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
+    severity = _text(record.severity_text)
+    named = _SYNONYMS.get(upper := severity.upper(), upper)
+    if level := _LEVELS.get(record.severity_number, named):
+        line["level"] = headers["level"] = level
+    if named and named != level:
+        line["severity"] = severity
+    if logger:
+        line["logger"] = headers["logger"] = logger
+    if service is not None:
+        line["service"] = service
+    body = _value(record.body)
+    if type(body) is dict:
+        add_fields(line, body, "body")
+    elif body is not None:
+        line["message"] = body
+    if record.trace_id or record.span_id or record.event_name:
+        add_fields(line, _context(record), "record")
+    add_fields(line, _fields(record.attributes), "attribute")
+    if of_scope:
+        add_fields(line, of_scope, "scope")
+    add_fields(line, of_resource, "resource")
+    return None, _encode(line), headers, nanos // 1_000_000 if nanos else None
+
+
+def _context(record: Any) -> dict[str, str]:
+    """Return a record's event name and ids. An id of zeros or of the wrong length is no id."""
+    fields = {"event": _text(record.event_name)} if record.event_name else {}
+    for name, given, digits in (("trace_id", record.trace_id, 32), ("span_id", record.span_id, 16)):
+        text = given.hex() if type(given) is bytes else (given or "").lower()
+        if len(text) == digits and text.strip("0"):
+            fields[name] = text
+    return fields
+
+
+def _fields(pairs: Iterable[Any] | None) -> dict[str, Any]:
+    return {_text(pair.key): _value(pair.value) for pair in pairs or ()}
+
+
+def _text(text: str | bytes | None) -> str:
+    return text.decode(errors="replace") if isinstance(text, bytes) else text or ""
+
+
+def _value(value: Any) -> Any:
+    """Return an `AnyValue` as JSON has it: bytes become base64, NaN and infinities strings."""
+    if value is None:
+        return None
+    if text := value.string_value:
+        return text if type(text) is str else _text(text)
+    match kind := value.WhichOneof("value"):
+        case "int_value" | "bool_value" | "string_value" | "bytes_value":
+            return getattr(value, kind)
+        case "double_value":
+            number = value.double_value
+            if math.isfinite(number):
+                return number
+            return "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"
+        case "array_value":
+            return [_value(each) for each in value.array_value.values or ()]
+        case "kvlist_value":
+            return _fields(value.kvlist_value.values)
+    return None

@@ -1,0 +1,252 @@
+"""OTLP's request for logs in its two encodings, decoded one log record at a time.
+
+Both readers yield messages with the attribute names of the official definitions. Decoding a whole
+request at once would take fifty times its size if the records are empty.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from typing import Annotated, Any, Final, TypeAlias
+
+import msgspec
+from msgspec import Meta, Raw
+
+from ...requests.problems import invalid
+from ..validation import fault_in_json
+from .batches import LINES_MAX, too_many
+from .plain import check_value_count
+
+Scope: TypeAlias = tuple[Any, Iterable[Any]]
+"""An `InstrumentationScope`, and its `LogRecord`s; None for one that is too large to decode."""
+Resource: TypeAlias = tuple[Any, Iterable[Scope]]
+"""A `Resource`, and its scopes."""
+
+# ---- protobuf
+
+_VARINT, _DELIMITED = 0, 2
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+
+
+@cache
+def _messages() -> tuple[Any, ...]:
+    """Return the classes of the official `Resource`, `InstrumentationScope` and `LogRecord`.
+
+    They are loaded as proto2, which has the same encoding but returns invalid UTF-8 as bytes.
+    Collectors pass on such text from files, and it must not fail the other lines of the request.
+    """
+    from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+    from opentelemetry.proto.common.v1 import common_pb2
+    from opentelemetry.proto.logs.v1 import logs_pb2
+    from opentelemetry.proto.resource.v1 import resource_pb2
+
+    pool = descriptor_pool.DescriptorPool()
+    for module in (common_pb2, resource_pb2, logs_pb2):
+        file = descriptor_pb2.FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
+        file.syntax = "proto2"
+        pool.Add(file)
+    return tuple(
+        message_factory.GetMessageClass(pool.FindMessageTypeByName(each.DESCRIPTOR.full_name))
+        for each in (resource_pb2.Resource, common_pb2.InstrumentationScope, logs_pb2.LogRecord)
+    )
+
+
+def from_protobuf(raw: bytes, bytes_max: int) -> Iterator[Resource]:
+    """Yield the resources of a request; no message above `bytes_max` is decoded. Raises Problem."""
+    from google.protobuf.message import DecodeError
+
+    resource_type, scope_type, record_type = _messages()
+    counter = itertools.count()
+
+    def parsed(kind: Any, data: bytes) -> Any:
+        try:
+            return kind.FromString(data) if len(data) <= bytes_max else None
+        except DecodeError as error:
+            detail = f"is not valid OTLP: a {kind.__name__} is malformed or nested too deeply"
+            raise invalid("body", detail) from error
+
+    def head(kind: Any, parts: list[bytes]) -> Any:
+        if (message := parsed(kind, b"".join(parts))) is None:
+            raise invalid("body", f"a {kind.__name__} exceeds {bytes_max} bytes")
+        return message
+
+    def scopes(items: list[bytes]) -> Iterator[Scope]:
+        for item in items:
+            scope, records = _first_two_fields(item, counter)
+            yield head(scope_type, scope), (parsed(record_type, each) for each in records)
+
+    for item in _first_two_fields(raw, counter)[0]:
+        resource, items = _first_two_fields(item, counter)
+        yield head(resource_type, resource), scopes(items)
+
+
+def _first_two_fields(data: bytes, counter: Iterator[int]) -> tuple[list[bytes], list[bytes]]:
+    """Return the encoded messages in the fields 1 and 2 of a message. Raises Problem."""
+    found: tuple[list[bytes], list[bytes]] = ([], [])
+    at = 0
+    while at < len(data):
+        if next(counter) > LINES_MAX:
+            raise too_many("log records, scopes and resources", LINES_MAX)
+        tag, at = _varint(data, at)
+        number, wire_type = tag >> 3, tag & 7
+        if not number or not (wire_type in (_DELIMITED, _VARINT) or wire_type in _FIXED_BYTES):
+            raise invalid("body", f"is not valid protobuf: invalid tag {tag}")
+        if wire_type == _DELIMITED:
+            size, start = _varint(data, at)
+            at = start + size
+            if number <= 2:
+                found[number - 1].append(data[start:at])
+        else:
+            at = _varint(data, at)[1] if wire_type == _VARINT else at + _FIXED_BYTES[wire_type]
+    if at > len(data):
+        raise invalid("body", "is not valid protobuf: a field is truncated")
+    return found
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the number at `at`, and the position after it."""
+    number = shift = 0
+    for byte in data[at : at + 10]:
+        at += 1
+        if byte < 0x80:
+            return number | byte << shift, at
+        number |= (byte & 0x7F) << shift
+        shift += 7
+    raise invalid("body", "is not valid protobuf: a number is truncated or too long")
+
+
+def protobuf_field(number: int, value: int | bytes) -> bytes:
+    """Encode one field of a response. `google.rpc.Status` is not in the official package."""
+    is_number = isinstance(value, int)
+    rest, data = (value, b"") if isinstance(value, int) else (len(value), value)
+    head = bytearray([number << 3 | (_VARINT if is_number else _DELIMITED)])
+    while rest > 0x7F:
+        head.append(rest & 0x7F | 0x80)
+        rest >>= 7
+    return bytes([*head, rest]) + data
+
+
+# ---- JSON
+
+
+class _Message(msgspec.Struct, rename="camel", gc=False, frozen=True):
+    """A message in JSON. Unknown fields are ignored, and null is a field's default."""
+
+
+class AnyValue(_Message, frozen=True):
+    string_value: str | None = None
+    bool_value: bool | None = None
+    int_value: int | None = None
+    double_value: float | None = None
+    array_value: _Array | None = None
+    kvlist_value: _Map | None = None
+    bytes_value: str | None = None
+
+    def WhichOneof(self, _: str) -> str | None:  # noqa: N802  # as in protobuf's classes
+        for name in self.__struct_fields__:
+            if getattr(self, name) is not None:
+                return name
+        return None
+
+
+class _KeyValue(_Message, frozen=True):
+    key: str | None = None
+    value: AnyValue | None = None
+
+
+class _Array(_Message, frozen=True):
+    values: Sequence[AnyValue] | None = None
+
+
+class _Map(_Message, frozen=True):
+    values: Sequence[_KeyValue] | None = None
+
+
+class _Head(_Message, frozen=True):
+    """A resource or a scope."""
+
+    name: str | None = None
+    version: str | None = None
+    attributes: Sequence[_KeyValue] | None = None
+
+
+_Nanos: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+_Hex: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-fA-F]*\Z")]
+
+
+class _LogRecord(_Message, frozen=True):
+    time_unix_nano: _Nanos | None = None
+    observed_time_unix_nano: _Nanos | None = None
+    severity_number: int | None = None
+    severity_text: str | None = None
+    body: AnyValue | None = None
+    attributes: Sequence[_KeyValue] | None = None
+    trace_id: _Hex | None = None
+    span_id: _Hex | None = None
+    event_name: str | None = None
+
+
+class _ScopeLogs(_Message, frozen=True):
+    scope: _Head | None = None
+    log_records: Sequence[Raw] | None = None
+
+
+class _ResourceLogs(_Message, frozen=True):
+    resource: _Head | None = None
+    scope_logs: Sequence[_ScopeLogs] | None = None
+
+
+class _Request(_Message, frozen=True):
+    resource_logs: Sequence[_ResourceLogs] | None = None
+
+
+# Not strict: 64-bit integers, NaN and the infinities are strings.
+_REQUEST: Final = msgspec.json.Decoder(_Request, strict=False)
+_RECORD: Final = msgspec.json.Decoder(_LogRecord, strict=False)
+_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]")
+_UP_TO_LONE_SURROGATE: Final = re.compile(
+    rb"((?:[^\\]++|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\(?!u[dD][89a-fA-F]).)*+)(\\u[dD]...)?",
+    re.DOTALL,
+)
+
+
+def from_json(raw: bytes, body_bytes_max: int) -> Iterator[Resource]:
+    """Yield the resources of a request. Raises Problem."""
+    check_value_count(raw, body_bytes_max)
+    raw = _valid_unicode(raw)
+    resources = _decoded(_REQUEST, raw or b"{}").resource_logs or ()
+    scopes = [scope for each in resources for scope in each.scope_logs or ()]
+    if len(resources) + sum(1 + len(each.log_records or ()) for each in scopes) > LINES_MAX:
+        raise too_many("log records, scopes and resources", LINES_MAX)
+    for each in resources:
+        yield each.resource or _Head(), map(_json_scope, each.scope_logs or ())
+
+
+def _json_scope(logs: _ScopeLogs) -> Scope:
+    return logs.scope or _Head(), (_decoded(_RECORD, each) for each in logs.log_records or ())
+
+
+def _valid_unicode(raw: bytes) -> bytes:
+    """Replace invalid UTF-8, and the lone surrogates of JavaScript's truncated strings."""
+    if not raw.isascii():
+        raw = raw.decode("utf-8-sig", "replace").encode()
+    if not _SURROGATE.search(raw):
+        return raw
+    mended = bytearray(raw)
+    for found in _UP_TO_LONE_SURROGATE.finditer(raw):
+        if found[2]:
+            mended[found.start(2) : found.end(2)] = rb"\ufffd"
+    return bytes(mended)
+
+
+def _decoded(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any:
+    try:
+        return decoder.decode(raw)
+    except msgspec.ValidationError as error:
+        place = " in a log record" if decoder is _RECORD else ""
+        raise invalid("body", f"is not valid OTLP{place}: {error}") from error
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise invalid("body", f"is not valid JSON: {fault_in_json(error, bytes(raw))}") from error

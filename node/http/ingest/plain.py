@@ -1,0 +1,175 @@
+"""Appends with a plain body: lines of text, JSON lines, or a JSON array."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Raw
+
+from cute_logger.common.moments import Local
+from cute_logger.common.plain_text import NoPlainText, plain
+from cute_logger.storage.batches.record import Row
+
+from ...json_fields import field_ms, field_text, fields_of
+from ...requests.problems import Problem, invalid
+from ...requests.queries import AppendQuery
+from ...requests.reads.freshness import with_stream
+from ..bodies import (
+    GZIP_PIECES_MAX,
+    JSON,
+    MSGPACK,
+    SHOWN_BYTES_MAX,
+    TEXT,
+    body_too_large,
+    gzip_slices,
+)
+from ..handlers.records import JsonAppend
+from ..request import Request
+from ..responses import respond
+from ..validation import fault_in_json
+from .batches import LINES_MAX, Packer, append_all, pack, too_many
+
+_VALUE: Final = msgspec.json.Decoder(Raw)
+_ARRAY: Final = msgspec.json.Decoder(list[Raw])
+_VALUE_BYTES: Final = 12
+"""Bytes of the body size limit for each JSON value that a body may have."""
+_COMMAS: Final = 1000
+_SOME_VALUES: Final = re.compile(
+    rb'(?:(?:[^",]++|"(?:[^"\\]++|\\.)*+")*+,){%d}+' % _COMMAS, re.DOTALL
+)
+"""JSON up to the thousandth comma outside of strings."""
+_ENVELOPE: Final = re.compile(rb'\s*\{\s*"(?:records|if|producer)"')
+
+
+async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.StreamResponse:
+    """Append a record for each line or element of a body whose media type is `kind`."""
+    stream = request.names["stream"]
+    batches = (await pack(request, stream, partial(convert, kind, query))).batches
+    if batches:
+        return await append_all(request, query, stream, batches, partial(respond, request))
+    if not query.create:
+        await with_stream(request.context, stream)
+    return web.Response(status=204)  # a shipper would send a refused empty message forever
+
+
+def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
+    """Add the records of a plain body to `packer`. Raises Problem."""
+    text = _text(raw, packer.body_bytes_max)
+    if kind == TEXT:
+        _refuse_envelope(text)
+    values = _elements(text, packer.body_bytes_max) if kind == JSON else _lines(text)
+    unit = "element" if kind == JSON else "line"
+    has_fields = query.key_field is not UNSET or query.time_field is not UNSET
+    is_json_line = unit == "line" and (has_fields or kind != TEXT)
+    for number, value in enumerate(values, 1):
+        row: Row = (None, value, None, None)
+        if is_json_line and not value.strip():
+            continue
+        if len(value) <= packer.record_bytes_max:
+            try:
+                if has_fields:
+                    row = _with_fields(value, query)
+                elif is_json_line:
+                    _check_json(value)
+            except ValueError as error:
+                raise invalid("body", f"{unit} {number}: {error}") from error
+        if not packer.add(row):
+            limit = packer.record_bytes_max
+            detail = f"{unit} {number} exceeds max.message.bytes ({limit})"
+            raise Problem("record_too_large", detail, limit_bytes=limit)
+
+
+def _text(raw: bytes, limit: int) -> bytes:
+    """Undo what `cute produce` undoes in a file: gzip, UTF-16, a byte-order mark."""
+    pieces, size = [], 0
+    try:
+        for piece in plain(gzip_slices(raw)):
+            pieces.append(piece)
+            size += len(piece)
+            if size > limit:
+                raise body_too_large(limit)
+            if len(pieces) > GZIP_PIECES_MAX:
+                raise too_many("gzip members", GZIP_PIECES_MAX)
+    except NoPlainText as error:
+        raise invalid("body", str(error)) from error
+    return b"".join(pieces)
+
+
+def _refuse_envelope(text: bytes) -> None:
+    """Refuse an ordinary append that is sent as text, which is the default of `fetch`."""
+    if len(text) <= SHOWN_BYTES_MAX and _ENVELOPE.match(text):
+        try:
+            msgspec.json.decode(text, type=JsonAppend)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            return
+        detail = (
+            f'expected {JSON} or {MSGPACK} for a body with "records";'
+            " to store it as a line, use application/x-ndjson"
+        )
+        raise invalid("Content-Type", detail)
+
+
+def _lines(text: bytes) -> list[bytes]:
+    """Split at newlines. As in `cute produce`, CR is part of the line end if most lines have it."""
+    ends = text.count(b"\n")
+    if ends > LINES_MAX:
+        raise too_many("lines", LINES_MAX)
+    if text.count(b"\r\n") * 2 > ends:
+        text = text.replace(b"\r\n", b"\n")
+    lines = text.split(b"\n")
+    return lines if lines[-1] else lines[:-1]
+
+
+def _elements(text: bytes, limit: int) -> Iterable[bytes]:
+    check_value_count(text, limit)
+    try:
+        elements = _ARRAY.decode(text)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise invalid("body", f"is not valid JSON: {fault_in_json(error, text)}") from error
+    if len(elements) > LINES_MAX:
+        raise too_many("elements", LINES_MAX)
+    return map(bytes, elements)
+
+
+def check_value_count(text: bytes, body_bytes_max: int) -> None:
+    """Refuse JSON with so many tiny values that decoding takes many times the body size limit."""
+    limit = max(body_bytes_max // _VALUE_BYTES, LINES_MAX)
+    if text.count(b",") > limit:
+        end = 0
+        for _ in range(limit // _COMMAS + 1):
+            if (found := _SOME_VALUES.match(text, end)) is None:
+                return
+            end = found.end()
+        raise too_many("JSON values", limit)
+
+
+def _check_json(line: bytes) -> None:
+    """Raise ValueError unless `line` is JSON. Loggers also write NaN and invalid Unicode."""
+    try:
+        try:
+            _VALUE.decode(line)
+        except (msgspec.DecodeError, UnicodeError):
+            json.loads(line.decode(errors="replace"))
+    except RecursionError:
+        raise ValueError("is nested too deeply") from None
+    except json.JSONDecodeError as error:
+        reason = f"{error.msg}, column {error.colno}"
+        raise ValueError(f"is not valid JSON ({reason}); {TEXT} takes any line") from error
+
+
+def _with_fields(value: bytes, query: AppendQuery) -> Row:
+    """Return a row with the key and time that the query names. Raises ValueError."""
+    if (fields := fields_of(value)) is None:
+        raise ValueError("is not a JSON object")
+    key = ms = None
+    if query.key_field is not UNSET:
+        key = field_text(fields, query.key_field).encode() or None
+    if query.time_field is not UNSET:
+        ms = field_ms(field_text(fields, query.time_field), Local.NONE)
+    return key, value, None, ms
