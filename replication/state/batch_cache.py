@@ -12,7 +12,6 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Sequence
-from itertools import repeat
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -40,7 +39,8 @@ class BatchCache:
         self._bytes = 0
         """Memory used by the streams' newest batches, excluding batches read from files."""
         self._stretches = Stretches()
-        self._order: deque[tuple[int, Batch]] = deque()
+        self._order: deque[tuple[int, int, int]] = deque()
+        """For each call of `add`, oldest first: the stream's id, the end offset, the memory."""
         self._streams: dict[int, deque[Batch]] = {}
         self._written: dict[int, int] = {}
 
@@ -54,9 +54,11 @@ class BatchCache:
         self._evict()
 
     def add(self, stream_id: int, *batches: Batch) -> None:
+        """Cache a stream's next batches; they are evicted together."""
+        size = size_of(batches) + OBJECTS_BYTES * len(batches)
         self._streams.setdefault(stream_id, deque()).extend(batches)
-        self._order.extend(zip(repeat(stream_id), batches))
-        self._bytes += size_of(batches) + OBJECTS_BYTES * len(batches)
+        self._order.append((stream_id, batches[-1].next_offset, size))
+        self._bytes += size
         self._evict()
 
     def written(self, stream_id: int, end_offset: int) -> None:
@@ -78,15 +80,16 @@ class BatchCache:
         """Evict the oldest appended batches; return False if an unwritten one is in the way."""
         order = self._order
         while self._bytes > bytes_max:
-            stream_id, batch = order[0]
+            stream_id, end_offset, size = order[0]
             batches = self._streams.get(stream_id)
-            # The batch may have left `_streams` already: its stream was deleted, or compacted.
-            if batches and batches[0] is batch:
-                if batch.base_offset + batch.span > self._written.get(stream_id, 0):
+            # They may have left `_streams` already: their stream was deleted, or compacted.
+            if batches and batches[0].base_offset < end_offset:
+                if end_offset > self._written.get(stream_id, 0):
                     return False
-                batches.popleft()
+                while batches and batches[0].base_offset < end_offset:
+                    batches.popleft()
             order.popleft()
-            self._bytes -= batch.size + OBJECTS_BYTES
+            self._bytes -= size
         return True
 
     def keep(self, stream_id: int, batches: list[Batch], swaps: int) -> None:
