@@ -29,6 +29,7 @@ _SECTION = struct.Struct("<QI")
 _LENGTH = struct.Struct("<Q")
 _COUNT = struct.Struct("<I")
 _TRAILER_LENGTH = 2**64 - 1
+_WRITE_BYTES = 256 * 1024
 
 
 class _Readable(Protocol):
@@ -59,8 +60,9 @@ class SectionCursor:
 def save(files: FileSystem, folder: str, sections: Iterable[bytes]) -> None:
     """Replace the checkpoint in `folder` by one of `sections`, durable on return.
 
-    Everything that it records as durable must already be durable. Each section is written before
-    the next is taken from `sections`. Raises OSError; either checkpoint may be the valid one then.
+    Everything that it records as durable must already be durable. An iterator's sections are
+    written one by one, a list's in larger pieces. Raises OSError; either checkpoint may be the
+    valid one then.
     """
     with replacing(files, path_in(folder)) as file:
         _write(file, sections)
@@ -115,16 +117,21 @@ def check_next(files: FileSystem, path: str, at: SectionCursor) -> SectionCursor
 
 def _write(file: File, sections: Iterable[bytes]) -> None:
     file.write_at(0, [_MAGIC])
-    position = len(_MAGIC)
+    waiting, position = bytearray(), len(_MAGIC)
+    waiting_max = _WRITE_BYTES if isinstance(sections, list) else 0
     crc = count = 0
     for section in sections:
         crc = _next_crc(crc, _LENGTH.pack(len(section)), section)
-        file.write_at(position, [_SECTION.pack(len(section), crc), section])
-        position += _SECTION.size + len(section)
+        waiting += _SECTION.pack(len(section), crc)
+        if len(waiting) + len(section) < waiting_max:
+            waiting += section
+        else:
+            file.write_at(position, [waiting, section])
+            waiting, position = bytearray(), position + len(waiting) + len(section)
         count += 1
     number = _COUNT.pack(count)
     crc = _next_crc(crc, _LENGTH.pack(_TRAILER_LENGTH), number)
-    file.write_at(position, [_SECTION.pack(_TRAILER_LENGTH, crc), number])
+    file.write_at(position, [waiting, _SECTION.pack(_TRAILER_LENGTH, crc), number])
 
 
 def _read(file: _Readable, path: str) -> list[tuple[int, bytes]]:

@@ -164,14 +164,17 @@ class SegmentList:
         """True if files of trimmed or replaced segments may still exist."""
         return self._has_trimmed or bool(self._replaced)
 
-    def remove_unlisted(self) -> None:
+    def remove_unlisted(self, kept: Sequence[SegmentName] = ()) -> None:
+        """Remove the files of trimmed and replaced segments, except those in `kept`."""
         # Replaced segments go first: without a checkpoint, only their successor shows that they
         # are obsolete, and it may be trimmed itself.
+        listed = self.names()
+        postponed = set(kept).difference(listed)
         there = segment_names(self.files.listdir(self.folder))
-        self.remove_others([name for name in there if name not in self._replaced])
-        self._replaced.clear()
-        self.remove_others(self.names())
-        self._has_trimmed = False
+        self.remove_others([*(name for name in there if name not in self._replaced), *postponed])
+        self._replaced &= postponed
+        self.remove_others([*listed, *postponed])
+        self._has_trimmed = bool(postponed)
 
     def remove_others(self, keep: Sequence[SegmentName]) -> None:
         """Remove the files of all segments not in `keep`."""

@@ -7,12 +7,18 @@ descriptor that is opened later.
 At most half of the descriptors have unsynced writes, so a read never waits for an fsync. Appends to
 further stores are deferred in memory until their `sync`. With more active streams than descriptors
 each stream therefore costs one fsync per checkpoint, not one per append.
+
+Within `syncing_together`, the fsyncs of many files run at the same time, so that the file system
+can cover them with one commit of its journal.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Sequence
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 
 from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper
 from .names import STORE_SUFFIX
@@ -24,6 +30,8 @@ Beyond this limit, an append syncs another file to free a descriptor for writing
 """
 STORE_DEFERRED_BYTES_MAX = 256 * 1024
 """The most bytes of appends buffered in memory for one segment file."""
+COST_BYTES = 128 * 1024
+"""The number of unsynced bytes that take about as long to write as one more fsync."""
 _BLOCK_SLACK_BYTES = 2 * 4096
 """The extra disk space allowed per file with buffered appends, for whole blocks and its index."""
 
@@ -34,7 +42,8 @@ class StorePool(FileSystemWrapper):
     An open store must not be renamed or removed, and closing it may drop its unsynced appends.
     """
 
-    def __init__(self, files: FileSystem, open_max: int) -> None:
+    def __init__(self, files: FileSystem, open_max: int, sync_threads: int = 1) -> None:
+        """Create the pool; `sync_threads` above 1 requires that `files` is thread-safe."""
         assert open_max >= 2, "one descriptor to write, one to read"
         super().__init__(files)
         self.deferred_bytes = 0
@@ -46,6 +55,15 @@ class StorePool(FileSystemWrapper):
         """Descriptors that may be closed, least recently used first."""
         self._unsynced: OrderedDict[_PooledFile, File] = OrderedDict()
         """Descriptors with unsynced writes, least recently written first."""
+        self.sync_cost = 0
+        """A running measure of the fsyncs requested: one for each, plus one per `COST_BYTES`."""
+        self.is_postponing = False
+        """True within `syncing_together`."""
+        self._sync_threads = sync_threads
+        self._postponed: dict[_PooledFile, File] = {}
+        """Descriptors whose fsync is postponed; at most a quarter of all."""
+        self._postponed_folders: dict[str, None] = {}
+        self._failure: BaseException | None = None
 
     @property
     def deferred_room_bytes(self) -> int:
@@ -66,7 +84,10 @@ class StorePool(FileSystemWrapper):
         if (file := self._synced.get(store)) is not None:
             self._synced.move_to_end(store)
             return file
-        if len(self._synced) + len(self._unsynced) >= self._open_max:
+        if store in self._postponed:
+            self._sync_postponed()
+            return self._synced[store]
+        if len(self._synced) + len(self._unsynced) + len(self._postponed) >= self._open_max:
             self._synced.popitem(last=False)[1].close()
         file = self._synced[store] = self._files.open(store.path, create=create)
         return file
@@ -92,14 +113,96 @@ class StorePool(FileSystemWrapper):
 
     def release(self, store: _PooledFile) -> None:
         self.mark_synced(store)
-        if (file := self._synced.pop(store, None)) is not None:
-            file.close()
+        try:
+            if store in self._postponed:
+                self._sync_postponed()
+        finally:
+            if (file := self._synced.pop(store, None)) is not None:
+                file.close()
+
+    @contextmanager
+    def syncing_together(self) -> Iterator[None]:
+        """Postpone the block's fsyncs of stores and folders; all are done when it ends.
+
+        They complete in any order. After a failure nothing that the block synced is durable,
+        although the calls returned, so every later block raises that error too.
+        """
+        self.check_syncs()
+        self.is_postponing = True
+        try:
+            yield
+        finally:
+            self.is_postponing = False
+            self._sync_postponed()
+
+    def check_syncs(self) -> None:
+        """Raise the error of a postponed fsync, if one has ever failed."""
+        if self._failure is not None:
+            raise self._failure
+
+    def sync_folder(self, path: str) -> None:
+        self.sync_cost += 1
+        if self.is_postponing:
+            self._postponed_folders[path] = None
+        else:
+            self._files.sync_folder(path)
+
+    def postpone_sync(self, store: _PooledFile) -> None:
+        """Keep the store's open descriptor until `syncing_together` has synced it."""
+        self.mark_synced(store)
+        self._postponed[store] = self._synced.pop(store)
+        if len(self._postponed) >= self._open_max // 4:
+            self._sync_postponed()
+
+    def _sync_postponed(self) -> None:
+        stores, self._postponed = self._postponed, {}
+        folders, self._postponed_folders = self._postponed_folders, {}
+        syncs: list[Callable[[], None]] = [file.sync for file in stores.values()]
+        syncs += [partial(self._files.sync_folder, path) for path in folders]
+        try:
+            _call_all(syncs, self._sync_threads)
+        except BaseException as error:
+            self._failure = error
+            raise
+        finally:
+            self._synced.update(stores)
+
+
+def _call_all(calls: Sequence[Callable[[], None]], threads_max: int) -> None:
+    """Make the calls on several threads, including this one; raise the first error, if any."""
+    waiting, errors = deque(calls), list[BaseException]()
+
+    def work() -> None:
+        while not errors:
+            try:
+                call = waiting.popleft()
+            except IndexError:
+                return
+            try:
+                call()
+            except BaseException as error:
+                errors.append(error)
+
+    helpers = []
+    for _ in range(min(threads_max, len(calls) // 2) - 1):
+        # A daemon, so that an fsync that hangs cannot keep the process from ending.
+        helper = threading.Thread(target=work, name="cute-fsync", daemon=True)
+        try:
+            helper.start()
+        except RuntimeError:  # the limit of threads is reached
+            break
+        helpers.append(helper)
+    work()
+    for helper in helpers:
+        helper.join()
+    if errors:
+        raise errors[0]
 
 
 class _PooledFile:
     """A `File` that borrows its descriptor from the pool."""
 
-    __slots__ = ("_deferred", "_failure", "_pool", "disk_size", "path")
+    __slots__ = ("_deferred", "_failure", "_pool", "_unsynced_from", "disk_size", "path")
 
     def __init__(self, pool: StorePool, path: str) -> None:
         self.path = path
@@ -107,6 +210,8 @@ class _PooledFile:
         """The size of the file on disk, excluding the appends buffered in memory."""
         self._pool = pool
         self._deferred = bytearray()
+        self._unsynced_from: int | None = None
+        """The position of the first write since the last sync; None without one."""
         self._failure: OSError | None = None
         """The error of a failed sync, kept because a write to another file may have triggered it.
         """
@@ -125,6 +230,8 @@ class _PooledFile:
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
         pool, length = self._pool, sum(map(len, buffers))
+        if self._unsynced_from is None:
+            self._unsynced_from = position
         if (
             not pool.can_write(self)
             and position == self.size()
@@ -146,8 +253,14 @@ class _PooledFile:
     def sync(self) -> None:
         if self._failure is not None:
             raise self._failure
+        pool, start, self._unsynced_from = self._pool, self._unsynced_from, None
+        pool.sync_cost += 1 if start is None else 1 + max(0, self.size() - start) // COST_BYTES
         try:
-            self._flushed(self._pool.descriptor(self)).sync()
+            file = self._flushed(pool.descriptor(self))
+            if pool.is_postponing:
+                pool.postpone_sync(self)
+            else:
+                file.sync()
         except OSError as error:
             self._failure = error
             raise

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import errno
+import threading
 from collections.abc import Sequence
 from random import Random
 
 import pytest
 
-from cute_logger.storage.filesystem import Buffer, File, FileSystemWrapper
+from cute_logger.storage.filesystem import OS_FILES, Buffer, File, FileSystemWrapper
 from cute_logger.storage.segments import store_pool
 from cute_logger.storage.segments.store_pool import StorePool
 from cute_logger.testing.sim.engine.world.disk import SimDisk
@@ -118,3 +119,47 @@ def test_fsync_that_fails_for_another_stores_write_is_reported_to_its_owner() ->
         second.truncate(0)
     with pytest.raises(OSError, match=r"0\.log"):
         first.sync()
+
+
+@pytest.mark.parametrize("open_max", [2, 16, 512])
+def test_stores_synced_together_are_durable_and_keep_their_descriptors(open_max: int) -> None:
+    files = Watched()
+    pool = StorePool(files, open_max)
+    stores = [pool.open(f"/{n}.log", create=True) for n in range(50)]
+    for store in stores:
+        store.write_at(0, [b"kept"])
+    with pool.syncing_together():
+        for store in stores:
+            store.sync()
+        stores[-1].close()
+    assert {files.durable(f"/{n}.log") for n in range(50)} == {b"kept"}
+    assert (files.syncs, files.closed_unsynced) == (50, 0)
+    assert files.open_most <= open_max
+
+
+class MeetingFolders(FileSystemWrapper):
+    """The fsyncs of four folders wait for each other; those on helper threads then fail."""
+
+    def __init__(self) -> None:
+        super().__init__(OS_FILES)
+        self._barrier = threading.Barrier(4, timeout=30)
+
+    def sync_folder(self, path: str) -> None:
+        if int(path[1:]) >= 4:
+            return
+        self._barrier.wait()
+        if threading.current_thread().name == "cute-fsync":
+            raise OSError(errno.EIO, "lost")
+
+
+def test_fsyncs_run_concurrently_and_a_failure_on_any_thread_is_permanent() -> None:
+    pool = StorePool(MeetingFolders(), 16, sync_threads=4)
+
+    def sync(count: int) -> None:
+        with pool.syncing_together():
+            for number in range(count):
+                pool.sync_folder(f"/{number}")
+
+    for count in (8, 0):
+        with pytest.raises(OSError, match="lost"):
+            sync(count)

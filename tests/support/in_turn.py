@@ -55,9 +55,16 @@ class InTurn(AtOnce):
     ) -> None:
         self._waiting.append(partial(super().run, thread, job, done))
 
+    def run_job(self) -> bool:
+        """Run the oldest job; return False if there is none."""
+        if not self._waiting:
+            return False
+        self._waiting.pop(0)()
+        return True
+
     def run_jobs(self) -> None:
-        while self._waiting:
-            self._waiting.pop(0)()
+        while self.run_job():
+            pass
 
 
 class Ringing(AtOnce):

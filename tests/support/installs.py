@@ -7,20 +7,27 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from cute_logger.replication.config import Limits, ReplicaConfig
+from cute_logger.replication.config import Limits, ReplicaConfig, Timing
 from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.gate import Gate
+from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, SnapshotRead
 from cute_logger.replication.runtime.runtime import Jobs, Runtime
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import CreateStream, encode_commands
+from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
+from cute_logger.replication.streams.disk.work_context import WorkContext
 from cute_logger.replication.streams.snapshots.catchup import Catchup
 from cute_logger.replication.streams.snapshots.staging import Piece, Staging, plan
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.segments.names import store_path
+from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.applied import Applied
-from support.in_turn import InTurn
+from support.in_turn import AtOnce, InTurn
 
 HERE, THERE = 20, 60
 """What the node has applied, and what the snapshot covers."""
@@ -53,6 +60,27 @@ def grown(seed: int, last: int) -> tuple[SimDisk, Recovered]:
     sections = snapshot.Snapshot(machine).sections(files.sync())
     checkpoint.save(disk, node.folder.path, sections)
     return disk, node
+
+
+def persistence_of(
+    node: Recovered, wal: Wal, disk: SimDisk, runtime: AtOnce | None = None
+) -> Persistence:
+    journal = RaftJournal(wal)
+    gate = Gate(journal, lambda peer, message: None)
+    core = RaftCore(node.members, timing=Timing(), journal=journal, gate=gate, machine=node.machine)
+    context = WorkContext(
+        jobs=Jobs(runtime or AtOnce(), lambda step, *args: step(*args)),
+        core=core,
+        machine=node.machine,
+        stream_files=node.stream_files,
+        folder=node.folder,
+        files=disk,
+        limits=Limits(wal_retain_bytes=1),
+        measures=Measures(),
+        propose=lambda command, size, settle: None,
+        wake=lambda: None,
+    )
+    return Persistence(context)
 
 
 def read_all(disk: SimDisk, path: str, start: int = 0) -> bytes:

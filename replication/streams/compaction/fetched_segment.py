@@ -32,7 +32,7 @@ class FetchedSegment:
 
         The segment is swapped in once it is complete and verified.
         """
-        log = self._files.log(self._stream_id)
+        log = self._files.log_to_change(self._stream_id)
         if log is None:
             return Outcome.DIFFERS
         if is_done(log, self._row.name):

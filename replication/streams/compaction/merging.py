@@ -89,7 +89,7 @@ class RunWork:
 
         If it raises DamagedBatch, the run must be started again.
         """
-        log = self._files.log(self.stream_id)
+        log = self._files.log_to_change(self.stream_id)
         if log is None:
             return 0, Outcome.WAITS
         if is_done(log, self.run.name):

@@ -1,18 +1,23 @@
 """Persistence: writes applied batches to the streams' files, takes checkpoints, drops old log.
 
-Jobs on the streams thread run in order, so a checkpoint's job finds in the files exactly the
-batches that were applied when it was requested.
+Reads and searches share the streams thread, so work on many streams is divided into short steps,
+and each step is submitted only when the previous one has ended. Writes are queued in order, so a
+checkpoint captures exactly the batches that were applied when it was requested.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
+from enum import Enum, auto
 from functools import partial
+from itertools import islice
 
 from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.log.log import LogState
 
 from ...runtime import clock, memory
 from ...runtime.runtime import WorkerThread
@@ -33,6 +38,21 @@ CHECKPOINT_AGAIN_S = 5.0
 """Pause after a checkpoint failed for lack of disk space."""
 LONG_REPLAY = 2_000
 """Number of entries to replay at startup above which a checkpoint follows the replay."""
+STEP_STREAMS = 64
+"""Number of streams that one step writes to, or removes files of."""
+STEP_SECTIONS = 500
+STEP_BYTES = 1 << 20
+"""One step encodes up to `STEP_SECTIONS` sections of a checkpoint, or about this many bytes."""
+
+
+class _Step(Enum):
+    """The stage of a checkpoint after one of its steps."""
+
+    SAVING = auto()
+    NO_ROOM = auto()
+    REMOVING = auto()
+    """The checkpoint is saved, and obsolete files remain."""
+    DONE = auto()
 
 
 class Persistence:
@@ -54,12 +74,15 @@ class Persistence:
         self._measures = context.measures
         self._is_cluster_id_kept = folder.cluster_id == (machine.cluster_id or "")
         self._is_repaired = not folder.is_repairing
-        self._writing = False
+        self._writing: deque[Callable[[], None]] = deque()
+        """For each call queued in `StreamFiles`, the callback that follows it on the loop."""
         self.write_at = float("inf")
         """Time at which the applied batches are due to be written."""
         self.is_fetching = False
         """True while this node fetches a snapshot, which may need files that are obsolete here."""
         self._checkpointing = False
+        self._requested: list[Callable[[], None]] = []
+        """Callbacks of the checkpoints that were requested during the current one."""
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
         self._replays_long = journal.last_index - machine.applied_index > LONG_REPLAY
@@ -124,16 +147,43 @@ class Persistence:
             or machine.backlog.unwritten_bytes >= WRITE_BYTES
             or now >= self.write_at
         ):
-            self.write_now()
+            self._write_backlog()
 
     def write_now(self) -> None:
-        """Write all waiting batches in one job, so that a busy node writes large pieces."""
-        self._writing, self.write_at = True, float("inf")
-        created, self._machine.backlog.created = self._machine.backlog.created, []
-        taken = self._machine.backlog.take_unwritten()
-        compacting = {stream_id for stream_id, _ in self._machine.backlog.compactions}
-        job = partial(self._write, created, taken, compacting)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._written, taken))
+        """Write all waiting batches before any job that is submitted later."""
+        self._queue_backlog()
+        self._jobs.run(WorkerThread.STREAMS, self._stream_files.run_queued)
+
+    def _write_backlog(self) -> None:
+        if self._machine.backlog.has_unwritten_reference:
+            self.write_now()  # the cache cannot serve it
+        else:
+            self._queue_backlog()
+
+    def _queue_backlog(self) -> None:
+        """Queue the writes of all waiting batches, in steps of `STEP_STREAMS` streams."""
+        backlog, self.write_at = self._machine.backlog, float("inf")
+        created, backlog.created = backlog.created, []
+        taken = iter(backlog.take_unwritten().items())
+        compacting = {stream_id for stream_id, _ in backlog.compactions}
+        while len(created) > STEP_STREAMS:
+            self._stream_files.queue(partial(self._write, created[:STEP_STREAMS], {}, compacting))
+            self._after_queued(lambda: None)
+            del created[:STEP_STREAMS]
+        while (some := dict(islice(taken, STEP_STREAMS))) or created:
+            self._stream_files.queue(partial(self._write, created, some, compacting))
+            self._after_queued(partial(backlog.written, some))
+            created = []
+
+    def _after_queued(self, then: Callable[[], None]) -> None:
+        """Run the call that was just queued in its turn, and then `then` on the loop."""
+        self._writing.append(then)
+        if len(self._writing) == 1:
+            self._write_next()
+
+    def _write_next(self) -> None:
+        job = partial(self._stream_files.run_queued, 1)
+        self._jobs.run(WorkerThread.STREAMS, job, self._written)
 
     def _write(
         self, created: list[Stream], taken: dict[int, Unwritten], compacting: set[int]
@@ -142,10 +192,12 @@ class Persistence:
             self._stream_files.create(stream.id)
         self._stream_files.write(taken, compacting)
 
-    def _written(self, taken: dict[int, Unwritten], done: Future[None]) -> None:
-        self._writing = False
+    def _written(self, done: Future[None]) -> None:
         done.result()
-        self._machine.backlog.written(taken)
+        then = self._writing.popleft()
+        if self._writing:
+            self._write_next()
+        then()
 
     # ---- checkpoints
 
@@ -182,54 +234,102 @@ class Persistence:
         return self._measured[2]
 
     def checkpoint(self, then: Callable[[], None]) -> None:
-        """Start a checkpoint of the current state; call `then` when the attempt has ended."""
+        """Checkpoint the current state or a later one; call `then` when the attempt has ended."""
+        if self._checkpointing:
+            self._requested.append(then)
+            return
         self._checkpointing = True
         self._checkpoint_began = clock.now()
-        self.write_now()
+        self._write_backlog()
         snapshot = Snapshot(self._machine)
-        removes = not self.is_fetching  # a fetch relies on the files that it found here
-        deleted: list[int] = []
-        if removes:
-            deleted, self._machine.backlog.deleted = self._machine.backlog.deleted, []
-        job = partial(self._save, snapshot, deleted, removes=removes)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
+        deleted, self._machine.backlog.deleted = self._machine.backlog.deleted, []
+        steps, index = self._steps(snapshot, deleted), snapshot.meta.applied_index
 
-    def _save(self, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
+        def ended() -> None:
+            self._checkpointing = False
+            self._machine.backlog.deleted += deleted  # those that were not removed
+            then()
+            if self._requested and not self._checkpointing:
+                self.checkpoint(self._requested.pop(0))
+
+        self._stream_files.queue_capture()
+        self._after_queued(partial(self._step, steps, index, ended))
+
+    def _step(self, steps: Iterator[_Step], index: int | None, ended: Callable[[], None]) -> None:
+        """Submit the next step; `index` is the checkpoint's Raft index, None once it is saved."""
+
+        def stepped(done: Future[_Step]) -> None:
+            step = done.result()
+            if step is _Step.NO_ROOM:
+                extra = {"again_in_s": CHECKPOINT_AGAIN_S}
+                logger.warning("not enough disk space for a checkpoint", extra=extra)
+                self._no_checkpoint_until = clock.now() + CHECKPOINT_AGAIN_S
+            elif step is not _Step.SAVING and index is not None:
+                self._saved(index)
+            if step in (_Step.SAVING, _Step.REMOVING):
+                self._step(steps, index if step is _Step.SAVING else None, ended)
+            else:
+                ended()
+
+        self._jobs.run(WorkerThread.STREAMS, partial(next, steps), stepped)
+
+    def _steps(self, snapshot: Snapshot, deleted: list[int]) -> Iterator[_Step]:
+        """Take a checkpoint on the streams thread, yielding after each step."""
+        states: dict[int, LogState] = {}
+        for _ in self._stream_files.capture(states):
+            yield _Step.SAVING
+        if (yield from self._save(snapshot, states)):
+            # Only now: the previous checkpoint still listed these files.
+            yield from self._remove(deleted, states)
+            memory.give_back()  # heavy load leaves a tenth of the memory unused
+            yield _Step.DONE
+        else:
+            yield _Step.NO_ROOM
+
+    def _save(
+        self, snapshot: Snapshot, states: Mapping[int, LogState]
+    ) -> Generator[_Step, None, bool]:
         """Save a checkpoint; return False if the disk is full, leaving the previous one."""
-        states = self._stream_files.sync()
+        sections, size = list[bytes](), 0
+        for section in snapshot.sections(states):
+            sections.append(section)
+            size += max(len(section), STEP_BYTES // STEP_SECTIONS)
+            if size >= STEP_BYTES:
+                size = 0
+                yield _Step.SAVING
         try:
-            checkpoint.save(self._files, self._folder.path, snapshot.sections(states))
+            checkpoint.save(self._files, self._folder.path, sections)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
             checkpoint.remove_unfinished(self._files, self._folder.path)
             return False
-        if removes:  # only now: the previous checkpoint still listed these files
-            self._stream_files.remove(deleted)
-        memory.give_back()  # heavy load leaves a tenth of the memory unused
         return True
 
-    def _saved(
-        self,
-        snapshot: Snapshot,
-        deleted: list[int],
-        then: Callable[[], None],
-        done: Future[bool],
-    ) -> None:
-        self._checkpointing = False
-        if done.result():
-            self._measures.checkpoints += 1
-            self._measures.checkpoint_s = clock.now() - self._checkpoint_began
-            self._checkpoint_index = snapshot.meta.applied_index
-            self._checkpoint_at = clock.now() + self._limits.checkpoint_s
-            self._forget_log()
-        else:
-            logger.warning(
-                "not enough disk space for a checkpoint", extra={"again_in_s": CHECKPOINT_AGAIN_S}
-            )
-            self._machine.backlog.deleted += deleted
-            self._no_checkpoint_until = clock.now() + CHECKPOINT_AGAIN_S
-        then()
+    def _remove(self, deleted: list[int], states: Mapping[int, LogState]) -> Iterator[_Step]:
+        """Remove the files that a checkpoint with `states` does not list, emptying `deleted`.
+
+        It stops when a fetch begins, because that relies on the files that it finds here.
+        """
+        files, count = self._stream_files, 0
+        trimmed = files.with_trimmed()
+        while (deleted or trimmed) and not self.is_fetching:
+            if deleted:
+                trimmed.pop(deleted[-1], None)
+                files.remove_stream(deleted.pop())
+            else:
+                stream_id, log = trimmed.popitem()
+                log.remove_trimmed(states.get(stream_id))
+            count += 1
+            if count % STEP_STREAMS == 0:
+                yield _Step.REMOVING
+
+    def _saved(self, index: int) -> None:
+        self._measures.checkpoints += 1
+        self._measures.checkpoint_s = clock.now() - self._checkpoint_began
+        self._checkpoint_index = index
+        self._checkpoint_at = clock.now() + self._limits.checkpoint_s
+        self._forget_log()
 
     @property
     def covered_index(self) -> int:

@@ -5,13 +5,15 @@ Only `read` resolves references: its callers get the staged batches, and never a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.segment_reference import is_reference, rebased_to, source_of
 from cute_logger.storage.errors import DamagedBatch
-from cute_logger.storage.filesystem import FileSystem
+from cute_logger.storage.filesystem import FileSystem, OsFileSystem
+from cute_logger.storage.folder.ballast import BallastFiles
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.idle_segments import IdleSegments
 from cute_logger.storage.log.log import Log, LogConfig, LogState
@@ -31,6 +33,11 @@ OPEN_SEGMENTS_MAX = 128
 
 That is enough for random reads in ten million records in segments of 16 MiB.
 """
+SYNC_THREADS = 16
+STEP_SYNC_COST = 64
+"""The fsyncs in one step of a checkpoint, as `StorePool.sync_cost` counts them."""
+STEP_LOGS = 1_000
+"""The most logs that one step of a checkpoint visits."""
 
 
 @contextmanager
@@ -48,15 +55,24 @@ class StreamFiles:
 
     Writes are not durable until `sync`. Files of deleted streams and trimmed segments stay until
     `remove`, so that the last checkpoint remains valid. Apply decides the segment boundaries.
+
+    A checkpoint *captures* each log: it syncs the log and records its state. That takes many steps,
+    and a log that is to change before its turn is captured first. So the captured states are all
+    those of one moment, `begin_capture`.
     """
 
     def __init__(self, folder: DataFolder, files: FileSystem) -> None:
         self._folder = folder
-        self._files = StorePool(files, descriptor_shares().stores)
+        is_real = isinstance(files, OsFileSystem | BallastFiles)  # a simulation has no threads
+        self._files = StorePool(files, descriptor_shares().stores, SYNC_THREADS if is_real else 1)
         self._logs: dict[int, Log] = {}
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.detected_damage: list[tuple[int, DamagedBatch]] = []
         """Damage found while opening the logs, each with its stream's id."""
+        self._queued: deque[Callable[[], None]] = deque()
+        self._is_capture_queued = False
+        self._uncaptured: set[int] = set()
+        self._captured: dict[int, LogState] = {}
 
     @property
     def deferred_bytes(self) -> int:
@@ -94,6 +110,24 @@ class StreamFiles:
         """Return the stream's log, if it exists."""
         return self._logs.get(stream_id)
 
+    def log_to_change(self, stream_id: int) -> Log | None:
+        """Like `log`, for a caller that may replace segments: a checkpoint captures it first."""
+        if self._is_capture_queued:
+            self.run_queued()
+        self._capture_all([stream_id])
+        return self._logs.get(stream_id)
+
+    def queue(self, write: Callable[[], None]) -> None:
+        """Queue a call for `run_queued`. Only this and `queue_capture` may be used on the loop."""
+        self._queued.append(write)
+
+    def run_queued(self, count: int | None = None) -> None:
+        """Make the first `count` queued calls, by default all that are queued now."""
+        queued = self._queued
+        for _ in range(len(queued) if count is None else min(count, len(queued))):
+            queued[0]()  # after an error it stays first, so that nothing overtakes it
+            queued.popleft()
+
     def write(
         self, streams: Mapping[int, Unwritten], compacting: Collection[int] = frozenset()
     ) -> None:
@@ -101,6 +135,8 @@ class StreamFiles:
 
         Streams in `compacting` keep their trimmed segments: a pending compaction needs them.
         """
+        if self._uncaptured:
+            self._capture_all(streams)
         for stream_id, unwritten in streams.items():
             log = self._logs.get(stream_id)
             if log is None:
@@ -203,9 +239,48 @@ class StreamFiles:
             return VerifyCursor(offset)
         return VerifyCursor(self._logs[stream_id].segment_range(offset).stop)
 
+    # ---- checkpoints
+
+    def queue_capture(self) -> None:
+        """Queue `begin_capture` after the writes that are queued now."""
+        self._is_capture_queued = True
+        self._queued.append(self.begin_capture)
+
+    def begin_capture(self) -> None:
+        """Fix the moment whose state `capture` makes durable."""
+        self._is_capture_queued = False
+        self._uncaptured, self._captured = set(self._logs), {}
+
+    def capture(self, states: dict[int, LogState]) -> Iterator[None]:
+        """Capture all logs, yielding between steps; then add their states to `states`."""
+        waiting = deque(sorted(self._uncaptured))
+        while waiting:
+            cost_max = self._files.sync_cost + STEP_SYNC_COST
+            with self._files.syncing_together():
+                for _ in range(min(STEP_LOGS, len(waiting))):
+                    self._capture(waiting.popleft())
+                    if self._files.sync_cost >= cost_max:
+                        break
+            if waiting:
+                yield
+        self._files.check_syncs()
+        states.update(self._captured)
+        self._captured = {}
+
+    def _capture_all(self, stream_ids: Iterable[int]) -> None:
+        with self._files.syncing_together():
+            for stream_id in stream_ids:
+                self._capture(stream_id)
+
+    def _capture(self, stream_id: int) -> None:
+        if stream_id in self._uncaptured:
+            self._captured[stream_id] = self._logs[stream_id].sync()
+            self._uncaptured.remove(stream_id)
+
     def sync(self) -> dict[int, LogState]:
-        """Sync all streams' files, and return each log's durable state, by stream id."""
-        return {stream_id: log.sync() for stream_id, log in self._logs.items()}
+        """Sync all streams' files at once, and return each log's durable state, by stream id."""
+        with self._files.syncing_together():
+            return {stream_id: log.sync() for stream_id, log in self._logs.items()}
 
     def remove(self, stream_ids: Sequence[int]) -> None:
         """Delete the files of these streams, and all trimmed segments.
@@ -213,18 +288,26 @@ class StreamFiles:
         Call it only after a checkpoint has recorded the last `sync`.
         """
         for stream_id in stream_ids:
-            log = self._logs.pop(stream_id, None)
-            if log is not None:
-                log.close()
-                self._files.remove_folder(self._folder.stream_folder(stream_id))
-        for log in self._logs.values():
+            self.remove_stream(stream_id)
+        for log in self.with_trimmed().values():
             log.remove_trimmed()
+
+    def remove_stream(self, stream_id: int) -> None:
+        """Delete the files of a stream that the newest checkpoint does not list."""
+        log = self._logs.pop(stream_id, None)
+        if log is not None:
+            log.close()
+            self._files.remove_folder(self._folder.stream_folder(stream_id))
+
+    def with_trimmed(self) -> dict[int, Log]:
+        """Return the logs that have files of trimmed or replaced segments, by stream id."""
+        return {stream_id: log for stream_id, log in self._logs.items() if log.has_trimmed}
 
     def local_extents(self, wanted: Mapping[int, LogState]) -> dict[int, LocalExtent]:
         """Sync each stream and return its extent, with the digests needed to fetch `wanted`."""
         extents = {}
-        for stream_id, log in self._logs.items():
-            state = log.sync()
+        for stream_id, state in self.sync().items():
+            log = self._logs[stream_id]
             ends = kept_ends(wanted.get(stream_id, LogState()), state)
             chains = {
                 end: reference

@@ -176,12 +176,14 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ProducerTable, "dump", lambda self: [])
 
 
-@mutation("the checkpoint vouches for bytes that were not synced", "StreamFiles.sync", "power")
-def _(patch: pytest.MonkeyPatch) -> None:
-    def sync(self: StreamFiles) -> dict[int, LogState]:
-        return {stream_id: state_of(log) for stream_id, log in self._logs.items()}
+@mutation("the checkpoint vouches for bytes that were not synced", "StreamFiles._capture", "power")
+def captured_without_sync(patch: pytest.MonkeyPatch) -> None:
+    def capture(self: StreamFiles, stream_id: int) -> None:
+        if stream_id in self._uncaptured:
+            self._uncaptured.remove(stream_id)
+            self._captured[stream_id] = state_of(self._logs[stream_id])
 
-    patch.setattr(StreamFiles, "sync", sync)
+    patch.setattr(StreamFiles, "_capture", capture)
 
 
 @mutation("replay begins an entry too early", "snapshot.restore", "crashes")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from typing import Any
 
 import pytest
 
@@ -10,6 +11,7 @@ from cute_logger.replication.engine import recovery
 from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots import staging as install
 from cute_logger.replication.streams.snapshots.staging import Piece, Staging
 from cute_logger.storage.filesystem import FileSystem
@@ -41,28 +43,32 @@ STOPS_IN_THE_MIDDLE = Mode(
     is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    def save(self: Persistence, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
-        logs = self._stream_files._logs
-        states = {stream_id: state_of(log) for stream_id, log in logs.items()}
-        checkpoint.save(self._files, self._folder.path, snapshot.sections(states))
-        self._stream_files.sync()
-        if removes:
-            self._stream_files.remove(deleted)
-        return True
+    original = Persistence._save
 
+    def capture(self: StreamFiles, stream_id: int) -> None:
+        if stream_id in self._uncaptured:
+            self._uncaptured.remove(stream_id)
+            self._captured[stream_id] = state_of(self._logs[stream_id])
+
+    def save(self: Persistence, *args: Any) -> Generator[Any, None, bool]:
+        is_saved = yield from original(self, *args)
+        self._stream_files.sync()
+        return is_saved
+
+    patch.setattr(StreamFiles, "_capture", capture)
     patch.setattr(Persistence, "_save", save)
 
 
 def trimmed_files_go_first(patch: pytest.MonkeyPatch) -> None:
-    original = Persistence._save
+    original = Persistence._steps
 
-    def save(self: Persistence, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
+    def steps(self: Persistence, snapshot: Snapshot, deleted: list[int]) -> Iterator[Any]:
         self._stream_files.sync()
-        if removes:
-            self._stream_files.remove(deleted)
-        return original(self, snapshot, deleted, removes=removes)
+        if not self.is_fetching:
+            self._stream_files.remove([])
+        yield from original(self, snapshot, deleted)
 
-    patch.setattr(Persistence, "_save", save)
+    patch.setattr(Persistence, "_steps", steps)
 
 
 @mutation("a snapshot is put in place by half", "install.finish_install", "snapshots")

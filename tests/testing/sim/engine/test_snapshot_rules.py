@@ -13,18 +13,11 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.config import Limits, Timing
 from cute_logger.replication.engine.recovery import Recovered, recover
-from cute_logger.replication.model.measures import Measures
-from cute_logger.replication.raft.core import RaftCore
-from cute_logger.replication.raft.gate import Gate
-from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, SnapshotRead
-from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.replication.state.commands import DeleteStream, TrimStream, encode_commands
 from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
-from cute_logger.replication.streams.disk.work_context import WorkContext
 from cute_logger.replication.streams.snapshots import staging as install
 from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, Staging
 from cute_logger.replication.transport.fetcher import Fetcher, Steps
@@ -32,7 +25,7 @@ from cute_logger.storage.errors import StorageError
 from cute_logger.storage.wal import recovery as wal_recovery
 from cute_logger.storage.wal.wal import Wal
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
-from support.in_turn import AtOnce, InTurn
+from support.in_turn import InTurn
 from support.installs import (
     CONFIG,
     THERE,
@@ -42,6 +35,7 @@ from support.installs import (
     grown,
     is_whole,
     payload,
+    persistence_of,
 )
 from support.mutations.registry import Break
 from support.mutations.snapshots import (
@@ -107,27 +101,6 @@ def a_piece_of_an_earlier_fetch_is_not_installed() -> bool:
     staging.commit(pieces, held)
     disk.end_process()
     return is_whole(recover(CONFIG, disk), THERE)
-
-
-def persistence_of(
-    node: Recovered, wal: Wal, disk: SimDisk, runtime: AtOnce | None = None
-) -> Persistence:
-    journal = RaftJournal(wal)
-    gate = Gate(journal, lambda peer, message: None)
-    core = RaftCore(node.members, timing=Timing(), journal=journal, gate=gate, machine=node.machine)
-    context = WorkContext(
-        jobs=Jobs(runtime or AtOnce(), lambda step, *args: step(*args)),
-        core=core,
-        machine=node.machine,
-        stream_files=node.stream_files,
-        folder=node.folder,
-        files=disk,
-        limits=Limits(wal_retain_bytes=1),
-        measures=Measures(),
-        propose=lambda command, size, settle: None,
-        wake=lambda: None,
-    )
-    return Persistence(context)
 
 
 def trimmed_files_stay_until_a_checkpoint_forgets_them() -> bool:
