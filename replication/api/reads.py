@@ -343,7 +343,7 @@ class Reads(BatchReads):
 
     def applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""
-        if self.order.waiters:
+        if self.order.is_used:
             self.order.applied()
         for name in self._machine.changed:
             for waiter in self._change_waiters.get(name, ()):

@@ -41,7 +41,7 @@ class Patterns:
         return whole in self.names or partition in self.names or bool(self._wild.match(partition))
 
 
-patterns_of = lru_cache(64)(Patterns)
+patterns_of = lru_cache(1024)(Patterns)
 """A cached `Patterns` constructor: compiling takes longer than reading a page of records."""
 
 

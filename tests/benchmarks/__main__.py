@@ -45,6 +45,7 @@ LOADS = {
     ),
     "order": Load("benchmarks.loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
     "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),
+    "streams": Load("benchmarks.loads.streams", "--count 3000 --idle-s 5"),
     "indexes": Load(
         "benchmarks.loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"
     ),

@@ -356,11 +356,9 @@ async def test_the_blocking_client_reads_and_follows(node, log):
         ("within=1.2", "within"),
         ("header.=x", "header."),
         ("offset=3", "offset"),
-        ("streams=*", "streams"),
     ],
 )
-async def test_invalid_log_request_error_names_the_problem(node, query, field, monkeypatch):
-    monkeypatch.setattr(log_pages, "STREAMS_MAX", 3 if query == "streams=*" else 9)
+async def test_invalid_log_request_error_names_the_problem(node, query, field):
     problem = await node.refused("GET", f"/v1/log?{query}", "invalid_request")
     assert problem["field"] == field
 

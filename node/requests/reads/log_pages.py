@@ -25,6 +25,7 @@ from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order.merge import Merge, Part
 from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
+from cute_logger.replication.streams.global_order.selections import Selection
 from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch
 from cute_logger.storage.batches.codec import CODEC_NONE
@@ -38,8 +39,6 @@ from ..problems import invalid
 from ..queries import INTEGER_MAX
 from .log_query import LogQuery, time_of
 
-STREAMS_MAX: Final = 5_000
-"""Maximum number of streams that one read may match."""
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""
 _RECORD_BYTES: Final = 200
@@ -47,6 +46,7 @@ _RECORD_BYTES: Final = 200
 _DECODED_BYTES_MAX: Final = 32 * MiB
 """Memory limit of the cache of decoded batches that a page reads in several parts."""
 _UNCOUNTED_BYTES: Final = 16 * KiB
+_SAMPLED_STREAMS: Final = 100
 _PART_US: Final = 5
 _RECORD_US: Final = 3
 _KIB_US: Final = 2
@@ -100,17 +100,15 @@ class LogPage:
         return (record for piece in self.pieces for record in piece.records)
 
 
-def streams_of(context: Context, caller: Caller, query: LogQuery) -> list[Stream]:
-    """Return the matching streams that the caller may read. Raises Problem, NotReady."""
+def streams_of(context: Context, caller: Caller, query: LogQuery) -> Selection:
+    """Return the matching streams that the caller may read. Raises NotReady."""
     reads, patterns = context.live_replica().reads, query.patterns
     reads.check_synced()
-    found = reads.order.streams(patterns)
-    if not caller.may("admin"):
-        found = [each for each in found if caller.may("read", stream=each.name)]
-    if len(found) > STREAMS_MAX:
-        detail = f"{len(found):,} streams match; the limit for one read is {STREAMS_MAX:,}"
-        raise invalid("streams", detail, limit_count=STREAMS_MAX)
-    return found
+    if caller.may("admin"):
+        return reads.order.select(patterns)
+    token = caller.token
+    rights = None if token is None else (token.role, *token.streams)
+    return reads.order.select(patterns, (rights, lambda name: caller.may("read", stream=name)))
 
 
 async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
@@ -136,7 +134,8 @@ async def _last_before(
     ms = time_of(name, moment)
     reads, share = context.live_replica().reads, Share()
     last = reads.order.applied_index
-    for stream in sorted(streams_of(context, caller, query), key=attrgetter("first_index")):
+    streams = await reads.order.reaching(streams_of(context, caller, query).appended_after(0), ms)
+    for stream in sorted(streams, key=attrgetter("first_index")):
         if stream.first_index > last:
             break
         await context.time_slices.take(share)
@@ -168,7 +167,9 @@ async def read_log_page(
         streams = streams_of(context, caller, query)
         page = LogPage(context.live_replica().reads.order.applied_index, len(streams))
         try:
-            await _Filling(context, query, page, as_bodies).run(streams, wanted)
+            await _Filling(context, query, page, as_bodies).run(
+                streams.appended_after(wanted.after), wanted
+            )
             return page
         except BaseException as error:
             context.responses.give_back(page.held_bytes)
@@ -249,6 +250,7 @@ class _Filling:
         """Estimate the bytes to read for a full page, from the streams' average record size."""
         if self._passes is not None:
             return self._query.max_bytes
+        streams = streams[:_SAMPLED_STREAMS]
         size = sum([each.size_bytes for each in streams])
         count = sum([each.next_offset - each.log_start_offset for each in streams])
         return min(self._query.max_bytes, self._query.limit * size // max(1, count))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heapreplace
 from typing import Final, TypeAlias
 
@@ -72,7 +72,7 @@ class Merge:
 
     def __init__(
         self,
-        spots: Iterable[tuple[Stream, Spot]],
+        spots: Sequence[tuple[Stream, Spot]],
         last_index: int,
         read: Read,
         cached: Mapping[int, list[Batch]],
@@ -93,20 +93,33 @@ class Merge:
         self._read = read
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index
-        self._sources: list[_Source] = []
-        self._heap: list[tuple[_Key, _Source]] = []
-        for stream, spot in spots:
-            source = _Source(stream, spot.offset, piece_bytes)
-            self._sources.append(source)
-            batches = cached.get(stream.id)
-            if batches and batches[0].base_offset <= spot.offset < batches[-1].next_offset:
-                self._hold(source, batches)
-            if source.head is not None:
-                self._heap.append(((source.head.index, source.head.number, stream.id), source))
-            elif self._has_more(source):
-                index = -spot.index_below if is_down else spot.index_above
-                self._heap.append(((index, _FIRST, stream.id), source))
+        self._piece_bytes = piece_bytes
+        self._spots = {stream.id: spot for stream, spot in spots}
+        self._sources: dict[int, _Source] = {}
+        """The streams that the merge has reached, by id; a page reaches few of many."""
+        self._heap: list[tuple[_Key, Stream]] = [
+            ((-below if is_down else above, _FIRST, stream.id), stream)
+            for stream, (offset, below, above) in spots
+            if (offset > stream.log_start_offset if is_down else offset < stream.next_offset)
+        ]
+        if cached:
+            self._hold_cached(cached)
         heapify(self._heap)
+
+    def _open(self, stream: Stream) -> _Source:
+        source = _Source(stream, self._spots[stream.id].offset, self._piece_bytes)
+        self._sources[stream.id] = source
+        return source
+
+    def _hold_cached(self, cached: Mapping[int, list[Batch]]) -> None:
+        """Give the streams the batches that the previous page read ahead, and their true keys."""
+        for at, (_, stream) in enumerate(self._heap):
+            if batches := cached.get(stream.id):
+                source = self._open(stream)
+                if batches[0].base_offset <= source.offset < batches[-1].next_offset:
+                    self._hold(source, batches)
+                if (head := source.head) is not None:
+                    self._heap[at] = (head.index, head.number, stream.id), stream
 
     @property
     def next_index(self) -> int | None:
@@ -118,7 +131,8 @@ class Merge:
         """Return the next part, or None at the end. Exceptions from `read` propagate."""
         heap = self._heap
         while heap and heap[0][0][0] <= self._last:
-            source = heap[0][1]
+            stream = heap[0][1]
+            source = self._sources.get(stream.id) or self._open(stream)
             part = source.head
             if part is None:
                 await self._fill(source)
@@ -139,9 +153,9 @@ class Merge:
 
         All parts of that entry must have been taken, and parts of at most one later entry.
         """
-        sign, found = self._sign, {}
-        coming = {source.stream.id: sign * key[0] for key, source in self._heap}
-        for source in self._sources:
+        sign, found, sources = self._sign, self._spots.copy(), self._sources
+        coming = {stream.id: sign * key[0] for key, stream in self._heap if stream.id in sources}
+        for source in sources.values():
             offset, ahead = source.offset, coming.get(source.stream.id, index + sign)
             if source.mark[0] and sign * source.mark[0] > sign * index:
                 ahead, offset = source.mark
@@ -151,7 +165,7 @@ class Merge:
 
     def cached(self) -> dict[int, list[Batch]]:
         """Return the batches that were read ahead and are not fully consumed, by stream id."""
-        return {each.stream.id: each.batches for each in self._sources if each.batches}
+        return {each.stream.id: each.batches for each in self._sources.values() if each.batches}
 
     def _has_more(self, source: _Source) -> bool:
         if self._sign > 0:
@@ -172,8 +186,8 @@ class Merge:
             # record above them, which a descending merge has passed: return them at once.
             index, number, _ = key = reached
             source.head = msgspec.structs.replace(head, index=sign * index, number=sign * number)
-        heapreplace(heap, (key, source))
-        if self.held_bytes > HELD_BYTES_MAX and heap[0][1] is not source:
+        heapreplace(heap, (key, source.stream))
+        if self.held_bytes > HELD_BYTES_MAX and heap[0][1] is not source.stream:
             self._release(source)
 
     def _release(self, source: _Source) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple, Protocol, TypeVar
 
@@ -22,12 +22,15 @@ from ...state.stream import Stream, identity_of
 from ..disk.stream_files import StreamFiles
 from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
 from .positions import Bracket, GlobalPosition, Spot, bracket_of, closed
+from .selections import Selection, Selections
 
 T = TypeVar("T")
 K = TypeVar("K")
 
 REMEMBERED: Final = 64
-"""Capacity of each LRU cache: offsets by global position, read-ahead, streams by pattern."""
+"""Capacity of each LRU cache: offsets by global position, and read-ahead."""
+_SPOTS_MAX: Final = 200_000
+"""Maximum number of cached offsets, for all positions together."""
 _AHEAD_PAGES: Final = 5
 """Pages to read ahead for a sequential reader: each file read costs a thread switch."""
 _AHEAD_BYTES_MAX: Final = 24 * MiB
@@ -87,17 +90,18 @@ class Order:
         self._spots: OrderedDict[GlobalPosition, dict[int, Spot]] = OrderedDict()
         """Each stream's offset, by stream id, for the global positions where pages ended."""
         self._ahead: OrderedDict[GlobalPosition, _Ahead] = OrderedDict()
-        self._chosen: OrderedDict[str, tuple[int, list[Stream]]] = OrderedDict()
-        """The streams that match each pattern, and the value of `index_changes` at the time."""
+        self._selections: Selections
         self._trimmed: dict[int, tuple[int, int]] = {}
         """Cache for `_trimmed_through`: (log start offset, its result), by stream id."""
         self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
         """The readers that wait for records, by their patterns."""
+        self.is_used = False
+        """True once the global order was read; `applied` need not be called before."""
 
     def attach(self, machine: StateMachine, files: StreamFiles) -> None:
         """Serve reads from `machine` and `files` from now on, and wake all waiting readers."""
         self._machine, self._files = machine, files
-        self._chosen.clear()
+        self._selections = Selections(machine)
         self._ahead.clear()
         self._wake(lambda _: True)
 
@@ -105,19 +109,49 @@ class Order:
     def applied_index(self) -> int:
         return self._machine.applied_index
 
-    def streams(self, patterns: Patterns) -> list[Stream]:
-        """Return the streams that match. Raises NotReady below feature level 6."""
-        machine = self._machine
-        check_order_level(machine)
-        changes, found = self._chosen.get(patterns.text, (None, []))
-        if changes != machine.index_changes:
-            found = [each for name, each in machine.streams.items() if patterns.match(name)]
-        _remember(self._chosen, patterns.text, (machine.index_changes, found))
-        return found
+    def select(
+        self, patterns: Patterns, rights: tuple[Hashable, Callable[[str], bool]] | None = None
+    ) -> Selection:
+        """Return the streams that match. Raises NotReady below feature level 6.
+
+        `rights` restricts them: a predicate on names, preceded by a key that identifies it.
+        """
+        check_order_level(self._machine)
+        self.is_used = True
+        if rights is None:
+            return self._selections.get(patterns.text, patterns.match)
+        key, allows = rights
+        return self._selections.get(
+            (patterns.text, key), lambda name: patterns.match(name) and allows(name)
+        )
+
+    def streams(self, patterns: Patterns, after: int = 0) -> list[Stream]:
+        """Return the matching streams that have had an append after the Raft entry `after`."""
+        return self.select(patterns).appended_after(after)
 
     def last_index(self, patterns: Patterns) -> int:
         """Return an upper bound on the Raft index of any record in the matching streams."""
-        return max([each.segments.last_index for each in self.streams(patterns)], default=0)
+        return self.select(patterns).last_index
+
+    async def reaching(self, streams: Sequence[Stream], timestamp: int) -> list[Stream]:
+        """Return the streams that may have a record stamped `timestamp` (ms) or later."""
+        found = []
+        for first in range(0, len(streams), _SEEKS_AT_A_TIME):
+            some = streams[first : first + _SEEKS_AT_A_TIME]
+            ends = await self._reader.run(partial(self._older_until, some, timestamp))
+            found += [each for each, end in zip(some, ends, strict=True) if end < each.next_offset]
+        return found
+
+    def _older_until(self, streams: Sequence[Stream], timestamp: int) -> list[int]:
+        """Return, for each stream, an offset below which all records are older; streams thread."""
+        ends = []
+        for stream in streams:
+            log = self._files.log(stream.id)
+            try:
+                ends.append(0 if log is None else log.find_timestamp(timestamp))
+            except DamagedBatch:
+                ends.append(0)  # the caller's read has it repaired
+        return ends
 
     # ---- records
 
@@ -136,11 +170,11 @@ class Order:
         Overtaken and Unreadable.
         """
         known = self._spots.get(position, {})
-        wanted = streams if is_down else self._with_records_from(streams, position.entry)
+        newest = position.entry if is_down else last_index
+        wanted = [each for each in streams if each.first_index <= newest]
         spots = [(each, known[each.id]) for each in wanted if each.id in known]
         spots += await self._seek([each for each in wanted if each.id not in known], position)
         for at, (stream, spot) in enumerate(spots):
-            self._check_there(stream)
             if spot.offset < stream.log_start_offset:
                 spots[at] = stream, spot._replace(offset=stream.log_start_offset)
         count = max(1, len(spots))
@@ -158,14 +192,12 @@ class Order:
         """Cache where a page ended, at Raft index `index`, so that the next one need not seek."""
         position = GlobalPosition(index if is_down else index + 1)
         _remember(self._spots, position, merge.spots(index))
+        while len(self._spots) > 2 and sum(map(len, self._spots.values())) > _SPOTS_MAX:
+            self._spots.popitem(last=False)
         if merge.held_bytes and not is_down:
             _remember(self._ahead, position, _Ahead(merge.cached(), merge.held_bytes, merge.swaps))
             while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
                 self._ahead.popitem(last=False)
-
-    @staticmethod
-    def _with_records_from(streams: Sequence[Stream], index: int) -> list[Stream]:
-        return [each for each in streams if each.segments.last_index >= index]
 
     async def _seek(
         self, streams: Sequence[Stream], position: GlobalPosition
@@ -250,7 +282,7 @@ class Order:
             found.append(LogGap(None, None, old.through, old.at, "forgotten"))
         trims = [
             (stream, trim, stream.log_start_offset)
-            for stream in (self.streams(patterns) if removals.trims else ())
+            for stream in (self.streams(patterns, after) if removals.trims else ())
             if (trim := removals.trims.get(stream.id)) is not None
             if trim.through > after and trim.since <= until
         ]
@@ -288,13 +320,9 @@ class Order:
 
     async def wait(self, patterns: Patterns, after: int, timeout_s: float) -> None:
         """Wait up to `timeout_s` until a matching stream has had records after entry `after`."""
-        removals = self._machine.removals
-        if self.last_index(patterns) > after:
+        if self.select(patterns).appended_index > after:
             return
-        streams = self.streams(patterns)
-        trims = [removals.trims[each.id] for each in streams if each.id in removals.trims]
-        gone = *trims, *removals.deletions_after(after)
-        if any(each.through > after and patterns.match(each.name) for each in gone):
+        if any(patterns.match(each.name) for each in self._machine.removals.deletions_after(after)):
             return
         waiter = asyncio.get_running_loop().create_future()
         waiters = self.waiters.setdefault(patterns, {})
@@ -310,7 +338,8 @@ class Order:
 
     def applied(self) -> None:
         """Wake the readers of the streams that the entries just applied have changed."""
-        if changed := self._machine.changed:
+        self._selections.note_changes()
+        if self.waiters and (changed := self._machine.changed):
             self._wake(lambda patterns: any(map(patterns.match, changed)))
 
     def _wake(self, is_due: Callable[[Patterns], bool]) -> None:
