@@ -1,17 +1,20 @@
 """A topic's settings, as Kafka's clients set and read them.
 
 Most have the same name and meaning here. Some have a fixed value: they are reported, and accepted
-with that value. Those that tune a broker's files are accepted and ignored. All others are refused.
+with that value. Those that only tune a broker are accepted and ignored, and those of features that
+are missing here are accepted at Kafka's default. All others are refused.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.state.settings import POLICY
 
+from ...setting_values import Number
 from ...stream_settings import (
     STREAM_SETTINGS,
     StreamConfigError,
@@ -43,19 +46,39 @@ _DEFAULT: Final = 5
 _TYPES: Final[Mapping[type, int]] = {bool: 1, str: 2, int: 5}
 _LIST: Final = 7
 _EVER: Final = str(2**63 - 1)
+_HUGE: Final = re.compile("[1-9][0-9]{16,18}")
 _COMPRESSION: Final = "compression.type"
 _AS_SENT: Final = "producer"
-_OF_FILES: Final = (
+_LISTS: Final = ("follower.replication.throttled.replicas", "leader.replication.throttled.replicas")
+_IGNORED: Final = (
+    *_LISTS,
+    "compression.gzip.level",
+    "compression.lz4.level",
+    "compression.zstd.level",
     "file.delete.delay.ms",
     "flush.messages",
     "flush.ms",
     "index.interval.bytes",
+    "local.retention.bytes",
+    "local.retention.ms",
     "message.downconversion.enable",
     "message.format.version",
     "preallocate",
+    "remote.copy.lag.bytes",
+    "remote.copy.lag.ms",
+    "remote.log.copy.disable",
+    "remote.log.delete.on.disable",
     "segment.index.bytes",
     "segment.jitter.ms",
 )
+_AT_DEFAULT: Final[Mapping[str, tuple[str, ...]]] = {
+    "errors.deadletterqueue.group.enable": ("false",),
+    "message.timestamp.after.max.ms": (_EVER, "3600000"),  # an hour from Kafka 4.0 on
+    "message.timestamp.before.max.ms": (_EVER,),
+    "message.timestamp.difference.max.ms": (_EVER,),
+    "remote.storage.enable": ("false",),
+}
+"""Settings of features that are missing here, with Kafka's defaults; they are not reported."""
 
 
 def _fixed(voters: int) -> dict[str, str]:
@@ -87,23 +110,35 @@ def _parsed(
     given: Mapping[str, str | None],
     voters: int,
 ) -> StreamConfig:
-    own, fixed = {}, _fixed(voters)
+    own = {}
+    fixed = {**_AT_DEFAULT, **{name: (value,) for name, value in _fixed(voters).items()}}
+    fixed["min.insync.replicas"] = tuple(map(str, range(voters // 2 + 1, 0, -1)))
     for name, value in given.items():
-        if value is None or name in _OF_FILES:
+        if value is None or name in _IGNORED:
             continue  # as if it were not given
         if name in fixed:
-            if value != fixed[name] and not (name == "min.insync.replicas" and value == "1"):
-                raise Refusal(INVALID_CONFIG, f"{name} is fixed at {fixed[name]}, got {value}")
+            if value.strip().lower() not in map(str.lower, fixed[name]):
+                raise Refusal(INVALID_CONFIG, f"{name} is fixed at {fixed[name][0]}, got {value}")
         elif (name, value) == (_COMPRESSION, _AS_SENT):
             own[name] = "none"
         elif name == POLICY:
             own[name] = ",".join(_members(value))
         else:
-            own[name] = "-1" if value == _EVER else value
+            own[name] = _without_limit(name, value)
     try:
         return parse(own)
     except StreamConfigError as error:
         raise Refusal(INVALID_CONFIG, f"{error.name}: {error}") from error
+
+
+def _without_limit(name: str, value: str) -> str:
+    """Translate a number that Kafka's users set to mean no limit, such as the largest `long`."""
+    parse = STREAM_SETTINGS[name].parse if name in STREAM_SETTINGS else None
+    if not (isinstance(parse, Number) and _HUGE.fullmatch(value)):
+        return value
+    if parse.low < 0:
+        return "-1"
+    return str(parse.high) if name.endswith(".ms") else value
 
 
 def _members(listed: object) -> list[str]:
@@ -198,7 +233,7 @@ async def incremental_alter_configs(call: Call) -> Values:
         changes = {}
         for setting in given:
             name, operation = setting["name"], setting["operation"]
-            if operation == SET:
+            if operation == SET or name in _LISTS:
                 changes[name] = setting["value"]
             elif operation == DELETE:
                 default = STREAM_SETTINGS[name].default if name in STREAM_SETTINGS else None

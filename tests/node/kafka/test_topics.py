@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
 from aiokafka import AIOKafkaConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
+from cute_logger.node.kafka.handlers.settings import config_of
 from cute_logger.node.kafka.partitions import NO_ID
-from cute_logger.node.kafka.protocol.errors import controller_refusal_of
+from cute_logger.node.kafka.protocol.errors import Refusal, controller_refusal_of
 from cute_logger.replication.errors import NoLeader
 from support.kafka import KafkaEnd, kafka, one
 
@@ -140,3 +142,57 @@ async def test_settings_accept_kafka_values(node: Any) -> None:
         assert await asyncio.to_thread(changed, *change) == wanted
     await node.append("orders", "a" * 10_000)
     assert node.replica.reads.stream("orders").bytes < 1_000
+
+
+KAFKA_DEFAULTS = """
+cleanup.policy=delete compression.gzip.level=-1 compression.lz4.level=9 compression.type=producer
+compression.zstd.level=3 delete.retention.ms=86400000 errors.deadletterqueue.group.enable=false
+file.delete.delay.ms=60000 flush.messages=EVER flush.ms=EVER
+follower.replication.throttled.replicas= index.interval.bytes=4096
+leader.replication.throttled.replicas= local.retention.bytes=-2 local.retention.ms=-2
+max.compaction.lag.ms=EVER max.message.bytes=1048588 message.downconversion.enable=true
+message.format.version=3.0-IV1 message.timestamp.after.max.ms=3600000
+message.timestamp.before.max.ms=EVER message.timestamp.difference.max.ms=EVER
+message.timestamp.type=CreateTime min.cleanable.dirty.ratio=0.5 min.compaction.lag.ms=0
+min.insync.replicas=1 preallocate=false remote.copy.lag.bytes=0 remote.copy.lag.ms=0
+remote.log.copy.disable=false remote.log.delete.on.disable=false remote.storage.enable=false
+retention.bytes=-1 retention.ms=604800000 segment.bytes=1073741824 segment.index.bytes=10485760
+segment.jitter.ms=0 segment.ms=604800000 unclean.leader.election.enable=false
+"""
+
+
+def settings_in(text: str) -> dict[str, str | None]:
+    return dict(each.split("=") for each in text.replace("EVER", str(2**63 - 1)).split())
+
+
+def test_topic_takes_all_of_kafkas_settings_at_their_defaults() -> None:
+    config = config_of(settings_in(KAFKA_DEFAULTS + "cleanup.policy=compact"), 3)
+    assert (config["cleanup.policy"], config["retention.ms"]) == ("compact", 604_800_000)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "compression.zstd.level=6",
+        "leader.replication.throttled.replicas=0:1,1:2",
+        "local.retention.ms=1000",
+        "message.timestamp.after.max.ms=EVER",
+        "min.insync.replicas=2",
+        "remote.storage.enable=False",
+        "unclean.leader.election.enable=FALSE",
+        "delete.retention.ms=EVER",
+        "min.compaction.lag.ms=EVER",
+        "retention.ms=9223372036854775000",
+    ],
+)
+def test_topic_takes_a_kafka_setting_that_it_can_honor(setting: str) -> None:
+    assert config_of(settings_in(setting), 5)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["message.timestamp.before.max.ms=1000", "min.insync.replicas=4", "remote.storage.enable=true"],
+)
+def test_topic_refuses_a_kafka_setting_that_it_cannot_honor(setting: str) -> None:
+    with pytest.raises(Refusal, match=setting.replace("=", " is fixed at .*, got ")):
+        config_of(settings_in(setting), 5)
