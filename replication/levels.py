@@ -78,6 +78,8 @@ FENCING: Final = 6
 
 KAFKA_CONSUMER_PROTOCOL: Final = 7
 """Kafka groups can use the consumer protocol (KIP-848), whose members have their own epochs."""
+LIFTED_FENCES: Final = 7
+"""Kafka clients can return from an abandoned cluster: `AbandonCluster`."""
 
 JOBS_WITH_APPEND: Final = 7
 """The entry that appends a job can also assign it: `OfferJobs.if_next_offset`."""

@@ -7,7 +7,8 @@ a name may only rise, also when its stream or its whole cluster is recreated or 
 - A stream's first epoch is the number of seconds from 2025 to its creation, and each Raft term
   adds one. That is above the epochs of any earlier cluster with less than an election a second.
 - A restore or a forced recovery is a *fork*: the old cluster may have continued beyond this data.
-  The epochs jump to the clock there, and so pass those that the old cluster issued.
+  The epochs jump to the clock there, and so pass those that the old cluster issued. Lifting a fence
+  is a fork too.
 - A stream from feature level 5 has the Raft term as its epoch, until a fork.
 """
 
@@ -77,8 +78,11 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def forked(self, term: int, epoch: int, offset: int) -> Epochs:
         """Return the epoch history after a fork (a restore or forced recovery) at `offset`.
 
-        Raft term `term` gets `epoch`, unless its epoch is already higher.
+        Raft term `term` gets `epoch`, unless its epoch is already higher. If the term has records
+        already, the fork precedes them.
         """
+        if self.terms and self.terms[-1].term == term:
+            offset = self.terms[-1].offset
         return Epochs((*self.forks, Start(term, max(epoch, self.of(term)), offset)), self.terms)
 
     def is_former(self, epoch: int) -> bool:

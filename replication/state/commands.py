@@ -358,6 +358,18 @@ class EndTransaction(msgspec.Struct, frozen=True, array_like=True, tag=34):
     timestamp: Timestamp
 
 
+class AbandonCluster(msgspec.Struct, frozen=True, array_like=True, tag=50):
+    """Record that the fence of cluster `cluster_id` was lifted. From feature level 7 on.
+
+    Kafka clients may return from that cluster, so this is a fork, like a restore.
+    """
+
+    cluster_id: str
+    forks: bool
+    """False if the fence was lifted below feature level 7: the cluster has served since."""
+    timestamp: Timestamp
+
+
 Command: TypeAlias = (
     AppendBatch
     | CreateStream
@@ -389,6 +401,7 @@ Command: TypeAlias = (
     | HoldOffsets
     | RefuseParts
     | EndTransaction
+    | AbandonCluster
 )
 
 _encoder = msgspec.msgpack.Encoder()

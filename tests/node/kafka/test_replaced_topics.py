@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
+from cute_logger.replication.engine.fenced_folder import overrule
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.model.epochs import FirstEpochs
 from support.command import cute_here
-from support.kafka import kafka, of, one
+from support.kafka import kafka, of, one, raise_level
 
 DEADLINE_S = 60.0
 FENCED_LEADER_EPOCH = 74
@@ -176,6 +177,44 @@ async def test_clients_survive_a_restore_from_backup(
     assert node.replica.status.term > term + 1, "the restore's own entry has the next term"
     await clients.send("xyz")
     assert await clients.read("z") == "xyz"
+
+
+async def test_clients_return_from_an_abandoned_cluster(node: Any, clients: Clients) -> None:
+    """After `cute recover unfence` their sequences and epochs are ahead of the old cluster's."""
+    data, old = node.config.data, node.replica.status.cluster_id
+
+    def take_over() -> None:
+        shutil.copytree(data, f"{data}.old")
+        force(data, "n1", node.config.cluster, old)
+
+    def lift_fence() -> None:
+        shutil.rmtree(data)
+        shutil.move(f"{data}.old", data)
+        overrule(data, abandoned)
+
+    await clients.send("ab")
+    assert await clients.read("b") == "ab"
+    await while_away(node, take_over)
+    abandoned = node.replica.status.cluster_id
+    await clients.send("cde")
+    assert (await clients.read("e")).endswith("cde")
+    await while_away(node, lift_fence)
+    await clients.send("fghi")
+    assert await stored(node) == "abfghi"
+    assert (await clients.read("i")).endswith("fghi")
+    await node.restart()
+    await node.append("orders", "j")
+    assert len(node.replica.reads.find("orders").epochs.forks) == 2, "a restart forks nothing"
+
+
+async def test_fence_lifted_before_an_upgrade_causes_no_fork(old_node: Any) -> None:
+    node = old_node
+    await node.create("orders")
+    await while_away(node, lambda: overrule(node.config.data, "ab" * 16))
+    await raise_level(node)
+    await node.restart()
+    await node.append("orders", "a")
+    assert len(node.replica.reads.find("orders").epochs.forks) == 1
 
 
 async def test_all_responses_report_the_same_epochs(node: Any) -> None:
