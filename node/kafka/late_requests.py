@@ -12,15 +12,21 @@ A producer may use one connection for each `Channel`. A request is refused if it
 
 The refusal is retriable, changes no transaction, and closes the connection. A client that does
 still use the connection therefore retries on a new one, which is accepted.
+
+A node that does not lead cannot record in a transaction that it refused a batch. If it then becomes
+the leader, it refuses that connection's later batches until the first is retried: after an abort
+the state machine accepts a gap in the sequence, so they would overtake it. The retry also proves
+that the client read the refusal, so that the connection was still in use then.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
+from ...replication.model.kafka_ids import is_later
 from ..requests.admission.context import Context
 from .protocol.errors import NOT_LEADER, Refusal
 from .transactions import PRODUCERS_MAX, Holder
@@ -31,6 +37,23 @@ _KEEPS_ITS_EPOCH: Final = "kafka-python"
 Only this client loses its Produce connection on an abort. Doing the same to librdkafka would
 increase its reconnect backoff with each abort.
 """
+_UNRECORDED_MAX: Final = 10_000
+"""Number of partitions with an unrecorded refusal beyond which a connection is closed."""
+
+
+class Overtaking(Refusal):
+    """The refusal of a batch whose predecessor has to be retried first."""
+
+
+class Unrecorded(NamedTuple):
+    """The refusal of a batch that is missing from its transaction."""
+
+    sequence: int
+    """First sequence of the newest such batch."""
+    term: int | None
+    """The term in which this node led then, if it did."""
+    last_index: int
+    """Raft index at which this node's log ended then."""
 
 
 class Channel(Enum):
@@ -54,6 +77,8 @@ class Origin:
     """
     is_refused: bool = False
     """Whether the connection is to be closed once its responses are sent."""
+    unrecorded: dict[int, Unrecorded] = field(default_factory=dict)
+    """Refusals that no transaction has recorded, by the hash of producer and stream name."""
 
 
 class _Producer:
@@ -120,6 +145,30 @@ class LateRequests:
         if producer.awaits_offsets:
             producer.awaits_offsets = False
             producer.current.pop(Channel.OFFSETS, None)
+
+    def note_unrecorded(self, holder: Holder, batch: tuple[str, int], origin: Origin) -> None:
+        """Remember a refusal that could not be recorded; `batch` is the stream and sequence."""
+        replica, (stream, sequence) = self._context.replica, batch
+        if len(origin.unrecorded) >= _UNRECORDED_MAX:
+            origin.is_refused = True
+            return
+        last_index = 0 if replica is None else replica.status.last_index
+        refused = Unrecorded(sequence, self._led_term(), last_index)
+        origin.unrecorded[hash((holder, stream))] = refused
+
+    def check_order(self, holder: Holder, batch: tuple[str, int], origin: Origin) -> None:
+        """Raise Overtaking if the batch follows one that was refused before this leadership."""
+        if not origin.unrecorded or (term := self._led_term()) is None:
+            return
+        key, sequence = hash((holder, batch[0])), batch[1]
+        refused = origin.unrecorded.pop(key, None)
+        if refused is None or refused.term == term:  # then the transaction manager knows it
+            return
+        if is_later(sequence, refused.sequence):
+            origin.unrecorded[key] = refused._replace(sequence=sequence)
+            raise Overtaking(NOT_LEADER, "an earlier batch must be retried first")
+        if not self._context.live_replica().producers.has_aborted(holder[0], refused.last_index):
+            origin.term = term
 
     def check(self, holder: Holder, channel: Channel, origin: Origin) -> None:
         """Record the request's connection as in use. Raises Refusal if the request may be stale."""

@@ -75,6 +75,15 @@ class Producers:
         except KeyError:  # the producer is not known
             return True
 
+    def has_aborted(self, producer_id: int, after: int) -> bool:
+        """Return whether the producer may have aborted a transaction after Raft index `after`."""
+        machine = self._engine.machine
+        try:
+            is_recorded = machine.feature_level >= levels.KAFKA_TRANSACTIONS
+            return not is_recorded or machine.producers[producer_id].gaps_before > after
+        except KeyError:  # the producer is not known
+            return True
+
     def state(self, producer: tuple[int, int]) -> TransactionState:
         """Return the state of the producer's latest transaction.
 

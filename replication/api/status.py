@@ -95,6 +95,11 @@ class Status:
         return self._core.applied_index()
 
     @property
+    def last_index(self) -> int:
+        """Raft index of the newest entry in this node's log, committed or not."""
+        return self._core.journal.last_index
+
+    @property
     def applied_term(self) -> int:
         return self._engine.machine.applied_term
 

@@ -33,6 +33,7 @@ from ..protocol.errors import (
     TRANSACTION_ABORTABLE,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     UNKNOWN_MEMBER_ID,
+    UNKNOWN_PRODUCER_ID,
     Refusal,
     group_refusal_of,
 )
@@ -95,12 +96,13 @@ def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAP
     """Return Kafka's error code for `error`, or `lost` if the transaction or producer is gone.
 
     The code that lets most clients abort and continue depends on the request. Other codes make them
-    give up the producer, and some then wait forever.
+    give up the producer, and some then wait forever. To Java's producer from version 4.0 on,
+    INVALID_PRODUCER_ID_MAPPING is fatal, and only UNKNOWN_PRODUCER_ID makes it register again.
     """
     if isinstance(error, ProducerFenced) and call.version >= _FENCED_SINCE:
         return PRODUCER_FENCED
     if isinstance(error, TransactionEnded | ProducerExpired):
-        return lost
+        return UNKNOWN_PRODUCER_ID if call.is_java and lost != UNKNOWN_MEMBER_ID else lost
     return group_refusal_of(error, TRANSACTIONAL_ID_AUTHORIZATION_FAILED).number
 
 
@@ -166,7 +168,8 @@ async def commit_offsets(call: Call) -> Values:
             claimed = Committer(fields["member"], fields["instance"], fields["generation"])
             committer = await coordinator.committer(fields["group"], claimed, is_transactional=True)
     except Exception as error:
-        refused = _number_of(call, error) if holder is None else group_refusal_of(error).number
+        lost = UNKNOWN_MEMBER_ID if call.is_java else INVALID_PRODUCER_ID_MAPPING
+        refused = group_refusal_of(error).number if holder else _number_of(call, error, lost)
 
     async def collect(_: Call, stream: str, partition: Values) -> Values:
         if not refused:
@@ -229,5 +232,10 @@ async def end_transaction(call: Call) -> Values:
             call.broker.late_requests.note_abort(holder, call.software)
             await transactions.abort(holder, call.timeout_s)
     except Exception as error:
+        is_gone = isinstance(error, TransactionEnded | ProducerExpired)
+        if is_gone and call.is_java and not call.fields["commits"]:
+            # Java's producer never aborts after a commit of unknown outcome, so this transaction
+            # left nothing here. It cannot continue after an abort that fails.
+            return {}
         return {"error": _number_of(call, error)}
     return {}

@@ -48,6 +48,7 @@ INVALID_PRODUCER_ID_MAPPING: Final = 49
 INVALID_TRANSACTION_TIMEOUT: Final = 50
 TRANSACTIONAL_ID_AUTHORIZATION_FAILED: Final = 53
 SASL_AUTHENTICATION_FAILED: Final = 58
+UNKNOWN_PRODUCER_ID: Final = 59
 NON_EMPTY_GROUP: Final = 68
 GROUP_ID_NOT_FOUND: Final = 69
 FENCED_LEADER_EPOCH: Final = 74
@@ -82,7 +83,7 @@ _NUMBERS: Final[Mapping[str, int]] = {
     "offset_trimmed": OFFSET_OUT_OF_RANGE,
     "out_of_order_sequence": OUT_OF_ORDER_SEQUENCE,
     "outcome_unknown": REQUEST_TIMED_OUT,
-    "producer_expired": 59,
+    "producer_expired": UNKNOWN_PRODUCER_ID,
     "producer_fenced": 47,
     "record_too_large": MESSAGE_TOO_LARGE,
     "shutting_down": NOT_LEADER,

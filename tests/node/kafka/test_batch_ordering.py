@@ -11,7 +11,9 @@ from cute_logger.replication.errors import Throttled
 from cute_logger.replication.state.commands import AppendBatch
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
-AGAIN, UNKNOWN_TOPIC = 7, 3
+from .test_transactions import PLACES, TILL, holder_of, registered
+
+AGAIN, UNKNOWN_TOPIC, NOT_LEADER = 7, 3, 6
 
 
 def send(end: KafkaEnd, producer_id: int, sequence: int, topic: str) -> Any:
@@ -94,3 +96,66 @@ async def test_client_continues_after_abandoning_the_refused_batch(
         await node.create("gone")
         assert await errors(end, producer_id, 6, 6, topic="gone") == [AGAIN, 0]
     assert await values(node, "gone") == "6"
+
+
+async def written(end: KafkaEnd, who: dict[str, Any], sequence: int) -> int:
+    """Send a batch of a transaction, and return Kafka's error code."""
+    producer = *holder_of(who), sequence
+    records = [batch(b"%d" % sequence, producer=producer, is_transactional=True)]
+    topics = of("orders", records=records)
+    response = await end.ask("Produce", **TILL, acks=-1, timeout_ms=30_000, topics=topics)
+    return one(response["topics"])["error"]
+
+
+async def aborted(end: KafkaEnd, who: dict[str, Any]) -> None:
+    """Abort the open transaction, and begin the next."""
+    assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
+    await end.ask("AddPartitionsToTxn", **who, topics=PLACES)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_batch_after_an_abort_does_not_overtake_one_refused_by_a_follower(
+    cluster: list[Any], is_late: bool
+) -> None:
+    """If the producer aborts again meanwhile, both batches are delayed ones and are refused."""
+    first, second, _ = cluster
+    await first.create("orders")
+    await first.until(lambda: first.replica.open_transactions.are_kept)
+    async with kafka(first.config.http) as old, kafka(second.config.http) as new:
+        who = await registered(old)
+        assert await written(old, who, 0) == 0
+        await aborted(old, who)
+        await second.replica.reads.barrier(timeout_s=60)
+        assert await written(new, who, 1) == NOT_LEADER
+        if is_late:
+            await aborted(old, who)
+        await first.call("POST", "/v1/cluster/leader", status=200, json={"node": second.config.id})
+        await second.lead()
+        assert await written(new, who, 2) == NOT_LEADER
+        if is_late:
+            assert await written(new, who, 1) == NOT_LEADER
+            await new.until_closed()
+            return
+        assert [await written(new, who, each) for each in (1, 2)] == [0, 0]
+        assert (await new.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert await values(second, "orders") == "12"
+
+
+@pytest.mark.parametrize(("retries", "stored"), [((1, 2), "12"), ((2,), "2")])
+async def test_batch_after_an_abort_does_not_overtake_one_refused_before_a_reelection(
+    node: Any, retries: tuple[int, ...], stored: str
+) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        assert await written(end, who, 0) == 0
+        await aborted(end, who)
+        await node.replica.stop()
+        node.context.replica = None
+        assert await written(end, who, 1) == NOT_LEADER
+        await node.recover()
+        await node.lead()
+        assert await written(end, who, 2) == NOT_LEADER
+        assert {await written(end, who, each) for each in retries} == {0}
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert await values(node, "orders") == stored
