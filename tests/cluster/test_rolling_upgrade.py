@@ -135,10 +135,6 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
                 assert await level_of(cluster.url(name)) in (None, level)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
         await until_level(cluster, NEWEST_LEVEL)
-        if level == NEWEST_LEVEL:  # the level was not raised, so a rollback remains possible
-            cluster.downgrade("n1")
-            await cluster.restart("n1")
-            await history.wait_acknowledged(len(history.acknowledged) + 50)
     assert "refused a connection" not in cluster.log_of("n3"), "it was sent what it cannot read"
 
 

@@ -25,6 +25,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from cute_logger.replication.config import Limits, ReplicaConfig, Timing
 from cute_logger.replication.model.types import Append, ProducerStamp, Receipt
 from cute_logger.replication.replica import Replica
@@ -140,9 +142,9 @@ async def facts(writer: Writer) -> dict[str, Any]:
         "node": replica.id,
         "applied_index": replica.status.applied_index,
         "streams": streams,
-        "keys": {key: asdict(receipt) for key, receipt in writer.keys.items()},
+        "keys": {key: msgspec.structs.asdict(receipt) for key, receipt in writer.keys.items()},
         "stamps": [
-            {"stamp": stamp, "record": number, "receipt": asdict(receipt)}
+            {"stamp": stamp, "record": number, "receipt": msgspec.structs.asdict(receipt)}
             for stamp, number, receipt in writer.stamps[-4:]
         ],
     }

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from data_folders.make import append, read_all, record, start
 
@@ -73,12 +74,12 @@ async def test_duplicates_get_the_original_receipt(opened: Opened, name: str) ->
     for key, receipt in facts["keys"].items():
         number = int(key.removeprefix("key-"))
         again = append("orders", [record(number)], idempotency_key=key)
-        found = asdict(await replica.writes.append(again, timeout_s=60))
+        found = msgspec.structs.asdict(await replica.writes.append(again, timeout_s=60))
         assert as_then(found, receipt) == receipt | {"duplicate": True}
     for sent in facts["stamps"]:
         stamp = ProducerStamp(*sent["stamp"])
         again = append("orders", [record(sent["record"])], producer=stamp)
-        found = asdict(await replica.writes.append(again, timeout_s=60))
+        found = msgspec.structs.asdict(await replica.writes.append(again, timeout_s=60))
         assert as_then(found, sent["receipt"]) == sent["receipt"] | {"duplicate": True}
     assert replica.reads.stream("orders").high_watermark == end
 

@@ -60,7 +60,7 @@ async def test_negative_offset_is_stored_from_level_6(node: Any, level: int) -> 
     node.replica._engine.machine.set_feature_level(level)
     nobody = {"group": "billing", "instance": None, "member": "", "generation": -1}
     async with kafka(node.config.http) as end:
-        for offset, told in ((5, 5), (-2, -2 if level == 6 else -1), (-1, -1)):
+        for offset, told in ((5, 5), (-2, -2 if level >= 6 else -1), (-1, -1)):
             place = of("orders", offset=offset, leader_epoch=-1, metadata="")
             answer = await end.ask("OffsetCommit", **nobody, topics=place)
             assert one(answer["topics"])["error"] == 0
