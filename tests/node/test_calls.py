@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import sys
 import time
 from types import FrameType
@@ -24,8 +25,13 @@ TOGETHER_MAX = 40
 """On a cluster of one node, with the turns of its engine. Calls within asyncio do not count."""
 DEADLINE_S = 30
 """On a busy machine the engine turns more often until a record is on disk, but not each time."""
-BY_HTTP_MAX = 83
-"""In `node/` alone."""
+RECORDS_PATH = "/v1/streams/orders/records"
+BY_HTTP_MAX = [
+    (RECORDS_PATH, 1, 102),
+    (RECORDS_PATH, 50, 138),
+    ("/v1/streams/orders/keys/k", 1, 84),
+]
+"""Path, concurrent requests and calls: in `node/` and aiohttp; for many requests, in all layers."""
 FOR_A_BATCH_MAX = 13
 """To read it."""
 RECORDS = 200
@@ -77,16 +83,26 @@ async def _count(node: Any, sequences: range) -> int:
     return calls.count
 
 
-async def test_an_append_by_http_takes_few_calls(node) -> None:
+@pytest.mark.parametrize(("path", "together", "calls_max"), BY_HTTP_MAX)
+async def test_a_request_by_http_takes_few_calls(node, path, together, calls_max) -> None:
     await node.create("orders")
-    url, json = node.url("/v1/streams/orders/records"), {"records": [{"value": "x" * 1000}]}
+    await node.call("POST", RECORDS_PATH, status=200, json={"records": [{"key": "k", "value": ""}]})
+    body = json.dumps({"records": [{"value": "x" * 1000}]}) if path == RECORDS_PATH else ""
+    head = f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}"
+    request = f"{head}\r\nContent-Type: application/json\r\n\r\n{body}".encode()
+    ends = [await asyncio.open_connection(*node.config.http) for _ in range(together)]
+    places = (*OURS, "aiohttp") if together > 1 else ("cute_logger/node/", "aiohttp")
     counts = []
-    for _ in range(40):
-        with Calls("cute_logger/node/") as calls:
-            async with node.http.post(url, json=json) as answer:
-                assert answer.status == 200
-        counts.append(calls.count)
-    assert min(counts) <= BY_HTTP_MAX, min(counts)
+    for _ in range(10):
+        with Calls(*places) as calls:
+            for _, writer in ends:
+                writer.write(request)
+            responses = [await reader.read(1 << 16) for reader, _ in ends]
+        assert all(each.startswith(b"HTTP/1.1 200") for each in responses)
+        counts.append(calls.count / together)
+    for _, writer in ends:
+        writer.close()
+    assert min(counts) <= calls_max, min(counts)
 
 
 async def test_a_read_of_many_small_batches_takes_few_calls(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 from collections.abc import AsyncIterator
 from typing import Any
@@ -10,6 +11,8 @@ from typing import Any
 import pytest
 
 from cute_logger.node.http import connection
+from cute_logger.node.http.request import Request
+from cute_logger.replication.model.types import Append
 
 LIVE = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
 RECORDS = "/v1/streams/orders/records"
@@ -147,3 +150,53 @@ async def test_failure_in_a_streamed_response_closes_the_connection(
     end.write(b"GET /v1/backup/checkpoint HTTP/1.1\r\nHost: x\r\n\r\n")
     await end.head()
     assert await end.rest() == b"1\r\na\r\n"  # neither a last chunk nor a second response
+
+
+async def test_appends_that_arrive_together_have_their_own_outcomes(node: Any, end: End) -> None:
+    await node.create("small", **{"max.message.bytes": 1000})
+    paths = [RECORDS, "/v1/streams/missing/records", f"{RECORDS}?timeout_ms=50000", RECORDS]
+    for others in ([], ["/v1/streams/small/records"]):  # a refusal splits the vector
+        ends = [End(*await asyncio.open_connection(*node.config.http)) for _ in paths + others]
+        for number, (each, path) in enumerate(zip(ends, paths + others, strict=True)):
+            each.write(post(str(number) * (1001 if path in others else 1), path))
+        outcomes = [await each.json() for each in ends]
+        values = [each["value"] for each in (await node.read("orders"))["records"]]
+        assert [each.get("code") or values[each["first_offset"]] for each in outcomes] == [
+            *("0", "unknown_stream", "2", "3"),
+            *("record_too_large" for _ in others),
+        ]
+        for each in ends:
+            each.close()
+
+
+async def test_requests_leave_nothing_to_the_garbage_collector(node: Any, end: End) -> None:
+    """The collector runs seldom, and bodies may be large."""
+    await node.create("small", **{"max.message.bytes": 1000})
+    paths = [RECORDS, f"{RECORDS}?a=1", *(f"/v1/streams/{name}/records" for name in ("a", "small"))]
+
+    def alive() -> int:
+        return sum(type(each) in (Request, Append) for each in gc.get_objects())
+
+    gc.collect()
+    before = alive()
+    gc.disable()
+    try:
+        for path in paths:
+            end.write(post("x" * 2000, path))
+            await end.json()
+        node.replica.writes.close()  # appends are now refused before they are queued
+        end.write(post("x"))
+        assert (await end.json())["status"] == 503
+        await asyncio.sleep(0)
+        assert alive() <= before
+    finally:
+        gc.enable()
+
+
+async def test_collector_threshold_follows_the_connections(node: Any, end: End) -> None:
+    end.write(LIVE)
+    await end.json()
+    threshold, count = gc.get_threshold()[0], node.context.connections
+    end.close()
+    await node.until(lambda: node.context.connections < count)
+    assert gc.get_threshold()[0] < threshold
