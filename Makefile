@@ -6,9 +6,9 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
-LOADS  := memory catchup backup archive disaster compaction millions streams order indexes conditions aggregates jobs sends restarts many tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications
+LOADS  := memory catchup backup archive disaster compaction millions streams order indexes conditions aggregates jobs sends restarts tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications
 
-.PHONY: up test test-fast test-all lint docs site dist contract screenshots $(LOADS) figures bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
+.PHONY: up test test-fast test-all lint docs site dist contract screenshots $(LOADS) figures bench bench-peers bench-small many kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
 
 up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
@@ -51,7 +51,7 @@ $(LOADS): $(STAMP)  ## one load each, see tests/benchmarks/README.md; BENCH="--q
 bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BENCH="--quick" 2
 	$(MODULE) benchmarks.bench $(BENCH)
 
-figures bench-peers bench-small kafka-speed event-stores: BIN := build/bench-venv/bin
+figures bench-peers bench-small many kafka-speed event-stores: BIN := build/bench-venv/bin
 
 figures: peers-installed  ## measure and rewrite the tables of docs/figures.md; 10 minutes on an idle machine
 	$(MODULE) benchmarks $@ $(BENCH)
@@ -61,6 +61,9 @@ bench-peers: peers-installed  ## the same loads on NATS and etcd; under an hour,
 
 bench-small: peers-installed  ## single small appends, taking turns with NATS; 9 minutes
 	$(MODULE) benchmarks small $(BENCH)
+
+many: peers-installed  ## 1 to 256 connections with one small append each, taking turns with NATS; 3 minutes
+	$(MODULE) benchmarks $@ $(BENCH)
 
 kafka-speed: peers-installed  ## batches by librdkafka, taking turns with our client and NATS; BENCH=PATH of rdkafka_performance
 	$(MODULE) benchmarks $@ $(BENCH)

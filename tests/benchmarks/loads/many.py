@@ -1,56 +1,70 @@
-"""Many connections, each with one small append under way, by each of the three protocols."""
+"""Many connections, each with one small append in flight, in all three protocols and on NATS."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import random
 import re
+import socket
 import subprocess
 import time
-from asyncio import StreamReader
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, closing
+from functools import partial
+from select import EPOLLIN, epoll
 from typing import NamedTuple
 
+from benchmarks import peers
 from benchmarks.tools.calls import latencies
+from benchmarks.tools.figures import started
 from benchmarks.tools.processes import cpu_s_of, rss_mib_of
 from benchmarks.tools.systems import CuteSystem, cute_cluster, metrics_of
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient
 from cute_logger.node.kafka.protocol.envelope import bytes_of
-from support.door import PREAMBLE, append, batch
+from support.door import HELLO, PREAMBLE, RECEIPT, append, batch
 from support.kafka import BY_NAME, of
 from support.kafka import batch as kafka_batch
 
 VALUE = os.urandom(1000)
 WARM_UP_S = 0.5
+RESPONSE_S = 30
+Counters = Callable[[], Awaitable[dict[str, float]]]
 
 
-class Door(NamedTuple):
-    greeting: bytes
-    request: bytes
-    answer: Callable[[StreamReader], Awaitable[bool]]
-    """Reads one; returns whether it is a receipt."""
+class Protocol(NamedTuple):
+    """A protocol in bytes: the load then costs little CPU time, the same for every system."""
+
+    greeting: Callable[[int], bytes]
+    request: Callable[[int], bytes]
+    """Both take the number of the connection."""
+    is_complete: Callable[[bytes], bool]
+    """Returns whether a whole response has arrived; fails if it is an error."""
 
 
-async def _frame(reader: StreamReader) -> bool:
-    size = int.from_bytes(await reader.readexactly(4), "little")
-    return (await reader.readexactly(size))[4] in (1, 3)  # the greeting's answer, or a receipt
+def _is_frame(data: bytes) -> bool:
+    is_complete = len(data) >= 4 + int.from_bytes(data[:4], "little") > 4
+    assert not is_complete or data[8] in (HELLO, RECEIPT), data
+    return is_complete
 
 
-async def _response(reader: StreamReader) -> bool:
-    head = await reader.readuntil(b"\r\n\r\n")
-    length = re.search(rb"Content-Length: (\d+)", head)
-    assert length is not None
-    await reader.readexactly(int(length[1]))
-    return head.startswith(b"HTTP/1.1 200")
+def _is_http(data: bytes) -> bool:
+    is_complete = data.endswith(b"}")
+    assert not is_complete or data.startswith(b"HTTP/1.1 200"), data
+    return is_complete
 
 
-async def _kafka(reader: StreamReader) -> bool:
-    size = int.from_bytes(await reader.readexactly(4), "big")
-    return len(await reader.readexactly(size)) > 0
+def _is_kafka(data: bytes) -> bool:
+    return len(data) >= 4 + int.from_bytes(data[:4], "big") > 4
 
 
-def _doors() -> dict[str, Door]:
+def _is_nats(data: bytes) -> bool:
+    assert b'"error"' not in data, data
+    return b'"seq"' in data or b"PONG\r\n" in data
+
+
+def _protocols() -> dict[str, Protocol]:
     body = batch(VALUE)
     head = (
         "POST /v1/streams/orders/records HTTP/1.1\r\nHost: localhost\r\n"
@@ -58,65 +72,131 @@ def _doors() -> dict[str, Door]:
     )
     produce, topics = BY_NAME["Produce"], of("orders", records=[kafka_batch(VALUE)])
     fields = {"acks": -1, "timeout_ms": 30_000, "topics": topics}
-    asked = b"".join(bytes_of(produce, produce.newest, "many", fields))
+    kafka = b"".join(bytes_of(produce, produce.newest, "many", fields))
     return {
-        "frames": Door(PREAMBLE, append(1, body), _frame),
-        "HTTP": Door(b"", head.encode() + body, _response),
-        "Kafka": Door(b"", asked, _kafka),
+        "frames": Protocol(lambda _: PREAMBLE, lambda _: append(1, body), _is_frame),
+        "HTTP": Protocol(lambda _: b"", lambda _: head.encode() + body, _is_http),
+        "Kafka": Protocol(lambda _: b"", lambda _: kafka, _is_kafka),
     }
 
 
-async def many(
-    trial: Trial, rounds: int = 3, seconds: float = 2.0, connections: str = "1,32,256"
-) -> None:
-    """Each connection appends 1 KB again once it has the answer.
+_NATS = Protocol(
+    lambda n: b'CONNECT {"verbose":false}\r\nSUB inbox.%d 1\r\nPING\r\n' % n,
+    lambda n: b"PUB orders inbox.%d %d\r\n%b\r\n" % (n, len(VALUE), VALUE),
+    _is_nats,
+)
 
-    Raft entries, the leader's fsyncs, its packets to the others and all nodes' processor time are
-    for one append: they say what appends share.
+
+async def many(
+    trial: Trial, rounds: int = 5, seconds: float = 2.0, connections: str = "1,32,256"
+) -> None:
+    """Each connection to the leader appends 1 KB again once it has the response.
+
+    Raft entries, the leader's fsyncs, its packets to the others and CPU time are for one append:
+    they show what appends share. NATS JetStream, with an fsync on three replicas, takes turns with
+    Cute Logger if it is installed.
     """
-    async with cute_cluster(trial.folder) as cluster:
+    async with AsyncExitStack() as stack:
+        cluster = await stack.enter_async_context(cute_cluster(trial.folder))
         async with AsyncClient(cluster.servers) as log:
             await log.create_stream("orders")
+        port = (await cluster.leader()).place.http_port
+        loads = {
+            name: partial(_measure, port, protocol, partial(_counters, cluster))
+            for name, protocol in _protocols().items()
+        }
+        if nats := await _start_nats(trial, stack):
+            loads["NATS"] = partial(_measure, nats[0], _NATS, nats[1])
         for count in rounds * connections.split(","):
-            for name, door in _doors().items():
-                trial.note(f"{name}, {count}", await _measure(cluster, door, int(count), seconds))
+            for name in random.sample([*loads], len(loads)):
+                trial.note(f"{name}, {count}", await loads[name](int(count), seconds))
+            if nats:
+                trial.compare(f"frames, {count}", f"NATS, {count}")
         trial.note("memory of the three nodes afterwards, MiB", rss_mib_of(cluster.pids))
 
 
-async def _measure(
-    cluster: CuteSystem, door: Door, connections: int, seconds: float
-) -> dict[str, float]:
+async def _start_nats(trial: Trial, stack: AsyncExitStack) -> tuple[int, Counters] | None:
+    """Start NATS with a stream; return the port of its leader, and what counts its CPU time."""
+    try:
+        reason = (nats := peers.load("nats")).why_not()
+    except ImportError as error:
+        reason = f"its client is not installed: {error}"
+    if reason:
+        trial.remark(f"Not measured: NATS, {reason}.")
+        return None
+    (folder := trial.folder / "nats").mkdir()
+    admin, _ = await stack.enter_async_context(started(system := nats.System(), folder))
+    await admin.create("orders")
+    info = await (await admin.stream_context()).stream_info("orders")
+    leader = system.servers[int(info.cluster.leader.removeprefix("n"))]
+
+    async def counters() -> dict[str, float]:
+        return {"nodes' CPU µs": cpu_s_of(system.pids) * 1e6}
+
+    return int(leader.rpartition(":")[2]), counters
+
+
+async def _counters(cluster: CuteSystem) -> dict[str, float]:
     leader = await cluster.leader()
-    port, taken = leader.place.http_port, list[float]()
-    ends = [await asyncio.open_connection("127.0.0.1", port) for _ in range(connections)]
-    begin = time.monotonic() + WARM_UP_S
+    metrics = await metrics_of(leader)
+    ports = [each.place.raft_port for each in cluster.nodes.values()]
+    return {
+        "nodes' CPU µs": cpu_s_of(cluster.pids) * 1e6,
+        "leader's": cpu_s_of([leader.process.pid]) * 1e6,
+        "entries": metrics["cute_commit_index"],
+        "fsyncs": metrics["cute_wal_fsync_seconds_count"],
+        "packets": _packets(leader.process.pid, ports),
+    }
 
-    async def work(reader: StreamReader, writer: asyncio.StreamWriter) -> None:
-        if door.greeting:
-            writer.write(door.greeting)
-            await door.answer(reader)
-        while (sent_at := time.monotonic()) < begin + seconds:
-            writer.write(door.request)
-            assert await door.answer(reader)
-            if sent_at >= begin:
-                taken.append(time.monotonic() - sent_at)
-        writer.close()
 
-    async def look(at: float) -> dict[str, float]:
-        await asyncio.sleep(at - time.monotonic())
-        metrics = await metrics_of(leader)
-        ports = [each.place.raft_port for each in cluster.nodes.values()]
-        return {
-            "entries": metrics["cute_commit_index"],
-            "fsyncs": metrics["cute_wal_fsync_seconds_count"],
-            "packets": _packets(leader.process.pid, ports),
-            "nodes' CPU µs": cpu_s_of(cluster.pids) * 1e6,
-        }
-
-    working = (work(*end) for end in ends)
-    before, after, *_ = await asyncio.gather(look(begin), look(begin + seconds), *working)
+async def _measure(
+    port: int, protocol: Protocol, counters: Counters, connections: int, seconds: float
+) -> dict[str, float]:
+    with ExitStack() as stack:
+        requests = {}
+        for number in range(connections):
+            end = stack.enter_context(socket.create_connection(("127.0.0.1", port), RESPONSE_S))
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            end.settimeout(None)
+            if greeting := protocol.greeting(number):
+                _repeat({end: greeting}, protocol, 0)
+            requests[end] = protocol.request(number)
+        await asyncio.to_thread(_repeat, requests, protocol, WARM_UP_S)
+        before, began = await counters(), time.monotonic()
+        taken = await asyncio.to_thread(_repeat, requests, protocol, seconds)
+        took_s, after = time.monotonic() - began, await counters()
     shared = {name: (after[name] - before[name]) / len(taken) for name in after}
-    return {"appends/s": len(taken) / seconds} | latencies(taken) | shared
+    return {"appends/s": len(taken) / took_s} | latencies(taken) | shared
+
+
+def _repeat(
+    requests: dict[socket.socket, bytes], protocol: Protocol, seconds: float
+) -> list[float]:
+    """Send each connection's request at least once, and for `seconds`; return the latencies."""
+    ends = {end.fileno(): end for end in requests}
+    received, sent_at, taken = dict.fromkeys(ends, b""), {}, []
+    stop_at = time.monotonic() + seconds
+    with closing(epoll()) as poll:
+        for number, end in ends.items():
+            poll.register(number, EPOLLIN)
+            sent_at[number] = time.monotonic()
+            end.sendall(requests[end])
+        while sent_at:
+            ready, now = poll.poll(RESPONSE_S), time.monotonic()
+            assert ready, f"no response in {RESPONSE_S} s"
+            for number, _ in ready:
+                end = ends[number]
+                data = end.recv(4096)
+                assert data, "the connection was closed"
+                received[number] += data
+                if not protocol.is_complete(received[number]):
+                    continue
+                received[number] = b""
+                taken.append(now - sent_at.pop(number))
+                if now < stop_at:
+                    sent_at[number] = now
+                    end.sendall(requests[end])
+    return taken
 
 
 def _packets(pid: int, ports: list[int]) -> float:
