@@ -24,15 +24,9 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import HOST, certified, files_of
 from support.extent import sampled
 from support.scripted_node import Plays, ScriptedNode
+from support.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc")
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.01)
 
 
 @pytest.fixture(scope="module")

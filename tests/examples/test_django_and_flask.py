@@ -13,9 +13,8 @@ import sqlite3
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ import pytest
 from cute_logger import Client
 from cute_logger.testing import CuteCluster
 from support.extent import extent, sampled
+from support.waiting import until
 
 PAGE = Path(__file__).parents[2] / "docs" / "django-and-flask.md"
 FILES = {
@@ -79,13 +79,6 @@ def application(environ, start_response):
 """The files that the guide's reader has already."""
 SERVERS = [kind + flag for kind in ("sync", "gthread", "gevent") for flag in ("", " --preload")]
 DEADLINE_S = 120
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
 
 
 class Shop:

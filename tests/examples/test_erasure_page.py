@@ -10,8 +10,7 @@ import re
 import runpy
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,10 +18,10 @@ import pytest
 from cute_logger import Client, UnknownKey
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.clocks import Clock
+from support.waiting import until
 
 PAGE = (Path(__file__).parents[2] / "docs" / "erasure.md").read_text()
 VAULT, PROGRAM = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-DEADLINE_S = 120
 SKIPPING = """
 import os, time
 real, path = time.monotonic, os.environ["SKIPPED_HOURS"]
@@ -40,13 +39,6 @@ def node(tmp_path: Path) -> Iterator[ProcessCluster]:
     cluster.start()
     yield cluster
     cluster.stop()
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def holders(folder: Path, secret: bytes) -> set[str]:

@@ -8,8 +8,7 @@ import re
 import sqlite3
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import date, timedelta
 from pathlib import Path
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.testing import CuteCluster
+from support.waiting import until
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 120
@@ -88,13 +88,6 @@ def started(cluster: CuteCluster, program: str, output: Path) -> Iterator[None]:
             assert process.poll() is None
         finally:
             process.kill()
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def wait_for_offset(cluster: CuteCluster, group: str, stream: str, offset: int) -> None:

@@ -10,8 +10,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -22,6 +21,7 @@ from cute_logger import Client, Forbidden, LeaseLost, Record
 from cute_logger.testing import CuteCluster
 from support.ports import free_ports
 from support.postgres import postgres, programs
+from support.waiting import until
 
 PAGE = Path(__file__).parents[2] / "docs" / "recipes.md"
 RECIPES = {
@@ -85,13 +85,6 @@ def log(cute_cluster: CuteCluster) -> Client:
     log = cute_cluster.client()
     log.create_stream("orders")
     return log
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_duckdb_counts_the_records_of_yesterday(log: Client, page: Programs) -> None:

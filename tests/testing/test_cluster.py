@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -16,6 +15,7 @@ import pytest
 
 from cute_logger.testing import CuteCluster
 from support.ports import is_free
+from support.waiting import until
 
 DEADLINE_S = 60
 
@@ -35,13 +35,6 @@ def cluster(shared: CuteCluster, request: pytest.FixtureRequest) -> Iterator[Cut
     shared.heal()
     log.delete_stream("orders")
     shared.close_clients()
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def ask(cluster: CuteCluster, node: str, query: str = "", body: bytes | None = None) -> Any:
