@@ -67,6 +67,12 @@ BUGS = {
         "True",
         "appender producer",
     ),
+    "the receipts of a vector are sent in reverse order": Bug(
+        "replication.engine.batcher:Vector.applied",
+        "len(self.commands)])",
+        "len(self.commands)][::-1])",
+        "appender producer",
+    ),
     "a Kafka transaction's records are appended at once": Bug(
         "node.kafka.handlers.produce:_append", "not batch.is_transactional", "True", "kafka-tx"
     ),
