@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -19,7 +20,7 @@ from cute_logger.replication.errors import (
     Refused,
     UnknownStream,
 )
-from cute_logger.replication.state import transactions
+from cute_logger.replication.state import sections, transactions
 from cute_logger.replication.state.commands import (
     AcquireLease,
     Command,
@@ -149,6 +150,31 @@ def test_the_newest_keys_are_remembered(feed: GroupFeed, monkeypatch: pytest.Mon
     copy = feed.copy()
     copy.transact([feed.batch(b"x")], [feed.part(1)], key="e")
     assert [key for key, _ in copy.machine.transactions.dump()] == ["d", "e"]
+
+
+def test_a_checkpoint_encodes_each_transaction_once(feed: GroupFeed, monkeypatch) -> None:
+    monkeypatch.setattr(transactions, "REMEMBERED_PARTS_MAX", 3 * 10)
+    monkeypatch.setattr(sections, "ROWS_PER_SECTION", 4)
+    monkeypatch.setattr(sections, "_encoder", encoder := Mock(wraps=sections._encoder))
+
+    def encoded_after(keys: str) -> str:
+        """Commit transactions; return the keys of the rows that the next checkpoint encodes."""
+        for key in keys:
+            feed.transact([feed.batch(b"x")], [], key=key)
+        encoder.reset_mock()
+        written = saved(feed.machine)
+        rows = [call.args[0] for call in encoder.encode.call_args_list]
+        copy = feed.copy().machine
+        assert copy.transactions.dump() == feed.machine.transactions.dump()
+        assert saved(copy) == written, "the sections do not depend on earlier checkpoints"
+        return "".join(row[0] for row in rows if isinstance(row, tuple))
+
+    assert encoded_after("abcdef") == "abcdef"
+    assert encoded_after("") == ""
+    assert encoded_after("ghijklm") == "ghijklm"  # the first three are evicted
+    assert encoded_after("nopqrstuvwxy") == "pqrstuvwxy"
+    feed.now += 25 * HOUR_MS
+    assert encoded_after("uz") == "uz"  # an expired key is used again
 
 
 def test_producer_sequences_continue_within_and_after_a_transaction(feed: GroupFeed) -> None:
