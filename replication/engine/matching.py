@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol, TypeAlias
 
@@ -69,10 +69,11 @@ class Excluded:
     start: int
     part_index: int | None = None
     """Number of the append within its transaction; None outside of one."""
+    value_count: int = field(init=False)
 
-    @property
-    def value_count(self) -> int:
-        return sum(len(term.values) for item in self.query.items for term in item) or 1
+    def __post_init__(self) -> None:
+        counts = [len(term.values) for item in self.query.items for term in item]
+        self.value_count = sum(counts) or 1
 
 
 Matches: TypeAlias = Mapping[Excluded, int | Exception]
@@ -187,7 +188,8 @@ class Matcher:
             group = self._open = Group()
         for stream_id, listed in conditions.items():
             group.conditions[stream_id] += listed
-            group.value_count += sum(each.value_count for each in listed)
+            for each in listed:
+                group.value_count += each.value_count
         return group
 
     def close_group(self) -> None:

@@ -106,15 +106,22 @@ class _Search:
     def seek(self, view: TreeView, value: bytes, first: int) -> int:
         """Return the lowest rank at or above `first` that has `value`, or `self.end` if none."""
         self.seeks += 1
-        if not self._is_reverse and first < view.through:
-            # The usual case, in a third of the time that the generators of `ranks` take.
+        if self._is_reverse:
+            return next(self.ranks(view, value, first), self.end)
+        # The usual case, in a third of the time that the generators of `ranks` take.
+        if first < view.through:
             cursor = self._cursor(view)
             key = cursor.key() if cursor.set_range(entry(value, first)) else b""
             offset = int.from_bytes(key[-OFFSET_SIZE:])
             if key[:-OFFSET_SIZE] == value and first <= offset < view.through:
                 return min(offset, self.end)
             first = view.through
-        return next(self.ranks(view, value, first), self.end)
+        low = entry(value, first)
+        for end, entries in view.runs if first < self.end else ():
+            at = bisect_left(entries, low) if end > first else len(entries)
+            if at < len(entries) and entries[at][:-OFFSET_SIZE] == value:
+                return min(int.from_bytes(entries[at][-OFFSET_SIZE:]), self.end)
+        return self.end
 
     def ranks(self, view: TreeView, value: bytes, first: int) -> Iterator[int]:
         """Yield the ranks at or above `first` that have `value`, ascending.
@@ -124,21 +131,20 @@ class _Search:
         start, end = self._offsets.start, self._offsets.stop
         start, end = (start, 1 - first) if self._is_reverse else (first, end)
         parts = (
-            self._in_tree(view, value, start, min(end, view.through)),
-            self._in_runs(view, value, max(start, view.through), end),
+            (self._in_tree, start, min(end, view.through)),
+            (self._in_runs, max(start, view.through), end),
         )
         sign = -1 if self._is_reverse else 1
-        for keys in parts[::sign]:
-            for key in keys:
+        for keys, low, high in parts[::sign]:
+            for key in keys(view, value, low, high) if low < high else ():
                 rank = sign * int.from_bytes(key[-OFFSET_SIZE:])
                 if first <= rank < self.end:  # else the page is corrupt
                     first = rank + 1
                     yield rank
 
     def _in_tree(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
-        if start < end:
-            low, high = entry(value, start), entry(value, end)
-            yield from keys_between(self._cursor(view), low, high, self._is_reverse)
+        low, high = entry(value, start), entry(value, end)
+        return keys_between(self._cursor(view), low, high, self._is_reverse)
 
     def _cursor(self, view: TreeView) -> lmdb.Cursor:
         cursor = self._cursors.get(view.tree)
@@ -150,8 +156,6 @@ class _Search:
         return cursor
 
     def _in_runs(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
-        if start >= end:
-            return
         low, high, runs = entry(value, start), entry(value, end), view.runs
         first = bisect_right(runs, start, key=itemgetter(0))
         last = bisect_left(runs, end, key=itemgetter(0))

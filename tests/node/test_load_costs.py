@@ -1,17 +1,22 @@
-"""The work of loading an aggregate's events, in parsed records and thread switches."""
+"""The work of an event store's loads and saves, in calls, parsed records and thread switches."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import sys
+from collections.abc import AsyncIterator, Awaitable
 from unittest.mock import Mock
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, NoMatch, Record
 from cute_logger.replication.runtime import mapped
 from cute_logger.replication.streams.search import fetched, scan
 
 EVENTS = 20
+CONDITION_CALLS_MAX = 110
+"""Python calls in which the leader checks a condition on a new tag."""
+CALLS_PER_EVENT_MAX = 3.5
+"""Python calls, in the node and the client, for each event of a repeated load."""
 
 
 def event(name: str, version: int) -> Record:
@@ -105,3 +110,33 @@ async def test_a_long_look_up_continues_on_a_thread(node, log) -> None:
     assert await by_tag(log, order="desc") == own[::-1]
     page = await log.query_page("s", [("tag", "all"), ("tag", "a")])
     assert ([each.offset for each in page.records], page.cursor) == (own, None)
+
+
+async def calls_in(work: Awaitable[object], *places: str) -> int:
+    """Return the number of calls that `work` causes in files whose path has one of `places`."""
+    files: list[str] = []
+    sys.setprofile(lambda frame, kind, _: kind == "call" and files.append(frame.f_code.co_filename))
+    try:
+        await work
+    finally:
+        sys.setprofile(None)
+    return sum(any(place in name for place in places) for name in files)
+
+
+@pytest.mark.parametrize("load", [by_tag, by_id])
+async def test_a_repeated_load_takes_few_calls_per_event(node, log, load) -> None:
+    await fill(node, log, 100)
+    places = ("cute_logger/client/", "cute_logger/storage/indexes/", "streams/search/")
+    few = min([await calls_in(load(log, "nobody"), *places) for _ in range(3)])
+    many = min([await calls_in(load(log), *places) for _ in range(3)])
+    assert (many - few) / 100 <= CALLS_PER_EVENT_MAX
+
+
+async def test_a_condition_takes_few_calls(node, log) -> None:
+    await fill(node, log)
+    places = ("storage/indexes/", "streams/search/", "engine/guards", "engine/matching")
+    counts = []
+    for name in map(str, range(1000, 1006)):
+        save = log.produce("s", event(name, 0), only_if=NoMatch.any({"tag": name}))
+        counts.append(await calls_in(save, *places))
+    assert min(counts[1:]) <= CONDITION_CALLS_MAX

@@ -47,7 +47,10 @@ class Term:
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
-        return any(map(body.__contains__, self._needles))
+        for needle in self._needles:  # noqa: SIM110  # a scan calls this for every batch
+            if needle in body:
+                return True
+        return False
 
 
 class Query:

@@ -207,10 +207,10 @@ class Searches:
         batches = self._reader.cached(stream, offsets.start, ON_LOOP_BYTES)
         if not 0 < len(batches) <= _NEEDLE_BATCHES or batches[-1].next_offset < offsets.stop:
             return False
-        return not any(
-            each.codec or each.size > ON_LOOP_BYTES or query.may_be_in(bytes(each.body))
-            for each in batches
-        )
+        if any(each.codec or each.size > ON_LOOP_BYTES for each in batches):
+            return False
+        # One search of all is faster. Bytes that match only across batches cause a look-up.
+        return not query.may_be_in(b"".join([each.body for each in batches]))
 
     def _seek(self, items: Items, offsets: range) -> int:
         """Return the first of the offsets that a few seeks in the indexes do not rule out."""
