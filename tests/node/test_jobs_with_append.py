@@ -28,6 +28,12 @@ from cute_logger.storage.batches.record import Record, encode_records
 WAIT_S = 60
 
 
+@pytest.fixture
+async def node(node: Any) -> Any:
+    await node.until(lambda: node.replica.jobs._machine.feature_level >= levels.JOBS_WITH_APPEND)
+    return node
+
+
 def batch(*keys: bytes | None, stream: str = "s", **headers: str) -> Append:
     records = [Record(b"v" * 500, key, headers) for key in keys]
     return Append(stream, encode_records(records), len(keys), 600)
