@@ -64,7 +64,7 @@ class _RecordFields(msgspec.Struct, frozen=True, gc=False):
     """Number of the record in its stream; None unless the record was read."""
     header_list: HeaderList | None = None
     stream: str | MaybeNone = None
-    """Name of the record's stream or partition, if it was read from the global order."""
+    """Name of the record's stream or partition, from the global order or a topic's search."""
     index: int | MaybeNone = None
     """Raft index of the entry that appended it, if it was read from the global order. An entry may
     have many records.

@@ -64,9 +64,7 @@ def _ends(page: Page, asked: ReadOptions) -> bool:
 
 
 def filtered(page: Page, options: ReadOptions) -> Page:
-    """Filter a page by key and timestamp in the client, for an older node that does not support
-    these filters.
-    """
+    """Filter a page by key, timestamp and text, for an older node that lacks these filters."""
     key, since = options.key_bytes, options.from_time or 0
     until = inf if options.to_time is None else options.to_time
     found = [
@@ -74,6 +72,8 @@ def filtered(page: Page, options: ReadOptions) -> Page:
         for record in page.records
         if since <= (record.timestamp or 0) < until and (key is None or record.key == key)
     ]
+    if options.text is not None:
+        found = options.text.apply(found)
     if len(found) <= options.limit:
         return replace(page, records=found)
     last = found[options.limit - 1].offset or 0

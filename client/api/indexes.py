@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import heapq
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import Any, TypeAlias, cast
+from functools import partial
+from operator import attrgetter
+from typing import Any, Literal, TypeAlias, cast
+
+import msgspec
 
 from ...common.moments import moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_index, checked_stream
@@ -27,15 +32,17 @@ from ..signatures import takes_as
 from ..transport.call import Call
 from .conditions import checked_after
 from .query_items import packed_items
-from .read_options import CONSISTENCIES, ORDERS
+from .read_options import CONSISTENCIES, ORDERS, needing_partitions
 from .terms import Term, TermCalls, index_path, text_of
+from .text_filter import TextFilter, text_filter
 
 KINDS = ("btree", "bloom")
 _PAGE_RECORDS = 10_000
 """Maximum number of records that a node returns in one page."""
 
-CallAt: TypeAlias = Callable[[str | None], Call]
-"""A function that returns the request for the page at a cursor."""
+CallAt: TypeAlias = Callable[[str | None, TextFilter | None], Call]
+"""A function that returns the request for the page at a cursor, with a filter for text."""
+Partition: TypeAlias = int | Literal["all"]
 
 
 class IndexCalls(TermCalls):
@@ -107,6 +114,9 @@ class IndexCalls(TermCalls):
         ge: Term | None = None,
         lt: Term | None = None,
         prefix: bytes | str | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
+        partition: Partition | None = None,
         order: str = "asc",
         limit: int = 500,
         cursor: str | None = None,
@@ -126,15 +136,21 @@ class IndexCalls(TermCalls):
                 "order": None if order == "asc" else order,
                 "limit": checked_count("limit", limit, least=1),
             }
-            query |= self._freshness(consistency, max_lag_ms, after)
+            query |= self._freshness(consistency, max_lag_ms, after) | _in_partition(partition)
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
             query |= await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
-            return lambda at: Call("GET", path, query=query | {"cursor": at})
+            return lambda at, text: Call(
+                "GET", path, query=query | {"cursor": at} | (text.query() if text else {})
+            )
 
-        return self._pages_from(cursor, prepare, timeout)
+        return self._pages_from(cursor, prepare, text_filter(contains, ignore_case), timeout)
 
     def _pages_from(
-        self, cursor: str | None, prepare: Callable[[], Awaitable[CallAt]], timeout: float | None
+        self,
+        cursor: str | None,
+        prepare: Callable[[], Awaitable[CallAt]],
+        text: TextFilter | None,
+        timeout: float | None,
     ) -> AsyncGenerator[SearchPage, None]:
         """Return an iterator over the pages of a search, starting at `cursor`.
 
@@ -147,8 +163,7 @@ class IndexCalls(TermCalls):
             nonlocal cursor, call_at
             call_at = call_at or await prepare()
             while True:
-                call = call_at(cursor)
-                page = await self._caller.call(call, self._attempts(timeout), search_page_from)
+                page = await self._search_page(call_at, cursor, text, timeout)
                 self._caller.session.see(page.index)
                 yield page
                 cursor = page.cursor
@@ -156,6 +171,23 @@ class IndexCalls(TermCalls):
                     return
 
         return ResumablePages(resume)
+
+    async def _search_page(
+        self, call_at: CallAt, cursor: str | None, text: TextFilter | None, timeout: float | None
+    ) -> SearchPage:
+        call, attempts = call_at(cursor, text), self._attempts(timeout)
+        try:
+            if "partition" not in call.query:
+                return await self._caller.call(call, attempts, search_page_from)
+            with needing_partitions():
+                page = await self._caller.call(call, attempts, search_page_from)
+            records = [msgspec.structs.replace(each, stream=page.stream) for each in page.records]
+        except InvalidRequest as refusal:
+            if text is None or not TextFilter.is_unknown(refusal):
+                raise
+            page = await self._search_page(call_at, cursor, None, timeout)
+            records = text.apply(page.records)
+        return dataclasses.replace(page, records=records)
 
     @takes_as(search_pages)
     async def search_page(self, *args: Any, **terms: Any) -> SearchPage:
@@ -165,6 +197,10 @@ class IndexCalls(TermCalls):
         reverse. With `eq` records come by offset, oldest first or, with `order` "desc", newest
         first; otherwise by value. A page may be short, even empty, and still have a cursor. A bloom
         index takes only `eq`.
+
+        `contains` and `ignore_case` are as in `read_page`. On a topic, `partition="all"` searches
+        one partition after another, and a number searches that one; the records then have their
+        `stream`. A partition that lacks the first one's index is scanned.
 
         On a `value:` index a str that is a JSON string, such as '"ann"', loses its quotes:
         pass `json.dumps(text)` to match any text exactly.
@@ -189,6 +225,9 @@ class IndexCalls(TermCalls):
         after: int | None = None,
         from_time: int | str | datetime | None = None,
         to_time: int | str | datetime | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
+        partition: Partition | None = None,
         order: str = "asc",
         limit: int = 500,
         cursor: str | None = None,
@@ -199,14 +238,15 @@ class IndexCalls(TermCalls):
     ) -> AsyncGenerator[SearchPage, None]:
         """Yield the records of `query` as pages of up to `limit`, all with one `high_watermark`.
 
-        A page may be short, even empty. Its `cursor` resumes the same query, at any node.
+        A page may be short, even empty. Its `cursor` resumes the same query, at any node. With
+        `partition="all"` the partitions come one after another, each with its own high watermark.
         """
 
         async def prepare() -> CallAt:
             checked_choice("consistency", consistency, CONSISTENCIES)
             checked_choice("order", order, ORDERS)
             body: dict[str, object] = {
-                "any": packed_items(items),
+                "any": packed_items(items if items or contains is None else [[]]),
                 "after": None if after is None else checked_after(after),
                 "order": order,
                 "limit": checked_count("limit", limit, least=1),
@@ -215,10 +255,16 @@ class IndexCalls(TermCalls):
                 if time is not None:
                     body[name] = moment_ms(name, time, parse_position)
             query = self._freshness(consistency, max_lag_ms, session_token)
+            query |= _in_partition(partition)
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
-            return lambda at: Call("POST", path, query, body=wire.json_body(body | {"cursor": at}))
 
-        return self._pages_from(cursor, prepare, timeout)
+            def call_at(at: str | None, text: TextFilter | None) -> Call:
+                fields = body | {"cursor": at} | (dataclasses.asdict(text) if text else {})
+                return Call("POST", path, query, body=wire.json_body(fields))
+
+            return call_at
+
+        return self._pages_from(cursor, prepare, text_filter(contains, ignore_case), timeout)
 
     @takes_as(query_pages)
     async def query_page(self, *args: Any, **options: Any) -> SearchPage:
@@ -232,6 +278,9 @@ class IndexCalls(TermCalls):
         after: int | None = None,
         from_time: int | str | datetime | None = None,
         to_time: int | str | datetime | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
+        partition: Partition | None = None,
         order: str = "asc",
         limit: int | None = None,
         consistency: str = "local",
@@ -246,18 +295,27 @@ class IndexCalls(TermCalls):
         Records come by offset, with `order` "desc" the newest first. `session_token` is what other
         reads call `after`. For more records than memory holds, use `query_pages`.
 
+        `contains` and `ignore_case` are as in `read_page`, and need no items. The `condition`
+        ignores them: it fails for every new record that matches the items.
+
         On a topic with partitions, the query and its `condition` cover one partition, even if the
-        result is empty. `NoMatch.any(*items)` in an append to the topic's own name covers all.
+        result is empty. `partition="all"` merges the matches of all by timestamp; the `condition`
+        is then `NoMatch.any(*items)`, which holds only while no partition has a match.
 
         Raises UnknownStream, UnknownIndex, InvalidRequest; OffsetTrimmed if records after `after`
         are gone.
         """
-        pages = self.query_pages(
+        if not items and contains is not None:
+            items = ([],)
+        pages_of = partial(
+            self.query_pages,
             stream,
             *items,
             after=after,
-            from_time=from_time,
-            to_time=to_time,
+            from_time=_fixed("from_time", from_time),
+            to_time=_fixed("to_time", to_time),
+            contains=contains,
+            ignore_case=ignore_case,
             order=order,
             limit=_PAGE_RECORDS if limit is None else min(limit, _PAGE_RECORDS),
             consistency=consistency,
@@ -265,14 +323,16 @@ class IndexCalls(TermCalls):
             session_token=session_token,
             timeout=timeout,
         )
-        records: list[Record] = []
-        stream_id = None
-        async with aclosing(pages):
-            async for page in pages:
-                stream_id = stream_id or page.stream_id  # a restore between pages fails it too
-                records += page.records
-                if limit is not None and len(records) >= limit:
-                    break
+        if partition == "all":
+            if after is not None and checked_after(after) >= 0:
+                raise ValueError('after: an offset belongs to one partition: not with "all"')
+            records, _, page = await _collected(pages_of(partition=0), limit)
+            runs = [records]
+            for number in range(1, len(page.partitions)):
+                runs.append((await _collected(pages_of(partition=number), limit))[0])  # noqa: PERF401
+            merged = heapq.merge(*runs, key=attrgetter("timestamp"), reverse=order == "desc")
+            return QueryResult([*merged][:limit], page.high_watermark, NoMatch.any(*items))
+        records, stream_id, page = await _collected(pages_of(partition=partition), limit)
         is_cut = limit is not None and (len(records) > limit or page.cursor is not None)
         records = records[:limit]
         # The newer matches that `limit` left out are unknown to the caller.
@@ -284,3 +344,32 @@ class IndexCalls(TermCalls):
 
 async def _first(pages: AsyncGenerator[SearchPage, None]) -> SearchPage:
     return await cast("ResumablePages[SearchPage]", pages).only_first()
+
+
+async def _collected(
+    pages: AsyncGenerator[SearchPage, None], limit: int | None
+) -> tuple[list[Record], str | None, SearchPage]:
+    """Fetch `limit` records or more; also return the first page's stream id, and the last page."""
+    records: list[Record] = []
+    stream_id = None
+    async with aclosing(pages):
+        async for page in pages:
+            stream_id = stream_id or page.stream_id  # a restore between pages fails it too
+            records += page.records
+            if limit is not None and len(records) >= limit:
+                break
+    return records, stream_id, page
+
+
+def _fixed(name: str, time: int | str | datetime | None) -> int | None:
+    """Resolve a time such as "-10m" once for all partitions."""
+    return None if time is None else moment_ms(name, time, parse_position)
+
+
+def _in_partition(partition: Partition | None) -> dict[str, int | str | bytes | None]:
+    if partition is None:
+        return {}
+    if isinstance(partition, str):
+        checked_choice("partition", partition, ("all",))
+        return {"partition": partition}
+    return {"partition": checked_count("partition", partition)}

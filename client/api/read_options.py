@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from time import time
 
 from ...common.moments import is_recent, is_time_not_offset, moment_ms, parse_position
 from ..arguments import checked_choice, checked_count, checked_key, checked_offset
+from ..errors import Refused
 from ..models.streams import Page
 from ..record import utf8
+from .text_filter import TextFilter
 
 CONSISTENCIES = ("local", "bounded", "linearizable")
 ORDERS = ("asc", "desc")
@@ -46,6 +49,7 @@ class ReadOptions:
     after: int | None = None
     order: str = "asc"
     stream_id: str | None = None
+    text: TextFilter | None = None
 
     def __post_init__(self) -> None:
         if self.offset is not None:
@@ -99,9 +103,10 @@ class ReadOptions:
     @property
     def takes_batches(self) -> bool:
         """True if the node can serve this read with whole stored batches: it is ascending and has
-        no key or time filter.
+        no filter.
         """
-        return self.key is None and self.from_time is self.to_time is None and self.order == "asc"
+        is_whole = self.key is None and self.text is None and self.from_time is self.to_time is None
+        return is_whole and self.order == "asc"
 
     def query(self) -> Mapping[str, int | str | bytes | None]:
         """Return the options as query parameters for a `Call`; None means the API's default."""
@@ -122,6 +127,7 @@ class ReadOptions:
             "max_lag_ms": self.max_lag_ms,
             "after": self.after,
             "order": None if self.order == "asc" else self.order,
+            **({} if self.text is None else self.text.query()),
         }
 
 
@@ -159,6 +165,18 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
         )
         return None, end
     return checked_count(name, end), None
+
+
+@contextmanager
+def needing_partitions() -> Iterator[None]:
+    """Explain the refusal of a node that does not know the parameter `partition`."""
+    try:
+        yield
+    except Refused as refusal:
+        is_unknown = refusal.facts.get("field") == "partition" and "unknown" in refusal.detail
+        if is_unknown or refusal.code == "not_found":
+            refusal.add_note("Searching other partitions requires nodes of 0.4.0 or later.")
+        raise
 
 
 def warn_of_seconds(until: int | None, high_watermark: int) -> None:

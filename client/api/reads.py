@@ -10,7 +10,9 @@ from datetime import datetime
 from functools import partial
 from math import ceil
 from time import monotonic
-from typing import Any
+from typing import Any, Literal
+
+import msgspec
 
 from ...common.moments import looks_like_seconds, moment_ms, parse_position
 from ...common.partitions import only_in_first
@@ -31,7 +33,16 @@ from ..transport.call import Call
 from ..transport.proxies import survives_in_path
 from .base import Calls
 from .gathered import Gathered, filtered, page_within
-from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, ms_of, warn_of_seconds
+from .read_options import (
+    CONSISTENCIES,
+    PAGE_RECORDS,
+    ReadOptions,
+    end_of,
+    ms_of,
+    needing_partitions,
+    warn_of_seconds,
+)
+from .text_filter import TextFilter, text_filter
 
 _log = logging.getLogger("cute_logger.client.calls.reads")  # the released name
 
@@ -78,6 +89,8 @@ class ReadCalls(Calls):
         from_time: int | str | datetime | None = None,
         to_time: int | str | datetime | None = None,
         key: bytes | str | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
         wait_ms: int = 0,
         consistency: str = "local",
         max_lag_ms: int | None = None,
@@ -89,7 +102,9 @@ class ReadCalls(Calls):
         """Return one page of records, with the offset of the next page and the stream's bounds.
 
         `from_time` and `to_time` select the records whose own timestamp is in [from_time, to_time),
-        wherever they are in the range. With these or `key`, an empty page need not be the last.
+        wherever they are in the range. `contains` selects those whose value contains a text, also
+        where JSON has escaped it; with `ignore_case`, in any case. With these or `key`, an empty
+        page need not be the last.
 
         `offset` is the first offset: None for the oldest kept record, negative to count from the
         end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
@@ -117,6 +132,7 @@ class ReadCalls(Calls):
             until_ms=until_ms,
             from_time=ms_of("from_time", from_time),
             to_time=ms_of("to_time", to_time),
+            text=text_filter(contains, ignore_case),
             key=key,
             wait_ms=wait_ms,
             consistency=consistency,
@@ -152,6 +168,10 @@ class ReadCalls(Calls):
         until, until_ms = end_of("until", options.pop("until", None), offset)
         for name in options.keys() & {"from_time", "to_time"}:
             options[name] = ms_of(name, options[name])
+        if "contains" in options or "ignore_case" in options:
+            options["text"] = text_filter(
+                options.pop("contains", None), options.pop("ignore_case", False)
+            )
         asked = ReadOptions(offset=offset, until=until, until_ms=until_ms, **options)
         since = ms_of("timestamp", asked.timestamp)
         gathered = await self._gather(stream, asked, timeout, is_limited=is_limited)
@@ -207,6 +227,8 @@ class ReadCalls(Calls):
         from_time: int | str | datetime | None = None,
         to_time: int | str | datetime | None = None,
         key: bytes | str | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
         consistency: str = "local",
         order: str = "asc",
         timeout: float | None = None,
@@ -228,6 +250,7 @@ class ReadCalls(Calls):
             timestamp=timestamp,
             from_time=ms_of("from_time", from_time),
             to_time=ms_of("to_time", to_time),
+            text=text_filter(contains, ignore_case),
             key=key,
             consistency=consistency,
             order=order,
@@ -247,6 +270,7 @@ class ReadCalls(Calls):
         key: bytes | str,
         *,
         as_of: int | None = None,
+        partition: Literal["all"] | None = None,
         consistency: str = "local",
         max_lag_ms: int | None = None,
         after: int | None = None,
@@ -255,8 +279,9 @@ class ReadCalls(Calls):
         """Return the newest record of a key, at or below offset `as_of` if that is given.
 
         A btree index on `key` makes this fast. Raises UnknownKey, also if that record is a
-        tombstone; UnknownStream, OffsetTrimmed. On a topic with partitions it searches one of
-        them: `partition` says which one Kafka's clients use for a key.
+        tombstone; UnknownStream, OffsetTrimmed. On a topic with partitions it searches the one
+        that is named; the method `partition` says which one Kafka's clients use for a key. With
+        `partition="all"` it returns the latest by timestamp from any of them, with its `stream`.
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
@@ -268,6 +293,11 @@ class ReadCalls(Calls):
         if not wanted:
             raise ValueError("key: cannot look up an empty key; search for it with an index")
         query = {"as_of": as_of} | self._freshness(consistency, max_lag_ms, after)
+        if partition is not None:
+            checked_choice("partition", partition, ("all",))
+            call = Call("GET", path, query=query | {"key": wanted, "partition": partition})
+            with needing_partitions():
+                return await self._caller.call(call, self._attempts(timeout), _with_stream)
         if survives_in_path(wanted):
             call = Call("GET", f"{path}/{wire.quoted(wanted)}", query=query)
         else:
@@ -280,7 +310,7 @@ class ReadCalls(Calls):
         else:
             if record.key == wanted:
                 return record
-        # The node is too old for `?key=`, or a proxy rewrote the path: read backwards instead.
+        # The node is too old for `?key=`, or a proxy rewrote the path.
         options = ReadOptions(
             key=key,
             order="desc",
@@ -289,6 +319,12 @@ class ReadCalls(Calls):
             max_lag_ms=max_lag_ms,
             after=after,
         )
+        return await self._get_by_reading(stream, options, as_of, timeout)
+
+    async def _get_by_reading(
+        self, stream: str, options: ReadOptions, as_of: int | None, timeout: float | None
+    ) -> Record:
+        """Do the work of `get` with the descending read by key that `options` describe."""
         below = None if as_of is None else as_of + 1
         async with aclosing(
             each_record(self._pages_down(stream, _Range(None, below, options), timeout))
@@ -369,7 +405,7 @@ class ReadCalls(Calls):
         the page in which it was found.
         """
         first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
-        first = replace(first, from_time=None, to_time=None)
+        first = replace(first, from_time=None, to_time=None, text=None)
         page = await self._page(stream, first, timeout, is_exact=True)
         found = page.records[0].offset if page.records else None
         return page.high_watermark if found is None else found, page
@@ -462,13 +498,19 @@ class ReadCalls(Calls):
             rest.options = replace(rest.options, stream_id=page.stream_id)
 
 
+def _with_stream(shape: Any) -> Record:
+    return msgspec.structs.replace(wire.record_from(shape), stream=shape.get("stream"))
+
+
 def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | None:
-    """Return the options without the key or time filter that an older node does not support.
+    """Return the options without the filter that an older node does not support.
 
     Return None if `refusal` has a different cause.
     """
     if refusal.code == wire.TOO_OLD and options.key is not None:
         return replace(options, key=None, limit=PAGE_RECORDS)
+    if options.text is not None and TextFilter.is_unknown(refusal):
+        return replace(options, text=None, limit=PAGE_RECORDS)
     field = refusal.facts.get("field")
     # A node that knows these parameters refuses only a time that looks like seconds.
     if field not in ("from_time", "to_time") or looks_like_seconds(getattr(options, field)):

@@ -12,6 +12,7 @@ from typing import Any
 
 from ..api.groups import GroupCalls
 from ..api.reads import PAGE_BYTES
+from ..api.text_filter import TextFilter, text_filter
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
 from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError, InvalidRequest, Refused, SessionLost
@@ -50,6 +51,8 @@ class LogCalls(GroupCalls):
         timestamp: int | str | datetime | None = None,
         key: bytes | str | None = None,
         headers: Headers | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
         order: str = "asc",
         wait_ms: int = 0,
         consistency: str = "local",
@@ -78,6 +81,7 @@ class LogCalls(GroupCalls):
             max_lag_ms,
             within,
             cluster,
+            text=text_filter(contains, ignore_case),
         ).at(after)
         return await self._log_page(options, timeout)
 
@@ -91,6 +95,8 @@ class LogCalls(GroupCalls):
         timestamp: int | str | datetime | None = None,
         key: bytes | str | None = None,
         headers: Headers | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
         order: str = "asc",
         on_gap: OnGap = "raise",
         consistency: str = "local",
@@ -105,8 +111,8 @@ class LogCalls(GroupCalls):
         after index `after`, up to and including `until`: by default all that is retained when the
         first page is read. `timestamp` starts the range, and a datetime or str as `until` ends it,
         at the first record at or after that time. `order` "desc" yields the newest first. `key` and
-        `headers` filter: `{"type": ["Paid", "Sent"]}`. `limit` counts records, but only whole
-        entries are returned, and at least one.
+        `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `contains` and `ignore_case`, as in
+        `read_page`. `limit` counts records, but only whole entries are returned, and at least one.
 
         Records share their `index` with all others of their entry, so store a page's `cursor`, and
         pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
@@ -132,6 +138,7 @@ class LogCalls(GroupCalls):
             consistency=consistency,
             max_lag_ms=max_lag_ms,
             cluster=cluster,
+            text=text_filter(contains, ignore_case),
         ).at(after)
         resume = LogPages(partial(self._log_page, timeout=timeout), options, on_gap).to_end
         if limit is None:
@@ -155,16 +162,19 @@ class LogCalls(GroupCalls):
         timestamp: int | str | datetime | None = None,
         key: bytes | str | None = None,
         headers: Headers | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
         on_gap: OnGap = "raise",
         cluster: str | None = None,
     ) -> AsyncGenerator[LogPage, None]:
         """Yield the records of `tail_log` as pages, as they arrive.
 
-        While `key` or `headers` leave out all new records, a page without records comes every few
+        While the filters leave out all new records, a page without records comes every few
         seconds. Store its `cursor` too, or a restart may get a Gap for records that did not match.
         A quiet reader also gets such a page once 10,000 other streams have been deleted.
         """
         options = replace(_following(streams, after, key, headers, cluster), timestamp=timestamp)
+        options = replace(options, text=text_filter(contains, ignore_case))
         pages = LogPages(self._log_page, options, on_gap)
 
         async def resume() -> AsyncGenerator[LogPage, None]:
@@ -191,7 +201,9 @@ class LogCalls(GroupCalls):
         """
         if page.next <= start.after:
             return False
-        unfiltered = replace(start, until=page.next, key=None, headers=None, limit=1, wait_ms=0)
+        unfiltered = replace(
+            start, until=page.next, key=None, headers=None, text=None, limit=1, wait_ms=0
+        )
         try:
             found = await self._log_page(unfiltered)
         except CuteError:
@@ -285,6 +297,9 @@ class LogCalls(GroupCalls):
             session.reset(lost.detail)  # retry, checking only `after`
             return await self._request_log_page(options, timeout, origin)
         except Refused as refusal:
+            if options.text is not None and TextFilter.is_unknown(refusal):
+                page = await self._request_log_page(replace(options, text=None), timeout, origin)
+                return replace(page, records=options.text.apply(page.records))
             if refusal.code == "not_found":
                 refusal.add_note("This node runs an older version that does not support /v1/log.")
             raise

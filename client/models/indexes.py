@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ..protocol.wire import records_from
 from ..record import Record
@@ -39,6 +39,10 @@ class SearchPage:
     """Raft index that the responding node had applied."""
     stream_id: str | None = None
     """The stream's id, for a condition's `stream_id`; None from a node that does not send it."""
+    stream: str | None = None
+    """Name of the stream or partition that this page is from."""
+    partitions: list[str] = field(default_factory=list)
+    """Names of the topic's partitions, if it has several."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,6 +64,10 @@ class Page:
     """The reason why the page is empty, if it is."""
     stream_id: str | None = None
     """Id of the stream, which differs if the stream is recreated; None from an older node."""
+    more: bool | None = None
+    """Whether a read with `contains` has more of its range to scan; None in other reads, and from
+    an older node.
+    """
 
 
 @dataclass(frozen=True, slots=True)

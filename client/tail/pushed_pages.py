@@ -1,7 +1,7 @@
 """The pages of a stream as a node pushes them through a framed connection.
 
 The node sends while it has credit, a number of bytes that is renewed as pages are taken. Long polls
-are used instead if the node does not support the framed protocol, or the tail filters by key.
+are used instead if the node does not support the framed protocol, or the tail is filtered.
 """
 
 from __future__ import annotations

@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import click
 
 from ...client.api.indexes import IndexCalls
+from ...client.api.streams import StreamCalls
+from ...client.errors import UnknownIndex
+from ...client.partitions import told
 from .connect import json_option, on_loop, reaching, server_option, stream_argument
 from .output import print_json, print_result, print_table
 
 if TYPE_CHECKING:
     from ...client import IndexInfo
+
+
+_all_partitions_option = click.option(
+    "--all-partitions", is_flag=True, help="On all partitions of a topic, not only the first."
+)
 
 
 @click.group(epilog="Example: cute index create orders by-user value:/user")
@@ -34,19 +44,30 @@ def index() -> None:
 @click.option(
     "--replace", is_flag=True, help="Replace an index of this name if its definition differs."
 )
+@_all_partitions_option
 @server_option
 @json_option
 @on_loop
 async def create(
-    stream: str, name: str, on: str, kind: str, replace: bool, server: str | None, as_json: bool
+    stream: str,
+    name: str,
+    on: str,
+    kind: str,
+    replace: bool,
+    all_partitions: bool,
+    server: str | None,
+    as_json: bool,
 ) -> None:
     """Create the index NAME on STREAM.
 
     'header:tags[]' and 'value:/tags/*' index every element of a JSON array.
     """
-    async with reaching(IndexCalls, server) as client:
-        made = await client.create_index(stream, name, on, kind=kind, replace=replace)
-    _show([made], as_json=as_json)
+    async with reaching(_Calls, server) as client:
+        made = [
+            await client.create_index(each, name, on, kind=kind, replace=replace)
+            for each in await _streams(client, stream, all_partitions=all_partitions)
+        ]
+    _show(made[:1], as_json=as_json)
 
 
 @index.command(epilog="Example: cute index ls orders --json")
@@ -67,16 +88,34 @@ async def ls(stream: str, server: str | None, as_json: bool) -> None:
 @index.command(epilog="Example: cute index rm orders by-user")
 @stream_argument
 @click.argument("name")
+@_all_partitions_option
 @server_option
 @json_option
 @on_loop
-async def rm(stream: str, name: str, server: str | None, as_json: bool) -> None:
+async def rm(
+    stream: str, name: str, all_partitions: bool, server: str | None, as_json: bool
+) -> None:
     """Remove the index NAME of STREAM."""
-    async with reaching(IndexCalls, server) as client:
-        await client.drop_index(stream, name)
+    async with reaching(_Calls, server) as client:
+        first, *others = await _streams(client, stream, all_partitions=all_partitions)
+        for each in others:
+            with suppress(UnknownIndex):
+                await client.drop_index(each, name)
+        await client.drop_index(first, name)
     print_result(
         {"stream": stream, "name": name, "deleted": True}, f"{name} deleted", as_json=as_json
     )
+
+
+class _Calls(IndexCalls, StreamCalls):
+    """The parts of the client that these commands need."""
+
+
+async def _streams(client: _Calls, stream: str, *, all_partitions: bool) -> Sequence[str]:
+    if not all_partitions:
+        return [stream]
+    told.add(stream)  # no warning that only the first partition is used
+    return (await client.stream(stream)).partitions or [stream]
 
 
 def _show(indexes: list[IndexInfo], *, as_json: bool) -> None:

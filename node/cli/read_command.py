@@ -32,7 +32,7 @@ from .positions import Position, PositionType, note_per_partition
 Format = Literal["value", "json"]
 
 TAIL_PAGES_MAX = 32
-"""Pages in which `tail --key` looks for earlier records before it follows, without `--from`."""
+"""Pages that a filtered `tail` without `--from` searches for earlier records before it follows."""
 _LONG_SEARCH_BYTES = 128 * MiB
 """Amount of data after the first record at or past the `--to` time above which a note on stderr
 explains why the read takes long.
@@ -88,11 +88,24 @@ consistency_option = click.option(
 _key_option = click.option(
     "--key", help="Only records with this key; a negative offset counts only these."
 )
+contains_option = click.option(
+    "--contains", metavar="TEXT", help="Only records whose value contains this text."
+)
+ignore_case_option = click.option(
+    "-i", "--ignore-case", is_flag=True, help="Make --contains ignore case."
+)
+Filters = Mapping[str, Any]
+"""The client's options that select records; empty to select all."""
+
+
+def filters_of(key: str | None, contains: str | None, *, ignore_case: bool) -> Filters:
+    by_key = {} if key is None else {"key": key}
+    return by_key | ({} if contains is None else {"contains": contains, "ignore_case": ignore_case})
 
 
 @click.command(
     epilog="Examples: cute read orders --from 2026-01-31T12:00:00Z --max 10        "
-    "cute read orders --reverse --max 3"
+    "cute read logs --contains timeout -i --reverse --max 3"
 )
 @stream_argument
 @click.option(
@@ -104,6 +117,8 @@ _key_option = click.option(
 )
 @click.option("stop", "--to", "--until", type=PositionType(), help="End before an offset or time.")
 @_key_option
+@contains_option
+@ignore_case_option
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only the newest N records.")
 @click.option("is_reverse", "--reverse", is_flag=True, help="Print the newest records first.")
@@ -118,6 +133,8 @@ async def read(
     start: Position | None,
     stop: Position | None,
     key: str | None,
+    contains: str | None,
+    ignore_case: bool,
     count_max: int | None,
     last: int | None,
     is_reverse: bool,
@@ -140,6 +157,7 @@ async def read(
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
     render = FORMATS["json" if as_json else form]
+    filters = filters_of(key, contains, ignore_case=ignore_case)
     async with connected(server) as client:
         if is_pattern(stream):
             some = read_order(
@@ -150,20 +168,20 @@ async def read(
                 last=last,
                 count_max=count_max,
                 is_reverse=is_reverse,
-                key=key,
                 on_gap="skip" if skip_gaps else "raise",
                 consistency=consistency,
+                **filters,
             )
             await print_all(render, some, count_max)
             return
         end = stop or Position()
         ranges = {
-            told_as: await _range_of(client, name, start, end, key, consistency)
+            told_as: await _range_of(client, name, start, end, filters, consistency)
             for name, told_as in await partitions_of(client, stream)
         }
         note_per_partition(len(ranges), start, stop)
-        read: ReadPages = partial(client.read_pages, key=key, consistency=consistency)
-        is_to_the_end = {key, end.timestamp, count_max, last} == {None} and not is_reverse
+        read: ReadPages = partial(client.read_pages, consistency=consistency, **filters)
+        is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
         if start.timestamp is not None and is_to_the_end:
             read = partial(_without_older, read, start.timestamp)
         else:
@@ -283,6 +301,8 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
 )
 @click.option("follows", "-f", "--follow", is_flag=True, help="Keep following after -n.")
 @_key_option
+@contains_option
+@ignore_case_option
 @skip_gaps_option
 @format_option
 @json_option
@@ -294,6 +314,8 @@ async def tail(
     last: int | None,
     follows: bool,
     key: str | None,
+    contains: str | None,
+    ignore_case: bool,
     skip_gaps: bool,
     form: Format,
     as_json: bool,
@@ -305,13 +327,14 @@ async def tail(
     later. A number in --from is then a Raft index.
     """
     render = FORMATS["json" if as_json else form]
+    filters = filters_of(key, contains, ignore_case=ignore_case)
     on_gap: Literal["skip", "raise"] = "skip" if skip_gaps else "raise"
     since = -inf if last is not None else start.timestamp or -inf
     source = click.get_current_context().get_parameter_source("start")
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     async def follow(client: AsyncClient, told_as: str | None, part: Range) -> None:
-        pages = client.tail_pages(part.stream, part.start, key=key, on_gap=on_gap)
+        pages = client.tail_pages(part.stream, part.start, on_gap=on_gap, **filters)
         async with aclosing(pages):
             async for page in pages:
                 # What arrives from now on is printed whatever its time.
@@ -330,7 +353,7 @@ async def tail(
     try:
         async with connected(server) as client:
             if is_pattern(stream):
-                async for _, records in tail_order(client, stream, start, last, key, on_gap):
+                async for _, records in tail_order(client, stream, start, last, filters, on_gap):
                     sys.stdout.buffer.write(render(records))
                     sys.stdout.buffer.flush()
                     if last is not None and not follows:
@@ -340,12 +363,12 @@ async def tail(
             first = start if last is None else Position(timestamp=END_MS)
             note_per_partition(len(names), first)
             ranges = {
-                told_as: await _range_from(client, name, first, key, pages_max)
+                told_as: await _range_from(client, name, first, filters, pages_max)
                 for name, told_as in names
             }
             if last is not None:
                 whole = {told_as: Range(name, None, None) for name, told_as in names}
-                read = partial(client.read_pages, key=key)
+                read = partial(client.read_pages, **filters)
                 newest = await _newest(read, whole, None, last)
                 if not follows:
                     await print_all(render, _found(read, newest, None, None))
@@ -365,13 +388,13 @@ async def tail(
 
 
 async def _range_from(
-    client: AsyncClient, stream: str, start: Position, key: str | None, pages_max: float
+    client: AsyncClient, stream: str, start: Position, filters: Filters, pages_max: float
 ) -> Range:
     """Return the offset range that begins at `start`. If `start` is a time, the range ends at the
     current high watermark; otherwise it is unbounded.
     """
     if start.timestamp is None:
-        first = await _offset_of(client, stream, start.offset, key, pages_max=pages_max)
+        first = await _offset_of(client, stream, start.offset, filters, pages_max=pages_max)
         return Range(stream, first, None)
     end = (await client.stream(stream)).high_watermark
     return Range(stream, await client.offset_at(stream, start.timestamp), end)
@@ -382,12 +405,12 @@ async def _range_of(
     stream: str,
     start: Position,
     stop: Position,
-    key: str | None,
+    filters: Filters,
     consistency: str,
 ) -> Range:
     """Return the offset range to read. A bound that is given as a time is left as None."""
-    first = await _offset_of(client, stream, start.offset, key, consistency)
-    end = await _offset_of(client, stream, stop.offset, key, consistency)
+    first = await _offset_of(client, stream, start.offset, filters, consistency)
+    end = await _offset_of(client, stream, stop.offset, filters, consistency)
     if end is not None and end < 0:
         page = await client.read_page(stream, end, limit=1, consistency=consistency)
         end = page.records[0].offset if page.records else page.high_watermark
@@ -400,16 +423,16 @@ async def _offset_of(
     client: AsyncClient,
     stream: str,
     offset: int | None,
-    key: str | None,
+    filters: Filters,
     consistency: str = "local",
     pages_max: float = inf,
 ) -> int | None:
-    """Return `offset`; with a key, a negative one is resolved by counting that key's records."""
-    if key is None or offset is None or offset >= 0:
+    """Return `offset`; with filters, a negative one is resolved by counting matching records."""
+    if not filters or offset is None or offset >= 0:
         return offset
     left, oldest = -offset, None
     pages = client.read_pages(
-        stream, key=key, order="desc", page_records=min(left, 10_000), consistency=consistency
+        stream, order="desc", page_records=min(left, 10_000), consistency=consistency, **filters
     )
     async with aclosing(pages):
         async for page in pages:
@@ -420,8 +443,9 @@ async def _offset_of(
             if not left:
                 break
             if (pages_max := pages_max - 1) <= 0 and page.next_offset > page.log_start_offset:
+                wanted = "key" if "key" in filters else "text"
                 click.echo(
-                    f"{stream} was searched for the key back to offset {page.next_offset};"
+                    f"{stream} was searched for the {wanted} back to offset {page.next_offset};"
                     f" `--from {offset}` searches all of it",
                     err=True,
                 )

@@ -122,7 +122,7 @@ def _add_headers(request: Request, headers: CIMultiDict[str]) -> None:
             headers[_CLUSTER] = successor
     elif "stream" in request.names:
         count = context.replica.reads.partition_count(request.names["stream"])
-        if count > 1:
+        if count > 1 and "partition" not in request.parameters:
             headers["Cute-Partitions"] = str(count)
     if request.allowed_origin is not None:
         allow_origin(request.allowed_origin, headers)

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from ...common.contains import Contains, contains_of
 from ...common.moments import is_time_not_offset
 from .problems import invalid
 
@@ -27,6 +28,14 @@ OFFSET_HINTS: Final = {
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 
 Timeout: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
+
+
+def text_filter(contains: str | UnsetType, ignore_case: int) -> Contains | None:
+    """Return the filter that these two parameters describe. Raises Problem `invalid_request`."""
+    try:
+        return None if contains is UNSET else contains_of(contains, bool(ignore_case))
+    except ValueError as error:
+        raise invalid("contains", str(error)) from error
 
 
 class Query(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -107,8 +116,14 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     `timestamp`."""
     to_time: Count | str | UnsetType = UNSET
     """Return only records with an earlier time, anywhere in the range, all of which is scanned."""
+    contains: str | UnsetType = UNSET
+    """Return only records whose value contains this text, also where JSON has escaped it."""
+    ignore_case: Literal[0, 1] = 0
+    """If 1, `contains` ignores case, by Unicode's case folding."""
 
     def __post_init__(self) -> None:
+        if self.contains is not UNSET:
+            text_filter(self.contains, self.ignore_case)
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
             raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
 

@@ -4,17 +4,23 @@ import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { searchByQuery, timeOf } from "./views/query.js";
+import { withText } from "./views/text_search.js";
 
 const PAGE = 50;
 const BULK_PAGE = 1_000; // Records of a page for a download.
 const PAGE_BYTES = 256 << 10;
+const SEARCH_BYTES = 4 << 20; // Scanned for one page of a search for text.
 const PAGES = 40; // Pages scanned for a match before the user must ask for more.
 const KEPT = 300; // Records of a tail.
 const READABLE = 100; // Records a second; of more, only the newest are shown.
 
 const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
 
-/** `asked`: `{by, q, index, type, from, to}`, as in the address. Returns `{records, isBusy, problem, more, pages}`. */
+/**
+ * `asked`: `{by, q, index, type, from, to, contains, ignore_case, all}`, as in the address.
+ *
+ * Returns `{records, isBusy, problem, more, pages}`.
+ */
 export function usePages(stream, asked) {
   const [state, setState] = useState({ records: [], isBusy: true });
   const under = useRef();
@@ -32,7 +38,7 @@ export function usePages(stream, asked) {
   useEffect(() => {
     load([], null);
     return () => under.current.abort();
-  }, [stream.id, asked.by, asked.q, asked.index, asked.type, asked.from, asked.to]);
+  }, [stream.id, JSON.stringify(asked)]);
   const { next, records } = state;
   async function* pages(signal) {
     let page = { next: null };
@@ -48,15 +54,45 @@ export function usePages(stream, asked) {
 async function look(stream, asked, next, signal) {
   let page = { records: [], next };
   for (let pages = 0; pages < PAGES; pages += 1) {
-    page = await ({ index: search, query: byQuery }[asked.by] ?? read)(stream, asked, page.next, signal);
+    page = await (coversAll(stream, asked) ? fromAll : fromOne)(stream, asked, page.next, signal);
     if (page.records.length || page.next === null) break;
   }
   return page;
 }
 
-async function read(stream, { by, q, limit = PAGE }, next, signal) {
+/** Whether a search covers all partitions; an offset belongs to one. */
+export const coversAll = (stream, { all, by }) => all === "1" && by !== "offset" && stream.all.length > 1;
+
+const fromOne = (stream, asked, next, signal) =>
+  ({ index: search, query: byQuery })[asked.by]?.(stream, asked, next, signal) ?? read(stream, asked, next, signal);
+
+/** Merge the partitions by time. `known` has each one's position, and its records that are not shown yet. */
+async function fromAll(stream, asked, known, signal) {
+  const parts = [];
+  for (const [partition, each] of stream.all.entries()) {
+    let { records, next } = known?.[partition] ?? { records: [] };
+    if (!records.length && next !== null) {
+      // Indexes are named as in the first partition.
+      const source = ["index", "query"].includes(asked.by) ? stream.all[0] : each;
+      ({ records, next } = await fromOne(source, { ...asked, partition }, next ?? null, signal));
+    }
+    parts.push({ records: records.map((record) => ({ ...record, stream: each.name })), next });
+  }
+  const sign = asked.by === "time" ? 1 : -1;
+  const earlier = (a, b) => (sign * (b.records[0].timestamp - a.records[0].timestamp) < 0 ? b : a);
+  const records = [];
+  for (;;) {
+    const open = parts.filter((part) => part.records.length || part.next !== null);
+    if (!open.length) return { records, next: null };
+    if (open.some((part) => !part.records.length)) return { records, next: parts };
+    records.push(open.reduce(earlier).records.shift());
+  }
+}
+
+async function read(stream, asked, next, signal) {
+  const { by, q, contains, limit = PAGE } = asked;
   const isDown = by === "newest" || by === "key";
-  const query = new URLSearchParams({ limit, max_bytes: PAGE_BYTES });
+  const query = withText(new URLSearchParams({ limit, max_bytes: contains ? SEARCH_BYTES : PAGE_BYTES }), asked);
   if (isDown) query.set("order", "desc");
   if (by === "key") query.set("key", q);
   if (next !== null) query.set("offset", next);
@@ -69,8 +105,10 @@ async function read(stream, { by, q, limit = PAGE }, next, signal) {
   return { records: page.records, next: isEnd ? null : page.next_offset };
 }
 
-async function search(stream, { q, index, type, limit = PAGE }, cursor, signal) {
-  const query = new URLSearchParams({ index, eq: q, order: "desc", limit });
+async function search(stream, asked, cursor, signal) {
+  const { q, index, type, partition, limit = PAGE } = asked;
+  const query = withText(new URLSearchParams({ index, eq: q, order: "desc", limit }), asked);
+  if (partition !== undefined) query.set("partition", partition);
   if (type) query.set("type", type);
   if (cursor !== null) query.set("cursor", cursor);
   const page = await get(`${pathOf(stream)}/search?${query}`, { signal });
@@ -133,7 +171,7 @@ async function lap(stream, from, next, signal, show) {
 }
 
 /**
- * The global order of `asked`: `{streams, key, until, jump, group, origin}`, which stay as they are.
+ * The global order of `asked`: `{streams, key, contains, ignore_case, until, jump, group, origin}`.
  * `group` and `origin` select dead letters. A time in `until` selects records by their own time;
  * with `jump` only those before the first later record.
  *
@@ -199,8 +237,10 @@ function beginOf({ until, jump }) {
 }
 
 /** Return the next page of the global order that has records, the newest first, or the last page. */
-async function lookDown({ streams, key, until, group, origin }, from, signal) {
-  const query = new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from });
+async function lookDown(asked, from, signal) {
+  const { streams, key, contains, until, group, origin } = asked;
+  const query = withText(new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from }), asked);
+  if (contains) query.set("max_bytes", SEARCH_BYTES);
   if (key) query.set("key", key);
   if (group) query.set("header.cute-group", group);
   if (origin) query.set("header.cute-stream", origin);

@@ -9,14 +9,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeVar
 
+from ...common.contains import Contains
 from ...common.headers import HEADER_LIST
 from ...common.units import KiB, MiB
 from ...storage.batches.batch import Batch
 from ...storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from ...storage.batches.kafka import decompressed_size, kept_kafka_batch
 from ...storage.batches.record import Record, StoredRecord
+from ...storage.batches.text_scan import TextScan
 from ...storage.errors import UnpacksTooLarge
 from ...storage.filesystem import Buffer
 
@@ -33,6 +36,10 @@ RECORD_WEIGHT: Final = 256
 _HEADER_WEIGHT: Final = 8
 _LIST_WEIGHT: Final = 4
 """Weight of one byte in the value of a record's `HEADER_LIST` header."""
+_CANDIDATE_WEIGHT: Final = 64
+"""Weight of decoding one record and searching its value for text, not counting its bytes."""
+_LOCATED_MAX: Final = 50_000
+"""Most records of a batch that a search for text locates on the event loop."""
 _JOB_WEIGHT: Final = KiB // 4
 _THREADS_MAX: Final = 2
 """Maximum concurrent heavy jobs. Decoded records can take fifty times their size."""
@@ -69,6 +76,27 @@ class Decoder:
         elif not kept_kafka_batch(batch.body).compression:
             return await self.run(batch_weight(batch), batch.unpacked)
         return await self.run(HEAVY, batch.unpacked)
+
+    async def matching(self, batch: Batch, contains: Contains) -> tuple[list[StoredRecord], int]:
+        """Return the batch's records that contain a text, and its decompressed size in bytes.
+
+        Raises CorruptBatch.
+        """
+        try:
+            scan = TextScan(batch, contains, INLINE_WEIGHT if batch.count <= _LOCATED_MAX else 1)
+        except UnpacksTooLarge:
+            scan = await self.run(HEAVY, partial(TextScan, batch, contains))
+        if not scan.candidates:
+            return [], scan.size
+        size = sum([end - start for _, start, end in scan.candidates])
+        weight = KAFKA_WEIGHT * size if batch.codec == CODEC_KAFKA else size
+        weight += _CANDIDATE_WEIGHT * len(scan.candidates)
+        return await self.run(weight, scan.records), scan.size
+
+    async def filtered(self, records: list[StoredRecord], contains: Contains) -> list[StoredRecord]:
+        """Return those of the decoded `records` that contain a text."""
+        weight = sum([_CANDIDATE_WEIGHT + len(each.value or b"") for each in records])
+        return await self.run(weight, lambda: [r for r in records if contains.matches(r.value)])
 
 
 def batch_weight(batch: Batch) -> int:

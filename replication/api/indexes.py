@@ -7,15 +7,17 @@ from functools import partial
 
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
-from ..errors import unknown_index
+from ..errors import BadSearch, NotReady, unknown_index
 from ..model.types import ReadResult, StreamInfo
 from ..state.commands import CreateIndex, DropIndex
 from ..state.index_definitions import IndexInfo, refusal_to_replace
+from ..state.stream import Stream
 from ..streams.indexes.indexer import Indexer
 from ..streams.indexes.tree_content import find_source
 from ..streams.search.cursors import unpack_cursor
 from ..streams.search.parts import FilterCounts, Page
 from ..streams.search.query_pages import AskedQuery, query_page
+from ..streams.search.searches import definition_of, kept
 from ..streams.search.terms import Asked, Terms
 from .conditions import check_query_level
 from .reads import Reads, lag_ms
@@ -41,6 +43,8 @@ class SearchResult:
     lag_ms: int
     types: dict[str, str]
     """The type that each of `eq`, `ge` and `lt` was interpreted as."""
+    partition: str | None = None
+    """Name of the partition that the page is from, in a search of a topic."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,24 +152,39 @@ class Indexes:
         limit: int,
         bytes_max: int,
         cursor: str | None = None,
+        topic: str | None = None,
     ) -> SearchResult:
         """Return one page of the committed records that a search of `index` finds.
+
+        With `topic`, `stream` is one of its partitions, and `index` is an index of `topic`.
 
         Raises UnknownStream, UnknownIndex, BadSearch, NotReady.
         """
         found, core = self._reads.find(stream), self._engine.core
         applied_index = core.applied_index()
         high_watermark = found.next_offset
-        records, next_cursor = await self._reads.searches.search(
-            found,
-            index,
-            asked,
-            limit=limit,
-            bytes_max=bytes_max,
-            cursor=cursor,
-            applied_index=applied_index,
-        )
-        info = self.info(stream, index)
+        first = None if topic is None else self._reads.find(topic)
+        try:
+            records, next_cursor = await self._reads.searches.search(
+                found,
+                index,
+                asked,
+                limit=limit,
+                bytes_max=bytes_max,
+                cursor=cursor,
+                applied_index=applied_index,
+                topic=first,
+            )
+        except NotReady:
+            if (used := definition_of(found, index, first)) in found.indexes.values():
+                raise
+            raise BadSearch(
+                f"index: {stream} has no btree index on {used.on}, and too many records to sort"
+                f" without one: create it with `cute index create {topic} {index} {used.on}"
+                " --all-partitions`",
+                field="index",
+            ) from None
+        info = self._used(found, index, first)
         return SearchResult(
             records,
             next_cursor,
@@ -180,16 +199,26 @@ class Indexes:
         )
 
     async def query(
-        self, stream: str, asked: AskedQuery, *, limit: int, bytes_max: int, cursor: str | None
+        self,
+        stream: str,
+        asked: AskedQuery,
+        *,
+        limit: int,
+        bytes_max: int,
+        cursor: str | None,
+        topic: str | None = None,
     ) -> SearchResult:
         """Return one page of a query's matches among the records that existed at its first page.
 
-        Raises UnknownStream, UnknownIndex, BadSearch, OffsetTrimmed, NotReady.
+        `topic` is as in `search`. Raises UnknownStream, UnknownIndex, BadSearch, OffsetTrimmed,
+        NotReady.
         """
         found, core = self._reads.find(stream), self._engine.core
         check_query_level(self._engine.machine)
         applied_index = core.applied_index()
-        coverage = min((self.info(stream, name).coverage for name in asked.indexes), default=1.0)
+        first = None if topic is None else self._reads.find(topic)
+        used = [self._used(found, name, first) for name in asked.indexes]
+        coverage = min((each.coverage for each in used), default=1.0)
         records, next_cursor, high_watermark = await query_page(
             self._reads.searches,
             found,
@@ -198,6 +227,7 @@ class Indexes:
             cursor=cursor,
             applied_index=applied_index,
             find_timestamp=partial(self._reads.find_timestamp, stream),
+            topic=first,
         )
         return SearchResult(
             records,
@@ -212,12 +242,33 @@ class Indexes:
             {},
         )
 
+    def _used(self, stream: Stream, index: str, topic: Stream | None) -> IndexInfo:
+        """Describe the index that a search uses; one that the partition lacks covers nothing."""
+        if topic is None:
+            return self.info(stream.name, index)
+        used = definition_of(stream, index, topic)
+        name = next((name for name, each in stream.indexes.items() if each == used), index)
+        return self._indexer.describe(stream.name, name, used)
+
     async def newest(self, stream: str, key: bytes, as_of: int | None = None) -> StoredRecord:
         """Return the key's newest record at or below offset `as_of`; a tombstone counts as none.
 
         Raises UnknownStream, UnknownKey, OffsetTrimmed, NotReady.
         """
         return await self._reads.searches.newest(self._reads.find(stream), key, as_of)
+
+    async def newest_in_topic(self, topic: str, key: bytes) -> tuple[str, StoredRecord]:
+        """Return the latest by timestamp of the key's newest records in a topic's partitions, with
+        the name of its partition. Raises as `newest` does.
+        """
+        found: list[tuple[str, StoredRecord]] = []
+        for name in self._reads.partitions(topic) or [topic]:
+            record = await self._reads.searches.last(self._reads.find(name), key, None)
+            if record is not None:
+                found = [max([*found, (name, record)], key=lambda each: each[1].timestamp)]
+            await self._reads.decoder.pace(0)
+        name, record = found[0] if found else (topic, None)
+        return name, kept(record)
 
     async def of_key(
         self,

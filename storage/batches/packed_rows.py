@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
+from itertools import accumulate
 
 import msgspec
 
@@ -63,6 +64,11 @@ class PackedRows:
 
     def __len__(self) -> int:
         return len(self._rows)
+
+    def bounds(self, body_size: int) -> list[int]:
+        """Return where each row begins in the body, and where the last one ends."""
+        sizes = [*map(len, self._rows)]
+        return [*accumulate(sizes, initial=body_size - sum(sizes))]
 
     def number_of(self, delta: int) -> int:
         """Return the number of the first row at or after the relative offset `delta`.

@@ -210,6 +210,12 @@ def test_the_index_and_query_examples_run_as_shown(cluster: CuteCluster) -> None
     type_session(cluster, "docs/indexes.md")
 
 
+def test_the_text_search_examples_run_as_shown(cluster: CuteCluster) -> None:
+    type_session(cluster, "docs/text-search.md")
+    (program,) = programs("docs/text-search.md")
+    assert python(cluster, program) == "1 Müller\n"
+
+
 def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> None:
     read, copy, consume = programs("docs/global-order.md")
     streams = ("orders-eu", "stock", "orders-us")

@@ -7,7 +7,7 @@ need not ascend, so a search for records before a time runs to the end of the or
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from math import inf
@@ -70,19 +70,19 @@ async def tail_order(
     streams: str,
     start: Position,
     last: int | None,
-    key: str | None,
+    filters: Mapping[str, Any],
     on_gap: Literal["skip", "raise"],
 ) -> Records:
     """Yield the records of the global order from `start` on, or the newest `last` records, and then
     new records as they arrive.
     """
     await _note_unmatched(client, streams)
-    options: dict[str, Any] = {"key": key} | _range(start, None)
+    options: dict[str, Any] = {**filters, **_range(start, None)}
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
-        newest, end = await _newest(client, streams, last or -(start.offset or 0), key=key)
+        newest, end = await _newest(client, streams, last or -(start.offset or 0), **filters)
         yield None, newest[::-1]
-        options = {"key": key, "after": end}
+        options = {**filters, "after": end}
     elif start.timestamp:
         end = (await client.read_log_page(streams, until=0)).index
     async with aclosing(client.tail_log_pages(streams, on_gap=on_gap, **options)) as pages:

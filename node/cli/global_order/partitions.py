@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncGenerator, Mapping
 
-from cute_logger.client import Page, Record
+from cute_logger.client import Page, Record, SearchPage
 from cute_logger.client.errors import BeyondHighWatermark
 from cute_logger.client.iterators import each_record
 
 
 async def by_time(
-    partitions: Mapping[str | None, AsyncGenerator[Page, None]], *, is_reverse: bool
+    partitions: Mapping[str | None, AsyncGenerator[Page | SearchPage, None]], *, is_reverse: bool
 ) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
     """Yield records with their partition's label, merged by timestamp if there are several
     partitions.

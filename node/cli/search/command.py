@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
 from typing import Any
 
 import click
 
-from cute_logger.client.api.indexes import IndexCalls
+from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm, is_mistakable
 from cute_logger.client.models.conditions import TermValue
 
-from ..connect import connected, on_loop, reaching, server_option, stream_argument
+from ..connect import connected, on_loop, server_option, stream_argument
+from ..global_order.partitions import by_time
 from ..positions import Position, PositionType
 from ..read_command import (
     FORMATS,
     Format,
+    Found,
     Render,
     consistency_option,
+    contains_option,
+    filters_of,
     format_option,
+    ignore_case_option,
     json_option,
     newest_of_key,
     partitions_of,
@@ -64,6 +69,13 @@ from .words import Words, described, items_of, values_of
 @click.option(
     "is_text", "--text", is_flag=True, help="Treat terms as literal text, even numbers and quotes."
 )
+@contains_option
+@ignore_case_option
+@click.option(
+    "--all-partitions",
+    is_flag=True,
+    help="Search all partitions of a topic, not only the first; matches are merged by timestamp.",
+)
 @click.option("is_descending", "--desc", is_flag=True, help="Newest first, or largest first.")
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @consistency_option
@@ -83,6 +95,9 @@ async def search(
     stop: Position | None,
     after: int | None,
     is_text: bool,
+    contains: str | None,
+    ignore_case: bool,
+    all_partitions: bool,
     is_descending: bool,
     count_max: int | None,
     consistency: str,
@@ -98,6 +113,8 @@ async def search(
     On a value: index, a term that is a JSON number, true, false or null is matched as such. To
     match the text 5, write '"5"', or 5 with --text. With --text, quotes and commas are part of the
     text.
+
+    With --all-partitions, --ge, --lt and --prefix print one partition after another.
     """
     render = FORMATS["json" if as_json else form]
     bounds = {"after": after, "from_time": _ms("--from", start), "to_time": _ms("--to", stop)}
@@ -105,7 +122,10 @@ async def search(
         "order": "desc" if is_descending else "asc",
         "limit": min(1000, count_max or 1000),
         "consistency": consistency,
+        **filters_of(None, contains, ignore_case=ignore_case),
     }
+    if all_partitions and after is not None:
+        raise click.UsageError("--after is an offset in one partition: not with --all-partitions")
     if terms or "=" in index or any(bound is not None for bound in bounds.values()):
         if not ge is lt is prefix is None:
             raise click.UsageError("--ge, --lt and --prefix require one INDEX and no other bound")
@@ -113,15 +133,20 @@ async def search(
             raise click.UsageError("--eq requires a single INDEX; in a query write INDEX=VALUE")
         words = items_of([index, *terms]) if eq is None else [[(index, eq)]]
         read = partial(values_of, is_text=is_text, is_list=eq is None)
-        async with reaching(IndexCalls, server) as client:
-            await _by_query(client, stream, words, read, render, count_max, options | bounds)
+        async with connected(server) as client:
+            labels = await _labels(client, stream, all_partitions=all_partitions)
+            await _by_query(
+                client, stream, labels, words, read, render, count_max, options | bounds
+            )
         return
     if eq is ge is lt is prefix is None:
         raise click.UsageError("specify --eq, --ge, --lt, --prefix, or INDEX=VALUE")
-    async with reaching(IndexCalls, server) as client:
+    async with connected(server) as client:
+        labels = await _labels(client, stream, all_partitions=all_partitions)
         is_quoted = is_text and (await client.index(stream, index)).on.startswith("value:")
         term = _quoted if is_quoted else TypedTerm
-        pages = client.search_pages(
+        pages = partial(
+            client.search_pages,
             stream,
             index,
             eq=None if eq is None else term(eq),
@@ -130,9 +155,8 @@ async def search(
             prefix=prefix,
             **options,
         )
-        async with aclosing(pages):
-            found = ((None, page.records) async for page in pages)
-            count = await print_all(render, found, count_max)
+        found = _found(pages, labels, is_by_time=eq is not None, is_reverse=is_descending)
+        count = await print_all(render, found, count_max)
         is_either = not is_text and any(map(is_mistakable, (eq, ge, lt)))
         if count_max != 0 and (is_either or not count):
             on = (await client.index(stream, index)).on
@@ -140,7 +164,42 @@ async def search(
             if is_json or not count:
                 asked = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these records have" if count else "no record has"
-                print(f"{have} {asked} in {on}", file=sys.stderr)
+                print(f"{have} {asked} in {on}{_and_text(options)}", file=sys.stderr)
+
+
+async def _labels(client: AsyncClient, stream: str, *, all_partitions: bool) -> list[str | None]:
+    """Return the names of the partitions to search; [None] to search only the stream itself."""
+    if all_partitions:
+        return [label for _, label in await partitions_of(client, stream)]
+    return [None]
+
+
+async def _found(
+    pages_of: Callable[..., AsyncGenerator[SearchPage, None]],
+    labels: list[str | None],
+    *,
+    is_by_time: bool,
+    is_reverse: bool,
+) -> Found:
+    """Yield the matches in the partitions `labels`, merged by timestamp if `is_by_time`."""
+    if labels != [None] and is_by_time:
+        partitions = {label: pages_of(partition=number) for number, label in enumerate(labels)}
+        async for part in by_time(partitions, is_reverse=is_reverse):
+            yield part
+        return
+    needs_hint = labels == [None]
+    async with aclosing(pages_of(partition=None if needs_hint else "all")) as pages:
+        async for page in pages:
+            if needs_hint and page.partitions:
+                needs_hint = False
+                click.echo("cute: to search every partition, add --all-partitions", err=True)
+            yield None, page.records
+
+
+def _and_text(options: dict[str, Any]) -> str:
+    """Return the end of a note about a search, which names the text of `--contains`."""
+    text = options.get("contains")
+    return "" if text is None else f", and the text {json.dumps(text, ensure_ascii=False)}"
 
 
 def _ms(option: str, position: Position | None) -> int | None:
@@ -150,8 +209,9 @@ def _ms(option: str, position: Position | None) -> int | None:
 
 
 async def _by_query(
-    client: IndexCalls,
+    client: AsyncClient,
     stream: str,
+    labels: list[str | None],
     words: Words,
     read: Callable[..., list[TermValue]],
     render: Render,
@@ -169,15 +229,18 @@ async def _by_query(
         [(name, read(typed, is_json=sources[name].startswith("value:"))) for name, typed in item]
         for item in words
     ]
-    async with aclosing(client.query_pages(stream, items, **options)) as pages:
-        count = await print_all(render, ((None, page.records) async for page in pages), count_max)
+    pages = partial(client.query_pages, stream, items, **options)
+    found = _found(pages, labels, is_by_time=True, is_reverse=options["order"] == "desc")
+    count = await print_all(render, found, count_max)
     values = [value for item in items for _, some in item for value in some]
     if count and not all(isinstance(value, str | bytes) for value in values):
         print(f"these records have {described(items, sources)}", file=sys.stderr)
     elif count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
         where = " in that range" if is_bounded else ""
-        print(f"no record{where} has {described(items, sources)}", file=sys.stderr)
+        print(
+            f"no record{where} has {described(items, sources)}{_and_text(options)}", file=sys.stderr
+        )
 
 
 def _quoted(text: str) -> TypedTerm:

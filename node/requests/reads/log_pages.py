@@ -15,7 +15,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
 from cute_logger.common.units import KiB, MiB
 from cute_logger.replication.api.decoder import headers_weight
@@ -36,7 +36,7 @@ from ..admission.access import Caller
 from ..admission.context import Context
 from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
-from ..queries import INTEGER_MAX
+from ..queries import INTEGER_MAX, text_filter
 from .log_query import LogQuery, time_of
 
 ENTRY_BYTES_MAX = 32 * MiB
@@ -207,7 +207,10 @@ class _Filling:
         self._page = page
         self._is_down = query.order == "desc"
         self._passes = query.filter()
-        self._as_bodies = as_bodies and self._passes is None
+        self._contains = (
+            None if query.contains is UNSET else text_filter(query.contains, query.ignore_case)
+        )
+        self._as_bodies = as_bodies and self._passes is None and self._contains is None
         self._scanned_bytes = 0
         self._taken_bytes = 0
         """Memory that the page's records take."""
@@ -248,7 +251,7 @@ class _Filling:
 
     def _expected_bytes(self, streams: Sequence[Stream]) -> int:
         """Estimate the bytes to read for a full page, from the streams' average record size."""
-        if self._passes is not None:
+        if self._passes is not None or self._contains is not None:
             return self._query.max_bytes
         streams = streams[:_SAMPLED_STREAMS]
         size = sum([each.size_bytes for each in streams])
@@ -300,7 +303,11 @@ class _Filling:
     async def _add(self, part: Part) -> None:
         batch, page = part.batch, self._page
         self._worked_us += _PART_US
-        if part.end - part.start == batch.span:
+        is_whole = part.end - part.start == batch.span
+        if is_whole and self._contains is not None:
+            records, size = await self._decoder.matching(batch, self._contains)
+            self._scanned_bytes += BATCH_HEADER_SIZE + size
+        elif is_whole:
             body = batch.body if batch.codec == CODEC_NONE else await self._decoder.unpacked(batch)
             size = BATCH_HEADER_SIZE + len(body)
             self._scanned_bytes += size
@@ -320,6 +327,8 @@ class _Filling:
                 headers_weight(records), partial(sum, map(size_of, records))
             )
             self._scanned_bytes += BATCH_HEADER_SIZE + size
+            if self._contains is not None:
+                records = await self._decoder.filtered(records, self._contains)
         self._worked_us += _RECORD_US * len(records) + _KIB_US * size // KiB
         if self._passes is not None:
             passing = filter(self._passes, records)

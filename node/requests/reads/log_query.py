@@ -18,7 +18,7 @@ from cute_logger.storage.batches.record import StoredRecord
 
 from ..names import checked_patterns
 from ..problems import invalid
-from ..queries import Count, LevelQuery
+from ..queries import Count, LevelQuery, text_filter
 
 _WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
 """Format of `within`: four dot-separated numbers, and an optional term that is ignored.
@@ -61,6 +61,10 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     headers: dict[str, str] = msgspec.field(name="header.NAME", default_factory=dict)
     """Return only records whose header NAME has one of these values: `header.type=Paid,Sent`.
     Escape a comma or a backslash in a value with a backslash. Several names must all match."""
+    contains: str | UnsetType = UNSET
+    """Return only records whose value contains this text, also where JSON has escaped it."""
+    ignore_case: Literal[0, 1] = 0
+    """If 1, `contains` ignores case, by Unicode's case folding."""
     within: str | UnsetType = UNSET
     """The `within` of the previous page, to continue in the middle of an entry. An empty value
     allows a page to end there, which happens only in an entry of more than 32 MiB."""
@@ -80,6 +84,8 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
             raise invalid("wait_ms", "cannot be combined with order=desc")
         if self.within and not _WITHIN.fullmatch(self.within):
             raise invalid("within", "expected the `within` of a response, or an empty value")
+        if self.contains is not UNSET:
+            text_filter(self.contains, self.ignore_case)
         if "" in self.headers:
             raise invalid("header.", "expected a header name after the dot")
         for name in ("from_time", "to_time"):

@@ -4,10 +4,10 @@ import { plural } from "../format.js";
 import { Empty } from "../parts.js";
 import { html } from "../vendor/preact.js";
 
-/** The headings above rows of one stream, or with `isLog` of the global order. */
-export const Columns = ({ isLog }) =>
-  html`<div class=${isLog ? "columns log" : "columns"}>
-    ${(isLog ? ["Index", "Stream"] : ["Offset"]).concat("Time", "Key", "Value").map((name) => html`<span>${name}</span>`)}
+/** The headings above rows of one stream, with `isLog` of the global order, with `isTopic` of all partitions. */
+export const Columns = ({ isLog, isTopic }) =>
+  html`<div class=${isLog || isTopic ? "columns log" : "columns"}>
+    ${(isLog ? ["Index", "Stream"] : isTopic ? ["Offset", "Partition"] : ["Offset"]).concat("Time", "Key", "Value").map((name) => html`<span>${name}</span>`)}
   </div>`;
 
 /** `found`: `{records, isBusy, problem, more}`. The children say that there is no record at all. */

@@ -4,14 +4,15 @@ import { plural } from "../format.js";
 import { Empty, Failure } from "../parts.js";
 import { isTime, useLog } from "../reading.js";
 import { go, link } from "../router.js";
-import { html, useState } from "../vendor/preact.js";
+import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
 import { Columns, Outcome } from "./found.js";
 import { Row } from "./record.js";
+import { TextFields, patternOf } from "./text_search.js";
 
 export function Log({ query }) {
-  const { key, until, jump, group, origin } = query;
-  const asked = { streams: query.streams || "*", key, until, jump, group, origin };
+  const { key, contains, ignore_case, until, jump, group, origin } = query;
+  const asked = { streams: query.streams || "*", key, contains, ignore_case, until, jump, group, origin };
   const isFollowing = query.follow === "1";
   const identity = JSON.stringify([asked, isFollowing]);
   return html`<h1>Log</h1>
@@ -35,6 +36,7 @@ function Finder({ asked, isFollowing }) {
   return html`<form class="finder" onSubmit=${submit}>
     ${field("streams", "Streams: orders-*,stock")} ${field("key", "Key")}
     ${field("until", "Up to index or time: -10m")}
+    <${TextFields} asked=${wanted} onInput=${(changed) => setWanted({ ...wanted, ...changed })} />
     <button>Find</button>
     <a
       class="button"
@@ -49,6 +51,7 @@ function Finder({ asked, isFollowing }) {
 function Found({ asked, isFollowing }) {
   const found = useLog(asked, isFollowing);
   const { records, streams, isBusy, hasSkipped, problem } = found;
+  const pattern = useMemo(() => patternOf(asked), []);
   return html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
       ${streams !== undefined && `${plural(streams, "stream")}, in commit order. `}
@@ -66,6 +69,7 @@ function Found({ asked, isFollowing }) {
           key=${`${record.id}/${record.offset}`}
           stream=${record.stream}
           record=${record}
+          pattern=${pattern}
         />`,
       )}
     </ul>

@@ -20,17 +20,18 @@ export function QueryFields({ asked, onInput }) {
       onInput=${(event) => onInput({ [name]: event.target.value })}
     />`;
   return html`${field("q", "By query", EXAMPLE, EXAMPLE.length)} ${field("from", "From", "From: -10m")}
-    ${field("to", "To", "To: 2026-01-31 12:00")}
-    <button>Find</button>`;
+    ${field("to", "To", "To: 2026-01-31 12:00")}`;
 }
 
 /** Return one page of matches, the newest first, and where to continue. */
-export async function searchByQuery(path, { q, from, to }, cursor, limit, signal) {
+export async function searchByQuery(path, asked, cursor, limit, signal) {
+  const { q, from, to, contains, ignore_case, partition } = asked;
   const { indexes } = await get(`${path}/indexes`, { signal });
   const body = { any: itemsOf(q ?? "", indexes), order: "desc", limit, cursor };
   if (from) body.from_time = timeOf(from);
   if (to) body.to_time = timeOf(to);
-  const page = await post(`${path}/search`, body, { signal });
+  if (contains) Object.assign(body, { contains, ignore_case: ignore_case === "1" });
+  const page = await post(`${path}/search${partition === undefined ? "" : `?partition=${partition}`}`, body, { signal });
   return { records: page.records, next: page.cursor };
 }
 

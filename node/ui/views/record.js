@@ -5,14 +5,17 @@ import { Copy, Time } from "../parts.js";
 import { link } from "../router.js";
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
 import { Resend, originOf } from "./jobs.js";
+import { marked } from "./text_search.js";
 
 const LINE_CHARS = 400;
+const LEAD_CHARS = 40; // Shown before the first match of a search for text.
 const LINE_HEADERS = 8;
 const FOLDED_CHARS = 4_000;
 const FOLDED_BYTES = 512;
 const COLOURED_TOKENS = 10_000;
 
-export function Row({ stream, record, isOpen }) {
+/** `pattern` matches what is highlighted in the value. */
+export function Row({ stream, record, isOpen, pattern }) {
   const [isUnfolded, setIsUnfolded] = useState(isOpen);
   const element = useRef();
   useEffect(() => {
@@ -20,8 +23,8 @@ export function Row({ stream, record, isOpen }) {
   }, []);
   const toggle = (event) => setIsUnfolded(event.target.open);
   const [key, value, headers] = useMemo(
-    () => [line(record, "key"), line(record, "value"), headerLine(record)],
-    [record],
+    () => [line(record, "key"), line(record, "value", pattern), headerLine(record)],
+    [record, pattern],
   );
   return html`<li><details ref=${element} open=${isUnfolded} onToggle=${toggle}>
     <summary>
@@ -32,15 +35,19 @@ export function Row({ stream, record, isOpen }) {
       <span class="data">${value ?? html`<i>tombstone</i>`}</span>
       ${headers}
     </summary>
-    ${isUnfolded && html`<${Whole} stream=${stream} record=${record} />`}
+    ${isUnfolded && html`<${Whole} stream=${stream} record=${record} pattern=${pattern} />`}
   </details></li>`;
 }
 
-/** The beginning of a key or value in one line; null if there is none. */
-function line(record, name) {
+/** The beginning of a key or value in one line, or the part around a match; null if there is none. */
+function line(record, name, pattern) {
   const binary = record[`${name}_b64`];
   if (binary !== undefined) return html`<i>${size(bytesOf(binary).length)} of binary data</i>`;
-  return record[name]?.slice(0, LINE_CHARS).replace(/\s+/g, " ") ?? null;
+  const text = record[name];
+  if (text == null) return null;
+  if (!pattern) return text.slice(0, LINE_CHARS).replace(/\s+/g, " ");
+  const start = Math.max(0, text.search(pattern) - LEAD_CHARS);
+  return [start > 0 && "…", marked(text.slice(start, start + LINE_CHARS), pattern)];
 }
 
 const headersOf = (record) => record.header_list ?? Object.entries(record.headers ?? {});
@@ -58,7 +65,7 @@ function headerLine(record) {
   return html`<span class="headers">${shown}${rest > 0 && html`<small>and ${count(rest)} more</small>`}</span>`;
 }
 
-function Whole({ stream, record }) {
+function Whole({ stream, record, pattern }) {
   const address = link(["streams", stream, String(record.offset)]);
   const headers = headersOf(record);
   const [isSending, setIsSending] = useState(false);
@@ -66,8 +73,9 @@ function Whole({ stream, record }) {
     <dl class="facts">
       ${record.stream &&
       html`<dt>Stream</dt>
-        <dd><a href=${link(["streams", stream])}>${stream}</a></dd>
-        <dt>Raft index</dt>
+        <dd><a href=${link(["streams", stream])}>${stream}</a></dd>`}
+      ${record.index !== undefined &&
+      html`<dt>Raft index</dt>
         <dd>${count(record.index)}</dd>`}
       <dt>Offset</dt>
       <dd><a href=${address}>${count(record.offset)}</a></dd>
@@ -84,7 +92,7 @@ function Whole({ stream, record }) {
           <dd class="data"><${Header} value=${value} /></dd>`,
       )}
     </dl>
-    <${Content} text=${record.value} binary=${record.value_b64} />
+    <${Content} text=${record.value} binary=${record.value_b64} pattern=${pattern} />
     <p class="does">
       ${originOf(record) !== undefined &&
       html`<button type="button" onClick=${() => setIsSending(true)}>Resend</button>`}
@@ -103,10 +111,10 @@ function Header({ value }) {
 }
 
 /** JSON laid out, other text as it is, bytes in hexadecimal; long ones folded. */
-function Content({ text, binary }) {
+function Content({ text, binary, pattern }) {
   const [isWhole, setIsWhole] = useState(false);
   // The page is redrawn twice a second; a megabyte takes longer than that.
-  const content = useMemo(() => contentOf(text, binary, isWhole), [text, binary, isWhole]);
+  const content = useMemo(() => contentOf(text, binary, isWhole, pattern), [text, binary, isWhole, pattern]);
   if (!content) return null;
   const { length, limit, shown } = content;
   return html`<pre class="code data" tabindex="0">${shown}</pre>
@@ -116,11 +124,11 @@ function Content({ text, binary }) {
     </button>`}`;
 }
 
-function contentOf(text, binary, isWhole) {
+function contentOf(text, binary, isWhole, pattern) {
   if (binary === undefined && text === null) return null;
   if (binary === undefined) {
     const limit = isWhole ? Infinity : FOLDED_CHARS;
-    return { limit, length: text.length, shown: laidOut(text, limit) };
+    return { limit, length: text.length, shown: laidOut(text, limit, pattern) };
   }
   const [bytes, limit] = [bytesOf(binary), isWhole ? Infinity : FOLDED_BYTES];
   return { limit, length: bytes.length, shown: hexadecimal(bytes.subarray(0, limit)) };
@@ -145,12 +153,12 @@ const TOKENS = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
  * Lay JSON out by its own tokens: numbers stay as they were written, however long. What is unfolded
  * has no colours: each is an element, and browsers handle only a few thousand.
  */
-function laidOut(text, limit) {
+function laidOut(text, limit, pattern) {
   try {
     if (!/^\s*[{[]/.test(text)) throw new SyntaxError("no document");
     JSON.parse(text);
   } catch {
-    return text.slice(0, limit);
+    return marked(text.slice(0, limit), pattern);
   }
   const pieces = [];
   let depth = 0;
@@ -175,9 +183,9 @@ function laidOut(text, limit) {
     } else if (token === ",") pieces.push(token, line());
     else if (token === ":") pieces.push(": ");
     else if (isPlain) pieces.push(token);
-    else pieces.push(html`<span class=${kindOf(token, next)}>${token.slice(0, limit)}</span>`);
+    else pieces.push(html`<span class=${kindOf(token, next)}>${marked(token.slice(0, limit), pattern)}</span>`);
   }
-  return isPlain ? pieces.join("") : pieces;
+  return isPlain ? marked(pieces.join(""), pattern) : pieces;
 }
 
 function kindOf(token, next) {

@@ -1,14 +1,15 @@
-// The records of a stream: found by offset, time, key, index or query, or followed as they come.
+// The records of a stream: found by offset, time, key, index, query or text, or followed as they come.
 
 import { count } from "../format.js";
 import { Failure } from "../parts.js";
-import { usePages, useTail } from "../reading.js";
+import { coversAll, usePages, useTail } from "../reading.js";
 import { go, link } from "../router.js";
-import { html, useState } from "../vendor/preact.js";
+import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
 import { Columns, Outcome } from "./found.js";
 import { QueryFields } from "./query.js";
 import { Row } from "./record.js";
+import { Switch, TextFields, patternOf } from "./text_search.js";
 
 const WAYS = {
   newest: "Newest first",
@@ -23,7 +24,7 @@ export function Records({ stream, offset, query }) {
   const asked = offset === undefined ? { ...query } : { by: "offset", q: offset };
   if (!WAYS[asked.by]) asked.by = "newest";
   const isFollowing = asked.by === "newest" && query.follow === "1";
-  return html`<${Finder} key=${`${asked.by}/${asked.q}`} stream=${stream} asked=${asked} />
+  return html`<${Finder} key=${JSON.stringify(asked)} stream=${stream} asked=${asked} />
     ${isFollowing
       ? html`<${Tail} stream=${stream} />`
       : html`<${Pages} stream=${stream} asked=${asked} opened=${offset} />`}`;
@@ -34,6 +35,11 @@ function Finder({ stream, asked }) {
   const [wanted, setWanted] = useState(asked.q ?? "");
   const [index, setIndex] = useState(asked.index ?? "");
   const [times, setTimes] = useState({ from: asked.from, to: asked.to });
+  const { contains, ignore_case } = asked;
+  const [text, setText] = useState({ contains, ignore_case });
+  const isTopic = stream.all.length > 1 && by !== "offset";
+  // A new search covers all partitions; one in the address covers what it says.
+  const [all, setAll] = useState(asked.q || contains ? asked.all : "1");
   const path = ["streams", stream.name];
   const choose = (event) => {
     setBy(event.target.value);
@@ -42,9 +48,13 @@ function Finder({ stream, asked }) {
   };
   const submit = (event) => {
     event.preventDefault();
-    go(path, { by, q: wanted, index: by === "index" ? index : null, ...(by === "query" && times) });
+    const way = { by, q: wanted, index: by === "index" ? index : null, ...(by === "query" && times) };
+    go(path, { ...way, ...text, all: isTopic ? all : null });
   };
   const isFollowing = by === "newest" && asked.follow === "1";
+  const live = contains
+    ? link(["log"], { streams: stream.name, contains, ignore_case, follow: "1" })
+    : link(path, { follow: isFollowing ? null : "1" });
   return html`<form class="finder" onSubmit=${submit}>
     <select aria-label="Which records" value=${by} onChange=${choose}>
       ${Object.entries(WAYS).map(([key, text]) => html`<option value=${key}>${text}</option>`)}
@@ -58,13 +68,7 @@ function Finder({ stream, asked }) {
       onInput=${(event) => setIndex(event.target.value)}
     />`}
     ${by === "newest"
-      ? html`<a
-          class="button"
-          role="button"
-          aria-pressed=${isFollowing}
-          href=${link(path, { follow: isFollowing ? null : "1" })}
-          >${isFollowing ? "Stop following" : "Follow live"}</a
-        >`
+      ? null
       : by === "query"
       ? html`<${QueryFields}
           asked=${{ q: wanted, ...times }}
@@ -79,33 +83,41 @@ function Finder({ stream, asked }) {
             min="0"
             value=${wanted}
             onInput=${(event) => setWanted(event.target.value)}
-          />
-          <button>Find</button>`}
+          />`}
+    <${TextFields} asked=${text} onInput=${(changed) => setText({ ...text, ...changed })} />
+    ${isTopic && html`<${Switch} label="All partitions" value=${all} onInput=${setAll} />`}
+    <button>Find</button>
+    ${by === "newest" &&
+    html`<a class="button" role="button" aria-pressed=${isFollowing} href=${live}
+      >${isFollowing ? "Stop following" : "Follow live"}</a
+    >`}
   </form>`;
 }
 
 function Pages({ stream, asked, opened }) {
   const found = usePages(stream, asked);
+  const pattern = useMemo(() => patternOf(asked), [asked.contains, asked.ignore_case]);
   return html`<${Failure} problem=${found.problem} />
     ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
     ${found.records.length > 0 && html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} />`}
-    <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} />
+    <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} pattern=${pattern} />
     <${Outcome} found=${found}>
-      ${asked.by === "newest" ? html`<${First} stream=${stream} />` : noneIn(stream)}
+      ${asked.by === "newest" && !asked.contains ? html`<${First} stream=${stream} />` : noneIn(stream, asked)}
     <//>`;
 }
 
-const noneIn = ({ name, all }) =>
-  all.length > 1
-    ? `No retained record in ${name} matches. The other partitions, linked above, were not searched.`
+const noneIn = (stream, asked) =>
+  stream.all.length > 1 && !coversAll(stream, asked)
+    ? `No retained record in ${stream.name} matches. The other partitions, linked above, were not searched.`
     : "No retained record matches.";
 
 /** An index has the number 4711 and the text "4711" in different places. */
-function Meant({ stream, asked: { q, index, type } }) {
+function Meant({ stream, asked }) {
+  const { q, type } = asked;
   if (!/^(-?\d[\d.eE+-]*|true|false|null)$/.test(q)) return null;
   const value = /\d/.test(q) ? "number" : "value";
   const [meant, other] = type === "text" ? ["text", value] : [value, "text"];
-  const query = { by: "index", q, index, type: other === "text" ? "text" : null };
+  const query = { ...asked, type: other === "text" ? "text" : null };
   return html`<p class="hint">
     Searched for the ${meant} ${q}.${" "}
     <a href=${link(["streams", stream.name], query)}>Search for the ${other} ${q}</a>
@@ -127,13 +139,14 @@ function Tail({ stream }) {
     <${List} stream=${stream} records=${records} />`;
 }
 
-const List = ({ stream, records, opened, isBusy }) =>
-  html`${records.length > 0 && html`<${Columns} />`}
-  <ul class="records" aria-label="Records" aria-busy=${Boolean(isBusy)}>
+const List = ({ stream, records, opened, isBusy, pattern }) =>
+  html`${records.length > 0 && html`<${Columns} isTopic=${records[0].stream} />`}
+  <ul class=${records[0]?.stream ? "records log" : "records"} aria-label="Records" aria-busy=${Boolean(isBusy)}>
     ${records.map(
       (record) => html`<${Row}
-        key=${record.offset}
-        stream=${stream.name}
+        key=${`${record.stream}/${record.offset}`}
+        stream=${record.stream ?? stream.name}
+        pattern=${pattern}
         record=${record}
         isOpen=${String(record.offset) === opened}
       />`,

@@ -73,8 +73,8 @@ function OneOfSeveral({ stream, query }) {
   const near = stream.all.filter((_, at) => at !== number && Math.abs(at - number) <= NEAR);
   return html`<p role="note">
     This is partition ${number} of ${count(stream.all.length)}, which have ${plural(records, "record")} in total.
-    Each is shown separately:${" "}
-    ${near.map((each) => html`<a class="data" href=${link(["streams", each.name], query)}>${each.name}</a> `)}
+    ${query.all === "1" ? "This search covers all. Show one:" : "Each is shown separately:"}${" "}
+    ${near.map((each) => html`<a class="data" href=${link(["streams", each.name], { ...query, all: null })}>${each.name}</a> `)}
     ${near.length < stream.all.length - 1 && html`<a href="#/streams">and others</a>`}
   </p>`;
 }

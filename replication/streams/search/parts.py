@@ -6,8 +6,10 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol, TypeVar
 
+from cute_logger.common.contains import Contains
 from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, Batch
 from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.batches.text_scan import TextScan
 from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.indexes.values import Source
 
@@ -139,13 +141,19 @@ class Scanned(NamedTuple):
 
 
 def matches(
-    batches: Iterable[Batch], offsets: range, wanted: Wanted, *, is_down: bool = False
+    batches: Iterable[Batch],
+    offsets: range,
+    wanted: Wanted,
+    *,
+    is_down: bool = False,
+    contains: Contains | None = None,
 ) -> Scanned:
     """Scan `batches` for the records within `offsets` that `wanted` accepts.
 
     The scan stops early once the matches exceed `MATCH_BYTES`, or its cost exceeds `JOB_COST`.
 
-    With `is_down`, `batches` must be newest first, and so is the result. Raises Unreadable.
+    With `is_down`, `batches` must be newest first, and so is the result. `contains` is a text
+    that `wanted` requires; only the records with it are decoded. Raises Unreadable.
     """
     found: list[StoredRecord] = []
     left, size, seen = MATCH_BYTES, 0, wanted.values_seen
@@ -160,11 +168,14 @@ def matches(
             return result(batch.next_offset if is_down else batch.base_offset)
         size += BATCH_HEADER_SIZE
         try:
-            body = batch.unpacked()
-            size += len(body)
-            if not wanted.may_be_in(bytes(body)):
-                continue
-            records = batch.records(body)
+            if contains is not None:
+                scan = TextScan(batch, contains)
+                size += scan.size
+                records = scan.records()
+            else:
+                body = batch.unpacked()
+                size += len(body)
+                records = batch.records(body) if wanted.may_be_in(bytes(body)) else []
         except CorruptBatch:
             continue  # these are the bytes as appended, so no node can decode them
         for record in reversed(records) if is_down else records:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from cute_logger.common.contains import Contains
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import Items
 from cute_logger.storage.indexes.values import TEXT, UNKNOWN, UNKNOWN_NEEDLE, Source, Value, encode
@@ -59,6 +60,9 @@ class Query:
     An item without terms matches every record.
     """
 
+    contains: Contains | None = None
+    """Text that a matching record's value must contain; only searches set it."""
+
     def __init__(self, items: Sequence[Sequence[Term]], times: range | None = None) -> None:
         """Create the query; `times` limits the records' timestamps (ms), unless it is None."""
         # Users write the common term first (a type before a tag); the rare one rules out more.
@@ -85,6 +89,8 @@ class Query:
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches."""
         if self._times is not None and record.timestamp not in self._times:
+            return False
+        if self.contains is not None and not self.contains.matches(record.value):
             return False
         found: dict[int, Collection[Value]] = {}
         for item in self._items:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from xxhash import xxh3_64_digest
 
+from cute_logger.common.contains import Contains
 from cute_logger.common.moments import END_MS
 from cute_logger.storage.batches.record import StoredRecord
 
@@ -32,6 +33,8 @@ class AskedQuery:
     to_ms: int = END_MS
     """Exclusive upper bound on timestamps."""
     is_descending: bool = False
+    contains: Contains | None = None
+    """Text that the value must contain. No cursor depends on it, so older nodes can continue."""
 
     @property
     def indexes(self) -> list[str]:
@@ -57,15 +60,16 @@ async def query_page(
     cursor: str | None,
     applied_index: int,
     find_timestamp: Callable[[int], Awaitable[int]],
+    topic: Stream | None = None,
 ) -> QueryPage:
     """Fill `page` with the records that match the query.
 
-    `find_timestamp` returns the first offset for a timestamp.
+    `find_timestamp` returns the first offset for a timestamp. `topic` is as in `definition_of`.
 
     Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
     gone.
     """
-    ids = [definition_of(stream, name).id for name in asked.indexes]
+    ids = [definition_of(stream, name, topic).id for name in asked.indexes]
     parts = (asked.items, ids, asked.after, asked.is_descending)
     digest = xxh3_64_digest(msgspec.msgpack.encode(parts))
     if cursor is None:
@@ -84,8 +88,9 @@ async def query_page(
     # Records carry their own timestamps, in any order, so a time range has no end offset.
     to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
     times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
-    query = searches.query(stream, asked.items, times)
-    search = searches.of(stream, query, page, (stream.id, digest, times))
+    query = searches.query(stream, asked.items, times, topic=topic)
+    query.contains = asked.contains
+    search = searches.of(stream, query, page, (stream.id, digest, times, asked.contains))
     if asked.is_descending:
         start, position = moment.start, await search.down(moment.start, at)
     else:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+from cute_logger.common.contains import Contains
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.value_tree import BadIndex
@@ -74,6 +75,8 @@ class Shared(NamedTuple):
 
 class Scan:
     """One page of one search on one stream."""
+
+    _contains: Contains | None = None
 
     def __init__(
         self, stream: Stream, wanted: Wanted, page: Page, shared: Shared, identity: Hashable
@@ -177,7 +180,9 @@ class Scan:
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
     ) -> tuple[list[StoredRecord], int]:
         size = sum(batch.size for batch in batches)
-        job = partial(matches, batches, offsets, self._wanted, is_down=is_down)
+        job = partial(
+            matches, batches, offsets, self._wanted, is_down=is_down, contains=self._contains
+        )
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
         records, reached, cost = await (self._parse if is_small else self._run)(job, size)
         self._left_bytes -= cost
@@ -186,7 +191,7 @@ class Scan:
     async def _parse(self, job: Callable[[], T], size: int) -> T:
         """Run a job that parses `size` bytes: on the event loop, or on a thread if over budget."""
         weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._wanted.sources)
-        self._parsed_on_loop += size * sum(weights)
+        self._parsed_on_loop += size * (sum(weights) + (self._contains is not None))
         if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
             return job()
         self._parsed_on_loop = 0

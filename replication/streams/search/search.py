@@ -45,6 +45,7 @@ class Search(Scan):
     ) -> None:
         super().__init__(stream, query, page, shared, identity)
         self._query = query
+        self._contains = query.contains
         self._files = files
         self._counts = counts
         self._filter_term = query.filtered()

@@ -79,12 +79,13 @@ class Searches:
         bytes_max: int,
         cursor: str | None,
         applied_index: int,
+        topic: Stream | None = None,
     ) -> tuple[list[StoredRecord], str | None]:
         """Return one page of the records that `index` finds, and the cursor of the next.
 
         Raises UnknownIndex, UnknownStream, BadSearch, NotReady.
         """
-        definition = definition_of(stream, index)
+        definition = definition_of(stream, index, topic)
         terms = Terms(asked, find_source(definition.on))
         if definition.kind == BLOOM and terms.eq is None:
             raise BadSearch("eq: a bloom index supports only equality searches", field="eq")
@@ -118,6 +119,10 @@ class Searches:
         Raises UnknownKey; OffsetTrimmed if everything up to `as_of` was trimmed; NotReady if a scan
         took too long, in which case filters are being built that shorten the next one.
         """
+        return kept(await self.last(stream, key, as_of))
+
+    async def last(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord | None:
+        """Like `newest`, but return a tombstone too, and None instead of raising UnknownKey."""
         if as_of is not None and as_of < stream.log_start_offset:
             raise OffsetTrimmed(
                 f"offset {as_of} was trimmed",
@@ -133,10 +138,10 @@ class Searches:
             search = self._for_key(stream, key)
             top = await search.down(0, top)
             if search.page.records:
-                return _kept(search.page.records[0])
+                return search.page.records[0]
             if clock.now() > deadline:
                 raise NotReady("timed out scanning for the key; create a btree index on key")
-        raise UnknownKey("no record has this key")
+        return None
 
     async def of_key(
         self, stream: Stream, key: bytes, offsets: range, page: Page, *, is_descending: bool
@@ -233,20 +238,28 @@ class Searches:
         return self._leading if self._is_leader() else self._following
 
     def query(
-        self, stream: Stream, items: AskedItems, times: range | None = None, *, start: int = 0
+        self,
+        stream: Stream,
+        items: AskedItems,
+        times: range | None = None,
+        *,
+        start: int = 0,
+        topic: Stream | None = None,
     ) -> Query:
         """Build a `Query` for the records from offset `start` on, using the stream's indexes.
 
         Raises UnknownIndex, BadSearch.
         """
-        parsed_items = [[self._parsed(stream, term, start) for term in item] for item in items]
+        parsed_items = [
+            [self._parsed(stream, term, start, topic) for term in item] for item in items
+        ]
         return Query(parsed_items, times)
 
-    def _parsed(self, stream: Stream, asked: AskedTerm, start: int) -> Term:
+    def _parsed(self, stream: Stream, asked: AskedTerm, start: int, topic: Stream | None) -> Term:
         if asked.index is None:
             self._warn_of_scan(stream, start, stream.next_offset)
             return self._key_term(stream, [text(key) for key, _ in asked.values])
-        definition = definition_of(stream, asked.index)
+        definition = definition_of(stream, asked.index, topic)
         source = find_source(definition.on)
         return self._term(stream, definition, [parsed(*each, source) for each in asked.values])
 
@@ -301,15 +314,26 @@ class Searches:
         return self._indexer.key_filters(stream)
 
 
-def definition_of(stream: Stream, index: str) -> IndexDefinition:
-    """Return a secondary index's definition. Raises UnknownIndex."""
+def definition_of(stream: Stream, index: str, topic: Stream | None = None) -> IndexDefinition:
+    """Return a secondary index's definition. Raises UnknownIndex.
+
+    If `stream` is searched as a partition of `topic`, the name is that of an index of `topic`. The
+    result is then the partition's equivalent index, or else that of `topic`, which means a scan.
+    """
+    if topic is not None and topic is not stream:
+        model = definition_of(topic, index)
+        same = (each for each in stream.indexes.values() if each.on == model.on)
+        return next((each for each in same if each.kind in (BTREE, model.kind)), model)
     definition = stream.indexes.get(index)
     if definition is None:
         raise unknown_index(stream.name, index)
     return definition
 
 
-def _kept(record: StoredRecord) -> StoredRecord:
+def kept(record: StoredRecord | None) -> StoredRecord:
+    """Return a key's newest record. Raises UnknownKey if there is none, or it is a tombstone."""
+    if record is None:
+        raise UnknownKey("no record has this key")
     if record.value is None:
         raise UnknownKey("the key was deleted", deleted_at=record.offset)
     return record

@@ -151,6 +151,12 @@ async def test_every_reader_gets_the_records_of_a_large_transaction(
     assert await offsets(node, offset=-30, limit=2) == [33, 34]
     assert await offsets(node, timestamp=LONG_AGO_MS + 41, limit=1) == [43]
     assert await offsets(node, key="k3") == [*range(5, 62, 10)]
+    assert await offsets(node, contains="3X", ignore_case=1) == [*range(5, 62, 10)]
+    assert await offsets(node, contains="3x", order="desc") == [*range(55, 4, -10)]
+    async with AsyncClient(node.config.http_url) as log:
+        queried = await log.query("orders", contains="3x")
+        for found in (queried.records, await log.read_log("orders", contains="3x")):
+            assert [record.offset for record in found] == [*range(5, 62, 10)]
     index = {"kind": "btree", "on": "key"}
     await node.call("PUT", "/v1/streams/orders/indexes/by-key", status=201, json=index)
     await node.until(lambda: node.replica.indexes.of_stream("orders")[0].state == "ready")

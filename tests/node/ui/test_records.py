@@ -225,3 +225,33 @@ async def test_a_timestamp_beyond_any_date_is_shown_as_a_number(
     tab = await visit(f"{shared_cluster.url('n1')}/#/streams/nanoseconds")
     await tab.locator(".offset").click()
     await tab.locator("dd", has_text="1700000000000000000 ms").wait_for()
+
+
+async def test_text_is_found_in_all_partitions_and_highlighted(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("lines", partitions=2)
+        await log.create_index("lines", "k", "key")
+        await log.produce("lines@1", "x" * 500 + f"müller {MARKUP}", key="a")
+        await log.produce("lines", [Record(r'{"user": "M\u00FCller"}', "a"), Record("Meier", "a")])
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/lines")
+    await tab.locator(".offset").first.wait_for()
+    await tab.get_by_label("Text in the value").fill("MÜLLER")
+    await tab.get_by_label("Ignore case").check()
+    await tab.get_by_role("button", name="Find").click()
+    await tab.get_by_text("2 records in total").wait_for()
+    await tab.locator("mark").nth(1).wait_for()
+    assert sorted(await tab.locator("mark").all_inner_texts()) == [r"M\u00FCller", "müller"]
+    address = f"{shared_cluster.url('n1')}/#/streams/lines?all=1&contains=%3Cimg"
+    for way in ("by=query&q=k%3Da", "by=index&index=k&q=a", "by=key&q=a", "by=newest"):
+        await tab.goto(f"{shared_cluster.url('n1')}/#/streams")
+        await tab.goto(f"{address}&{way}")
+        await tab.get_by_text("1 record in total").wait_for()
+    await tab.locator("summary").click()
+    assert await tab.locator("pre mark").inner_text() == "<img"
+    await tab.get_by_role("button", name="Follow live").click()
+    await tab.get_by_text("2 streams, in commit order").wait_for()
+    assert await tab.locator("summary mark").all_inner_texts() == ["<img"]
+    assert await tab.locator("main img, main script").count() == 0

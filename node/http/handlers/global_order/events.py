@@ -89,7 +89,7 @@ class LogEvents(OpenRead):
         query, token = self._query, self.request.caller.token
         rights = None if token is None else (token.role, *token.streams)
         filters = query.key, frozenset(query.headers.items()), query.from_time, query.to_time
-        return self._encode, query.streams, filters, rights
+        return self._encode, query.streams, filters, query.contains, query.ignore_case, rights
 
     async def _step(self) -> bool:
         context, caller = self._context, self.request.caller

@@ -1,0 +1,216 @@
+"""`contains=` on reads, tails, the global order and searches: HTTP, Python and `cute`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from itertools import product
+from typing import Any
+
+import pytest
+from aiokafka import AIOKafkaProducer
+
+from cute_logger.client import AsyncClient, Client, Record
+from cute_logger.node.http import request, routes
+from cute_logger.node.requests.problems import invalid
+from cute_logger.replication.levels import NEWEST_LEVEL
+from support.command import cute_here, start_cute
+
+from .test_http_compaction import compacted
+
+BASE = 1_769_000_000_000
+RECORDS = "/v1/streams/logs/records"
+USERS = ["Müller", "Meier", "MÜLLER", "Schulz", "Meier"]
+COUNT = 40
+
+
+def line(number: int) -> Record:
+    value = json.dumps({"n": number, "user": USERS[number % 5]}, ensure_ascii=number % 3 > 0)
+    return Record(value, f"Müller{number % 2}", {"by": "Müller"}, BASE + number)
+
+
+def numbers(records: Any) -> list[int]:
+    return [record.json()["n"] for record in records]
+
+
+def matching(ignore_case: bool = False) -> list[int]:
+    return [number for number in range(COUNT) if number % 5 in (0, 2 * ignore_case)]
+
+
+@pytest.fixture
+async def log(node) -> AsyncIterator[AsyncClient]:
+    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
+    async with AsyncClient(node.config.http_url) as client:
+        await client.create_stream("logs", {"compression.type": "zstd"})
+        for first in range(0, COUNT, 8):
+            await client.produce("logs", [*map(line, range(first, first + 8))])
+        yield client
+
+
+async def check_every_read(log: AsyncClient) -> None:
+    await log.create_index("logs", "k", "key")
+    for ignore_case, (order, step) in product([True, False], [("asc", 1), ("desc", -1)]):
+        options = {"contains": "Müller", "ignore_case": ignore_case, "order": order}
+        wanted = matching(ignore_case)[::step]
+        odd, late = [n for n in wanted if n % 2], [n for n in wanted if 7 <= n < 31]
+        times = {"from_time": BASE + 7, "to_time": BASE + 31}
+        assert numbers(await log.read("logs", **options)) == wanted
+        assert numbers(await log.read("logs", limit=3, **options)) == wanted[:3]
+        assert numbers(await log.read("logs", key="Müller1", limit=2, **options)) == odd[:2]
+        assert numbers(await log.read("logs", **times, **options)) == late
+        pages = log.read_iter("logs", 7, 31, page_records=2, page_bytes=1, **options)
+        assert numbers([each async for each in pages]) == late
+        assert numbers(await log.read_log("lo*", page_records=2, **options)) == wanted
+        assert numbers(await log.read_log("lo*", key="Müller1", **options)) == odd
+        assert numbers((await log.query("logs", **times, **options)).records) == late
+        assert numbers((await log.query("logs", {"k": "Müller1"}, **options)).records) == odd
+        found = log.search("logs", "k", prefix="Müller1", limit=7, **options)
+        assert numbers([each async for each in found]) == odd
+
+
+async def test_every_read_filters_by_text(log) -> None:
+    assert numbers(await log.read("logs", contains="Müller", key="Müller1")) == [5, 15, 25, 35]
+    await check_every_read(log)
+
+
+async def test_client_filters_for_a_node_that_refuses_the_filter(log, monkeypatch) -> None:
+    """Nodes of 0.3.0 refuse unknown parameters and fields in this way."""
+    refused = []
+
+    async def read_query(asked: Any, wanted: type) -> Any:
+        query = await request.read_query(asked, wanted)
+        if "contains" in asked.parameters:
+            refused.append(asked.path)
+            raise invalid("contains", "unknown parameter")
+        return query
+
+    monkeypatch.setattr(routes, "read_query", read_query)
+    await check_every_read(log)
+    assert {*refused} == {RECORDS, "/v1/log", "/v1/streams/logs/search"}
+
+
+async def test_time_range_is_located_without_the_filter(log) -> None:
+    options = {"contains": "Schulz", "timestamp": BASE + 4, "until": "2026-01-21T12:53:20.019Z"}
+    assert numbers(await log.read("logs", **options)) == [8, 13, 18]
+    assert numbers(await log.read("logs", order="desc", **options)) == [18, 13, 8]
+
+
+@pytest.mark.parametrize("order", ["asc", "desc"])
+async def test_page_is_bounded_and_says_that_there_is_more(node, log, order: str) -> None:
+    pages, position = [], {}
+    while not pages or pages[-1]["more"]:
+        pages.append(await node.read("logs", contains="no", max_bytes=1, order=order, **position))
+        position = {"offset": pages[-1]["next_offset"]}
+    assert [(page["records"], page["why"]) for page in pages] == [([], "filtered")] * 5
+    assert "more" not in await node.read("logs")
+    page = await log.read_log_page("logs", contains="no", max_bytes=1, order=order)
+    assert (page.records, page.more) == ([], True)
+
+
+async def test_invalid_text_is_refused(node, log) -> None:
+    for path, text in product([RECORDS, "/v1/log"], ["%FF", "x" * 4097]):
+        problem = await node.refused("GET", f"{path}?contains={text}", "invalid_request")
+        assert problem["field"] == "contains"
+    batches = {"Accept": "application/vnd.cute.batch"}
+    await node.refused("GET", f"{RECORDS}?contains=a", "invalid_request", headers=batches)
+    with pytest.raises(ValueError, match="contains: expected text in UTF-8"):
+        await log.read("logs", contains=b"\xff")
+    with pytest.raises(TypeError, match="contains: expected bytes or str, got int"):
+        log.tail("logs", contains=404)
+    assert await log.read("logs", contains="ü" * 4096) == []
+
+
+async def test_tails_filter_new_records(node, log) -> None:
+    async def two(records: Any) -> list[int]:
+        async with aclosing(records):
+            return numbers([await anext(records), await anext(records)])
+
+    options = {"contains": b"SCHULZ", "ignore_case": True}
+    tails = asyncio.gather(
+        two(log.tail("logs", COUNT, **options)),
+        two(log.tail_log("*", log.session_token, **options)),
+    )
+    for number in range(COUNT, COUNT + 10):
+        await log.produce("logs", [line(number)])
+    assert await asyncio.wait_for(tails, 60) == [[43, 48], [43, 48]]
+
+
+@pytest.mark.parametrize("path", [f"{RECORDS}?offset={COUNT}", "/v1/log?after={after}"])
+async def test_event_streams_with_different_filters_share_no_feed(node, log, path: str) -> None:
+    path, headers = path.format(after=log.session_token), {"Accept": "application/x-ndjson"}
+    filters = {"contains=Schulz": 43, "contains=M%C3%9C": 42, "contains=M%C3%9C&ignore_case=1": 40}
+    responses = [await node.http.get(node.url(f"{path}&{f}"), headers=headers) for f in filters]
+    for response in responses:
+        assert json.loads(await response.content.readline())["event"] == "heartbeat"
+    await log.produce("logs", [*map(line, range(COUNT, COUNT + 5))])
+    for response, offset in zip(responses, filters.values(), strict=True):
+        while (event := json.loads(await response.content.readline()))["event"] != "record":
+            pass
+        assert event["offset"] == offset
+        response.close()
+
+
+async def test_kafka_batches_are_searched_and_bounded_by_their_unpacked_size(node, log) -> None:
+    server = node.config.http_url.removeprefix("http://")
+    async with AIOKafkaProducer(
+        bootstrap_servers=server, compression_type="gzip", max_request_size=1 << 22
+    ) as producer:
+        for number in range(COUNT, COUNT + 5):
+            await producer.send("logs", line(number).value.encode(), "Müller".encode())
+        await producer.send_and_wait("logs", b" " * 1_100_000 + b'{"n": 45, "a": "M\\u00fcller"}')
+    await log.produce("logs", [line(50)])
+    wanted = [*matching(), 40, 45, 50]
+    assert numbers(await log.read("logs", contains="Müller")) == wanted
+    assert numbers((await log.query("logs", contains="Müller")).records) == wanted
+    assert (await log.read_page("logs", COUNT, contains="none")).next_offset == 46
+
+
+async def test_compacted_batches_are_searched(start_node) -> None:
+    node = await compacted(start_node)
+    async with AsyncClient(node.config.http_url) as log:
+        kept = [each.offset for each in await log.read("state")]
+        for text, wanted in (("xx", kept), ("k1", [])):
+            for found in (
+                await log.read("state", contains=text),
+                (await log.read("state", contains=text, order="desc"))[::-1],
+                await log.read_log("state", contains=text),
+                (await log.query("state", contains=text)).records,
+            ):
+                assert [each.offset for each in found] == wanted
+
+
+async def test_sync_client_and_commands_filter_by_text(node, log) -> None:
+    def read() -> list[int]:
+        with Client(node.config.http_url) as sync:
+            return numbers(sync.read_iter("logs", contains="müller", ignore_case=True))
+
+    async def printed(*words: str) -> list[int]:
+        done = await cute_here(*words, "--server", node.config.http_url)
+        assert done.code == 0, done.stderr
+        return [json.loads(each)["n"] for each in done.stdout.splitlines()]
+
+    assert await asyncio.to_thread(read) == matching(ignore_case=True)
+    for name in ("logs", "lo*"):
+        words = ("read", name, "--contains", "Müller")
+        assert await printed(*words) == matching()
+        assert await printed(*words, "-i", "--reverse", "--max", "2") == [37, 35]
+        assert await printed(*words, "--from", "-2") == await printed(*words, "-n", "2") == [30, 35]
+        assert await printed(*words, "--from", str(BASE + 26)) == [30, 35]
+    await log.create_index("logs", "k", "key")
+    assert await printed("search", "logs", "k=Müller1", "--contains", "Schulz") == [3, 13, 23, 33]
+
+
+@pytest.mark.parametrize("name", ["logs", pytest.param("lo*", marks=pytest.mark.beyond_sample)])
+async def test_tail_command_prints_earlier_and_new_matches(node, log, name: str) -> None:
+    words = ("--contains", "schulz", "-i", "--from", "-1", "--server", node.config.http_url)
+    tail = await start_cute("tail", name, *words)
+    try:
+        async with asyncio.timeout(60):
+            assert json.loads(await tail.stdout.readline())["n"] == 38
+            await log.produce("logs", [*map(line, range(COUNT, COUNT + 5))])
+            assert json.loads(await tail.stdout.readline())["n"] == 43
+    finally:
+        tail.kill()
+        await tail.wait()
