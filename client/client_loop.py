@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
+from .lazy import importing
 from .native import original, start_thread, threads_are_greenlets
 
 T = TypeVar("T")
@@ -61,7 +62,8 @@ class ClientLoop(asyncio.SelectorEventLoop):
         if threads_are_greenlets():
             return self.create_task(self._run_in_thread(lambda: func(*args)))
         try:
-            return super().run_in_executor(executor, func, *args)
+            with importing:  # asyncio imports its default executor at first use
+                return super().run_in_executor(executor, func, *args)
         except RuntimeError:
             if threading.main_thread().is_alive():
                 raise

@@ -15,6 +15,8 @@ from uuid import UUID
 
 import msgspec
 
+from .lazy import importing
+
 
 def to_json(value: object) -> bytes:
     """Return `value` as compact JSON in UTF-8.
@@ -43,7 +45,8 @@ def _simplified(value: Any) -> object:
     if isinstance(value, tuple):
         raise TypeError(f"cannot encode a dict key of type {type(value).__name__}")
     if is_pydantic(type(value)):
-        from pydantic_core import to_jsonable_python
+        with importing:
+            from pydantic_core import to_jsonable_python
 
         fallback = partial(msgspec.to_builtins, str_keys=True, enc_hook=_simplified)
         return to_jsonable_python(value, by_alias=True, fallback=fallback)
@@ -91,9 +94,10 @@ def decoder_for(kind: Any) -> Callable[[bytes | str], Any]:
     The function raises ValueError or msgspec.DecodeError.
     """
     if any(map(is_pydantic, _types_in(kind, set()))) and not _contains_struct(kind):
-        from pydantic import TypeAdapter
+        with importing:  # pydantic imports more while it builds a validator
+            from pydantic import TypeAdapter
 
-        return TypeAdapter(kind).validate_json
+            return TypeAdapter(kind).validate_json
     return msgspec.json.Decoder(kind, dec_hook=_converted).decode
 
 

@@ -1,11 +1,26 @@
-"""Attributes that are computed at first use."""
+"""Work that is put off until first use, in ways that survive a fork."""
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
+
+from .native import thread_rlock
 
 T = TypeVar("T")
+
+importing: Final = thread_rlock()
+"""The lock to hold around an import in a function. A fork waits for it: the child would otherwise
+inherit the half-imported module and its lock, but not the thread that could finish it.
+"""
+if sys.platform != "win32":
+    os.register_at_fork(
+        before=importing.acquire,
+        after_in_parent=importing.release,
+        after_in_child=importing.release,
+    )
 
 
 class LazyAttribute(Generic[T]):

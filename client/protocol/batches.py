@@ -16,13 +16,15 @@ import asyncio
 import struct
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import cache
 from itertools import repeat
 from typing import Any, TypeAlias, cast
 
 import msgspec
 
 from ...common.headers import from_stored, to_stored
+from ..lazy import importing
 from ..record import NO_HEADERS, Record
 from .wire import MalformedAnswer
 
@@ -72,7 +74,8 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False):
 
 def row_of(record: Record) -> RecordRow:
     """Return a checked record as a row."""
-    return RecordRow(record.key, record.value, to_stored(record.headers) or None, record.timestamp)
+    headers = to_stored(record.headers) if record.headers else None
+    return RecordRow(record.key, record.value, headers, record.timestamp)
 
 
 def row_size(row: RecordRow) -> int:
@@ -90,8 +93,7 @@ def row_size(row: RecordRow) -> int:
     return size
 
 
-@dataclass(frozen=True, slots=True)
-class Packed:
+class Packed(msgspec.Struct, frozen=True, gc=False):
     """The encoded and possibly compressed body of one batch, without its header."""
 
     body: bytes
@@ -102,20 +104,21 @@ class Packed:
 
     def with_stamp(self, producer: tuple[int, int, int] | None = None) -> bytes:
         """Return the complete batch with header and CRC; `producer` is (id, epoch, sequence)."""
-        from crc32c import crc32c
-
-        size = HEADER_SIZE + len(self.body)
-        lead = (0, _MAGIC, _VERSION, self.codec, size, self.count, self.count)
-        stamp = producer or (_NO_PRODUCER, 0, 0)
-        header = _HEADER.pack(*lead, 0, 0, self.max_timestamp, 0, 0, *stamp, bytes(16))
-        crc = crc32c(self.body, crc32c(header[4:]))
-        return b"".join((crc.to_bytes(4, "little"), header[4:], self.body))
+        body, count, crc32c = self.body, self.count, _crc32c()
+        producer_id, epoch, sequence = producer or (_NO_PRODUCER, 0, 0)
+        header = _HEADER.pack(
+            0, _MAGIC, _VERSION, self.codec, HEADER_SIZE + len(body), count, count,
+            0, 0, self.max_timestamp, 0, 0, producer_id, epoch, sequence, b"",
+        )[4:]  # fmt: skip
+        return b"".join((crc32c(body, crc32c(header)).to_bytes(4, "little"), header, body))
 
 
 def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None) -> Packed:
     """Return rows as one body, compressed if that makes it smaller."""
     max_timestamp = 0
-    if set(map(type, rows)) == {bytes}:
+    if len(rows) == 1 and isinstance(only := rows[0], RecordRow):
+        whole, max_timestamp = [only], only.timestamp or 0
+    elif set(map(type, rows)) == {bytes}:
         whole = [*map(RecordRow, repeat(None), cast("Sequence[bytes]", rows))]
     else:
         whole = [row if isinstance(row, RecordRow) else RecordRow(None, row) for row in rows]
@@ -140,7 +143,11 @@ def _compressed(packed: Packed, codec: int) -> Packed:
     if len(body) < _TINY_BYTES:
         return packed
     smaller = _zstd().compress(body, _ZSTD_LEVEL) if codec == 1 else _lz4().compress(body)
-    return packed if len(smaller) >= len(body) else replace(packed, body=smaller, codec=codec)
+    return (
+        packed
+        if len(smaller) >= len(body)
+        else Packed(smaller, codec, packed.count, packed.max_timestamp)
+    )
 
 
 def largest_record(batch: bytes) -> int:
@@ -226,12 +233,10 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
 
 
 def _check(header: tuple[Any, ...], data: memoryview) -> None:
-    from crc32c import crc32c
-
     crc, magic, version, _, size = header[:5]
     if (magic, version) != (_MAGIC, _VERSION) or not HEADER_SIZE <= size == len(data):
         raise MalformedAnswer(f"invalid or truncated batch: magic {magic:#06x}, version {version}")
-    if crc32c(data[4:]) != crc:
+    if _crc32c()(data[4:]) != crc:
         raise MalformedAnswer("batch checksum mismatch")
 
 
@@ -292,17 +297,27 @@ def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
     return plain
 
 
+@cache
+def _crc32c() -> Callable[..., int]:
+    with importing:
+        from crc32c import crc32c
+    return crc32c
+
+
+@cache
 def _zstd() -> Any:
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
+    with importing:
+        if sys.version_info >= (3, 14):
+            from compression import zstd
+        else:
+            from backports import zstd
     return zstd
 
 
+@cache
 def _lz4() -> Any:
-    import lz4.frame  # type: ignore[import-untyped]  # it ships no types
-
+    with importing:
+        import lz4.frame  # type: ignore[import-untyped]  # it ships no types
     return lz4.frame
 
 

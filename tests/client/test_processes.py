@@ -296,3 +296,49 @@ async def test_child_works_after_a_fork_during_the_first_decoding(node: Scripted
     )
     assert await program.wait() == 0
     assert node.values == [b"parent", b"child"]
+
+
+FORK_DURING_IMPORT = """
+import os, signal, sys, threading
+from cute_logger import Client
+
+is_importing, is_forking = threading.Event(), threading.Event()
+class Finder:
+    def find_spec(self, name, path, target=None):
+        if name == sys.argv[2]:
+            sys.meta_path.remove(self)
+            spec = importlib.util.find_spec(name)
+            execute = spec.loader.exec_module
+            def slowly(module):
+                is_importing.set()
+                is_forking.wait()
+                execute(module)
+            spec.loader.exec_module = slowly
+            return spec
+import importlib.util
+sys.meta_path.insert(0, Finder())
+os.register_at_fork(before=is_forking.set)
+sys.setswitchinterval(60)  # the import goes on only if the fork waits for it
+log = Client(sys.argv[1])
+call = threading.Thread(target=lambda: log.produce("s", "parent" * 20, compression="lz4"))
+call.start()
+assert is_importing.wait(60)
+if not (pid := os.fork()):
+    signal.alarm(60)
+    log.produce("s", "child" * 20, compression="lz4")
+    os._exit(0)
+call.join()
+sys.exit(os.waitpid(pid, 0)[1] != 0)
+"""
+
+
+@pytest.mark.parametrize("module", ["crc32c", "lz4.frame", "concurrent.futures.thread"])
+async def test_child_works_after_a_fork_during_a_lazy_import(
+    node: ScriptedNode, module: str
+) -> None:
+    """The child would inherit the module's lock, but not the thread that holds it."""
+    program = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-c", FORK_DURING_IMPORT, node.url, module
+    )
+    assert await program.wait() == 0
+    assert sorted(node.values) == [b"child" * 20, b"parent" * 20]
