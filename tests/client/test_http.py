@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
 
-from cute_logger.client.transport import connecting
+from cute_logger.client.transport import connecting, http
 from cute_logger.client.transport.failures import NoAnswer, NotSent
 from cute_logger.client.transport.http import HttpAnswer, HttpPool
 from cute_logger.client.transport.trust import trust_in
@@ -71,6 +73,76 @@ async def test_every_http_body_framing_is_parsed(answer: bytes) -> None:
     async with asking(serve) as ask:
         got = await ask()
     assert (got.status, got.body, got.headers["Cute-Node"]) == (200, b"hello", "n1")
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+@pytest.mark.parametrize("size", [0, 70_000, 1_000_000, 1_000_001])
+async def test_bodies_of_any_size_arrive_whole_on_one_connection(
+    size: int, is_secured: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http, "RESERVED_BYTES_MAX", 1_000_000)
+    bodies, connections = [os.urandom(size), os.urandom(size)], []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(writer)
+        for body in bodies:
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 103 Early Hints\r\n\r\n")
+            writer.write(HEAD + b"content-length: %d\r\n\r\n" % size + body)
+
+    async with asking(serve, tmp_path if is_secured else None) as ask:
+        got = [(await ask()).body for _ in bodies]
+    assert (got, {type(body) for body in got}, len(connections)) == (bodies, {bytes}, 1)
+
+
+async def test_large_body_is_not_copied() -> None:
+    size = 8 << 20
+    response = memoryview(HEAD + b"content-length: %d\r\n\r\n" % size + bytes(size))
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        for start in range(0, len(response), 65_536):
+            writer.write(response[start : start + 65_536])
+            await writer.drain()
+
+    async with asking(serve) as ask:
+        tracemalloc.start()
+        try:
+            assert len((await ask()).body) == size
+            assert tracemalloc.get_traced_memory()[1] < 1.5 * size
+        finally:
+            tracemalloc.stop()
+
+
+async def test_truncated_body_is_no_response() -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(HEAD + b"content-length: 200000\r\n\r\n" + bytes(199_999))
+
+    async with asking(serve) as ask:
+        with pytest.raises(NoAnswer, match="incomplete"):
+            await ask()
+
+
+@pytest.mark.parametrize(
+    "head", [HEAD + b"connection: keep-alive, Close\r\n", HEAD.replace(b"1.1", b"1.0")]
+)
+async def test_connection_that_the_server_will_close_is_not_reused(head: bytes) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(head + b"content-length: 0\r\n\r\n")
+        await reader.read(1)
+
+    async with asking(serve) as ask:
+        assert [(await ask("POST")).status for _ in range(2)] == [200, 200]
+
+
+@pytest.mark.parametrize(("target", "value"), [("/a b", ""), ("/", "a\r\nB: c"), ("/", "é")])
+async def test_request_that_http_cannot_carry_is_not_sent(target: str, value: str) -> None:
+    with pytest.raises(ValueError, match="printable ASCII"):
+        await HttpPool().request(
+            "GET", "http://127.0.0.1:9", target, headers={"A": value}, body=None, timeout_s=5
+        )
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
