@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cache, partial
 from http.client import responses as phrases
@@ -31,6 +31,8 @@ WRITE_TIMEOUT_S: Final = 60.0
 _WHOLE_BYTES_MAX: Final = 4 * MiB
 """Largest body that is written in one piece."""
 _SLICE_BYTES: Final = 1 * MiB
+_JOINED_BYTES_MAX: Final = 256 * 1024
+"""Largest write that joins parts of a body: a larger copy costs more than another write."""
 _ENCODED_PER_WEIGHT: Final = 4
 """Bytes of records that count as one unit of the decoder's CPU cost estimate when encoded."""
 _WITHOUT_BODY: Final = (204, 304)
@@ -208,6 +210,50 @@ async def write_in_slices(response: web.StreamResponse, data: bytes) -> None:
         if start:
             await asyncio.sleep(0)
         await response.write(data[start : start + _SLICE_BYTES])
+
+
+async def deliver_parts(
+    request: Request, response: web.Response, parts: Sequence[bytes | memoryview]
+) -> None:
+    """Deliver `response` with the concatenation of `parts` as its body, without copying a large
+    body first. Raises as `delivering` does.
+    """
+    size = sum(map(len, parts))
+    if size <= _JOINED_BYTES_MAX or request.method == "HEAD":
+        response.body = b"".join(parts)
+        await deliver(request, response)
+        return
+    request.caller.charge(size)
+    response.headers["Content-Length"] = str(size)
+    await begin(request, response)
+    async with delivering(request):
+        written = 0
+        for piece in _pieces_of(parts):
+            if written >= _WHOLE_BYTES_MAX:
+                written = 0
+                await asyncio.sleep(0)  # a write does not wait while the client keeps up
+            await response.write(piece)
+            written += len(piece)
+        await response.write_eof()
+
+
+def _pieces_of(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
+    """Yield `parts` in pieces for one write each: small parts joined, and large ones sliced."""
+    small: list[bytes | memoryview] = []
+    size = 0
+    for part in parts:
+        is_large = len(part) > _JOINED_BYTES_MAX // 2
+        if small and (is_large or size + len(part) > _JOINED_BYTES_MAX):
+            yield b"".join(small)
+            small, size = [], 0
+        if is_large:
+            for start in range(0, len(part), _SLICE_BYTES):
+                yield memoryview(part)[start : start + _SLICE_BYTES]
+        else:
+            small.append(part)
+            size += len(part)
+    if small:
+        yield b"".join(small)
 
 
 async def deliver_records(
