@@ -12,12 +12,11 @@ from typing import Self
 
 from msgspec import UNSET, UnsetType
 
-from .delays import due_after, due_at
 from .errors import ClientUnusable, CuteError
 from .loop_thread import LoopThread
 from .native import thread_rlock
 from .producer.bulk import Bulk, listed_values
-from .producer.producer import BatchingProducer, add_failure
+from .producer.producer import BatchingProducer, add_failure, sized_row
 from .producer.sent_future import SentFuture
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
 from .record import Data, Record, record_of
@@ -92,9 +91,7 @@ class SyncProducer:
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
-            record = record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
-            row = row_of(record if delay is None else due_at(record, due_after(delay)))
-            size = row_size(row)
+            row, size = sized_row(value, json, key, headers, timestamp, delay)
         outcome: SentFuture[int] = SentFuture()
         while not self._enqueue(row, size, outcome):
             self._thread.run(self._wait_for_room(size))

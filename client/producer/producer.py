@@ -68,6 +68,20 @@ class ProducerConfig:
         checked_compression(self.compression)
 
 
+def sized_row(
+    value: Record | Data | UnsetType | None,
+    json: object,
+    key: Data | None,
+    headers: Mapping[str, str] | None,
+    timestamp: int | str | datetime | None,
+    delay: float | timedelta | None,
+) -> tuple[RecordRow, int]:
+    """Return the arguments of a producer's `send` as a checked row, with its size in bytes."""
+    record = record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
+    row = row_of(record if delay is None else due_at(record, due_after(delay)))
+    return row, row_size(row)
+
+
 class BatchingProducer:
     """A producer that sends records in batches, always in order, and each at most once.
 
@@ -148,9 +162,7 @@ class BatchingProducer:
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
-            record = record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
-            row = row_of(record if delay is None else due_at(record, due_after(delay)))
-            size = row_size(row)
+            row, size = sized_row(value, json, key, headers, timestamp, delay)
         if self._is_turn_due or self._buffered_bytes + size > self._buffer_bytes:
             await self.wait_for_room(size)
         self._check_open()
