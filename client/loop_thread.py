@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from .client_loop import ClientLoop
 from .errors import ClientUnusable, OutcomeUnknown
@@ -21,12 +21,15 @@ from .native import (
     Deliver,
     deliver_directly,
     deliver_here,
+    is_patched,
     original,
     start_thread,
+    thread_id,
     thread_rlock,
     threads_are_greenlets,
     wait_until_released,
 )
+from .transport.lifetime import Lifetime
 
 _log = logging.getLogger(__name__)
 
@@ -35,8 +38,6 @@ Cleanup: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 ENDING_S = 3.0
 """Time that calls get to notice that their client was closed, before they are cancelled."""
-
-_thread_id: Final[Callable[[], int]] = original("threading", "get_ident")
 
 
 class LoopThread:
@@ -72,7 +73,7 @@ class LoopThread:
     @property
     def is_current(self) -> bool:
         """True if the caller runs on the loop's thread."""
-        return self._runner.thread_id == _thread_id()
+        return self._runner.thread_id == thread_id()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop and return its result. An interrupt in this thread cancels it.
@@ -85,14 +86,39 @@ class LoopThread:
                 "a future's callback runs on the client's own thread, where a blocking call would "
                 "deadlock: call the client from another thread"
             )
-        future = self._runner.submit(work, deliver_here)
+        return self._runner.submit(work, deliver_here).wait()
+
+    def run_here(self, work: Coroutine[Any, Any, T], lifetime: Lifetime) -> T:
+        """Do what `run` does, but run `work` on this thread until it awaits `lifetime.on_loop`.
+
+        That saves two thread switches if it never does. One call at a time gets to do this; the
+        others start on the loop, which sends their requests together.
+        """
+        if not self.is_running or self.is_current or is_patched():
+            return self.run(work)
+        this_thread, is_chosen = thread_id(), False
         try:
-            return future.result()
-        except concurrent.futures.CancelledError as error:
-            raise OutcomeUnknown("the client was closed before a response arrived") from error
-        except BaseException:
-            future.cancel()
-            raise
+            # No call between the test and the assignments: neither another thread nor a signal
+            # handler can come between them. The same holds for `finally`.
+            if lifetime.calling_thread is None:
+                lifetime.calling_thread, is_chosen = this_thread, True
+            return self._start_here(work) if is_chosen else self.run(work)
+        finally:
+            if is_chosen:
+                lifetime.calling_thread = None
+
+    def _start_here(self, work: Coroutine[Any, Any, T]) -> T:
+        try:
+            work.send(None)
+            while True:
+                try:
+                    call = self._runner.resume(work, deliver_here)
+                    break
+                except ClientUnusable as refusal:
+                    work.throw(refusal)  # only `work` knows whether it has sent anything
+        except StopIteration as end:
+            return cast("T", end.value)
+        return call.wait()
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` on the loop. Raises ClientUnusable after `stop`."""
@@ -120,6 +146,16 @@ class _Call(concurrent.futures.Future[T]):
         self.deliver = deliver
         self.task: asyncio.Task[T] | None = None
         self._loop = loop
+
+    def wait(self) -> T:
+        """Return the result. An interrupt in the waiting thread cancels the work."""
+        try:
+            return self.result()
+        except concurrent.futures.CancelledError as error:
+            raise OutcomeUnknown("the client was closed before a response arrived") from error
+        except BaseException:
+            self.cancel()
+            raise
 
     def cancel(self) -> bool:
         if not super().cancel():
@@ -205,12 +241,19 @@ class _Runner:
             self.is_started = self._loop is not None
 
     def submit(self, work: Coroutine[Any, Any, T], delivery: Callable[[], Deliver]) -> _Call[T]:
+        """Schedule `work`, or close it if there is no loop to take it."""
         with self.lock:
             try:
-                loop = self.open_loop()
+                self.open_loop()
             except BaseException:
                 work.close()
                 raise
+            return self.resume(work, delivery)
+
+    def resume(self, work: Coroutine[Any, Any, T], delivery: Callable[[], Deliver]) -> _Call[T]:
+        """Schedule `work`, which may have begun on another thread. Raises ClientUnusable."""
+        with self.lock:
+            loop = self.open_loop()
             call: _Call[T] = _Call(loop, delivery())
             self._calls.add(call)
             loop.call_soon_threadsafe(self._begin, loop, call, work)
@@ -243,7 +286,7 @@ class _Runner:
     def join(self) -> None:
         # A `__del__` may get here while Python shuts down, when the thread runs no more: since
         # 3.13 a join then waits forever.
-        if not self.is_started or self.thread_id == _thread_id() or sys.is_finalizing():
+        if not self.is_started or self.thread_id == thread_id() or sys.is_finalizing():
             return
         if threads_are_greenlets():
             wait_until_released(self._serving)
@@ -251,7 +294,7 @@ class _Runner:
             self._thread.join()
 
     def _serve(self, loop: ClientLoop) -> None:
-        self.thread_id = _thread_id()
+        self.thread_id = thread_id()
         try:
             try:
                 loop.run_forever()

@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 Deliver: TypeAlias = Callable[[Callable[[], object]], object]
 """A function that runs a callback in a context from which the caller waiting for a result can be
@@ -29,12 +29,22 @@ def threads_are_greenlets() -> bool:
     return monkey is not None and monkey.is_module_patched("threading")
 
 
+def is_patched() -> bool:
+    """Return whether gevent has replaced anything, so that a blocking call may stall greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_anything_patched()
+
+
 def original(module: str, name: str) -> Any:
     """Return an attribute of a standard module as it was before gevent patched it."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None:
         return getattr(import_module(module), name)
     return monkey.get_original(module, name)
+
+
+thread_id: Final[Callable[[], int]] = original("threading", "get_ident")
+"""A function that returns the id of the current real thread."""
 
 
 def thread_rlock() -> threading.RLock:

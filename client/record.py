@@ -196,6 +196,9 @@ def records_of(
 
     Raises TypeError and ValueError as `record_of` does, and ValueError for an empty list.
     """
+    is_bare = key is None and headers is None and timestamp is None
+    if is_bare and type(value) is bytes and json is UNSET:
+        return [Record(value, None, NO_HEADERS)]
     if isinstance(value, Data) or not isinstance(value, Sequence):
         return [record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)]
     check_one_source("a value", value, json)

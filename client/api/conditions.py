@@ -66,6 +66,8 @@ def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None)
     Raises TypeError, ValueError; ConditionFailed if they name different stream ids, and so cannot
     all hold.
     """
+    if if_offset is only_if is stream_id is None:
+        return NO_CONDITIONS
     if if_offset is not None:
         checked_count("if_offset", if_offset)
     if only_if is None:

@@ -12,6 +12,7 @@ every append can be retried safely.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from time import monotonic
@@ -25,6 +26,7 @@ from ..errors import (
     Throttled,
 )
 from ..models.streams import Receipt
+from ..transport.lifetime import Lifetime
 from ..transport.retry import Attempts, settled
 
 PRODUCERS_MAX = 64
@@ -57,11 +59,20 @@ class RegisteredProducer:
 
 
 class ProducerPool:
-    """A client's producers, used on one event loop. `register` obtains a new one by a deadline."""
+    """A client's producers. `register` obtains a new one by a deadline.
 
-    def __init__(self, register: Callable[[float], Awaitable[RegisteredProducer]]) -> None:
+    Appends on the event loop share `PRODUCERS_MAX` slots. The one append that may start on a
+    calling thread needs none, so an interrupt there can lose a producer, but never a slot.
+    """
+
+    def __init__(
+        self, register: Callable[[float], Awaitable[RegisteredProducer]], lifetime: Lifetime
+    ) -> None:
         self._register = register
-        self._slots = asyncio.Semaphore(PRODUCERS_MAX)
+        self._lifetime = lifetime
+        self._free_slots = PRODUCERS_MAX
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        """Appends that wait for a slot. A semaphore would cost a twentieth of an append's time."""
         self._free: list[RegisteredProducer] = []
 
     async def append(
@@ -79,56 +90,60 @@ class ProducerPool:
         OutcomeUnknown instead of a refusal if such an attempt may still be applied, Throttled
         if no producer became free in time.
         """
-        if self._slots.locked():
+        needs_slot = not self._lifetime.is_off_loop()
+        if needs_slot and self._free_slots:
+            self._free_slots -= 1
+        elif needs_slot:
             await self._wait_for_slot(attempts)
-        else:
-            await self._slots.acquire()  # at once: no timer is needed
         try:
-            for lost in range(_LOST_MAX + 1):
-                producer = await self._take(attempts)
+            losses = 0
+            while True:
+                producer = self._take_free() or await self._register(attempts.deadline)
+                attempts.cluster = producer.cluster
                 try:
-                    return await self._append_on(producer, stream, send, attempts, if_offset)
-                except PRODUCER_LOST:
+                    receipt = await send(producer.stamp(stream))
+                except Refused as refusal:
+                    if attempts.unanswered:
+                        raise settled(refusal, unanswered=True, if_offset=if_offset) from None
+                    if not isinstance(refusal, PRODUCER_LOST):
+                        self._free.append(producer)
+                        raise
                     # The idle ones are probably lost too: expired, or of a replaced cluster.
                     self._free.clear()
-                    if lost == _LOST_MAX:
+                    if (losses := losses + 1) > _LOST_MAX:
                         raise
-            raise AssertionError("unreachable")
+                else:
+                    producer.advance(stream)
+                    self._free.append(producer)
+                    return receipt
         finally:
-            self._slots.release()
+            if needs_slot:
+                self._release_slot()
 
     async def _wait_for_slot(self, attempts: Attempts) -> None:
+        granted = self._lifetime.check_loop().create_future()
+        self._waiting.append(granted)
         try:
             # Not wait_for: Python 3.11's swallows a cancellation that comes with the result.
             async with asyncio.timeout(attempts.remaining_s(monotonic())):
-                await self._slots.acquire()
-        except TimeoutError:
-            raise Throttled("timed out: this client has too many appends in flight") from None
+                await granted
+        except (TimeoutError, asyncio.CancelledError) as error:
+            if not granted.cancelled():
+                self._release_slot()
+            if isinstance(error, TimeoutError):
+                raise Throttled("timed out: this client has too many appends in flight") from None
+            raise
 
-    async def _append_on(
-        self,
-        producer: RegisteredProducer,
-        stream: str,
-        send: Callable[[Stamp], Awaitable[Receipt]],
-        attempts: Attempts,
-        if_offset: int | None,
-    ) -> Receipt:
-        is_reusable = False
-        attempts.cluster = producer.cluster
+    def _release_slot(self) -> None:
+        """Pass a slot to the append that has waited longest, or else free it."""
+        while self._waiting:
+            if not (granted := self._waiting.popleft()).cancelled():
+                granted.set_result(None)
+                return
+        self._free_slots += 1
+
+    def _take_free(self) -> RegisteredProducer | None:
         try:
-            receipt = await send(producer.stamp(stream))
-            producer.advance(stream)
-            is_reusable = True
-            return receipt
-        except Refused as refusal:
-            is_reusable = not attempts.unanswered and not isinstance(refusal, PRODUCER_LOST)
-            unanswered = attempts.unanswered
-            raise settled(refusal, unanswered=unanswered, if_offset=if_offset) from None
-        finally:
-            if is_reusable:
-                self._free.append(producer)
-
-    async def _take(self, attempts: Attempts) -> RegisteredProducer:
-        if self._free:
-            return self._free.pop()
-        return await self._register(attempts.deadline)
+            return self._free.pop()  # in one step: a calling thread takes from it too
+        except IndexError:
+            return None

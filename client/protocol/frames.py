@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import struct
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -96,7 +96,7 @@ class ProblemResponse(msgspec.Struct, frozen=True):
     term: int
 
 
-class Frame(NamedTuple):
+class Frame(msgspec.Struct, frozen=True, gc=False):
     request_id: int
     kind: int
     payload: bytes
@@ -149,7 +149,19 @@ def missing_bytes(data: bytes) -> int:
     return _SIZE_BYTES + int.from_bytes(data[:_SIZE_BYTES], "little") - len(data)
 
 
+hello_in: Final = msgspec.msgpack.Decoder(Hello).decode
+problem_in: Final = msgspec.msgpack.Decoder(ProblemResponse).decode
+_receipt_in: Final = msgspec.msgpack.Decoder(ReceiptResponse).decode
 _page_decoder: Final = msgspec.msgpack.Decoder(PageHead)
+
+
+def response_in(frame: Frame) -> ReceiptResponse | ProblemResponse:
+    """Return the response to an append. Raises MalformedFrame, MsgspecError."""
+    if frame.kind == RECEIPT:
+        return _receipt_in(frame.payload)
+    if frame.kind == PROBLEM:
+        return problem_in(frame.payload)
+    raise MalformedFrame(f"unexpected frame kind {frame.kind}")
 
 
 def page_parts(payload: bytes) -> tuple[PageHead, bytes]:

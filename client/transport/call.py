@@ -9,7 +9,7 @@ from ..protocol import wire
 from .framed_pool import FramedAppend
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would make it five times as costly to create
 class Call:
     """A request, before it is known which node serves it."""
 

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 from weakref import WeakSet
@@ -35,13 +35,9 @@ async def connected(
     Raises OSError, including TimeoutError.
     """
     loop = asyncio.get_running_loop()
-    # Outside the time limit: resolvers wait 5 s for a dead name server before they ask the next.
-    addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    addresses = await _addresses_of(host, port)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
-        connection = await start_connection(
-            addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
-        )
-        _enable_keepalive(connection)
+        connection = await _connect_to_one(addresses)
         name = None if trust is None else host
         try:
             _, made = await loop.create_connection(
@@ -55,11 +51,39 @@ async def connected(
     return made
 
 
-def _enable_keepalive(connection: socket.socket) -> None:
+async def connected_socket(host: str, port: int, trust: ssl.SSLContext | None) -> socket.socket:
+    """Return a connected non-blocking socket; with `trust`, one that awaits its TLS handshake.
+
+    Raises OSError, including TimeoutError.
+    """
+    addresses = await _addresses_of(host, port)
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        connection = await _connect_to_one(addresses)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if trust is not None:
+        connection = trust.wrap_socket(
+            connection, server_hostname=host, do_handshake_on_connect=False
+        )
+        _sockets.add(connection)
+    return connection
+
+
+async def _addresses_of(host: str, port: int) -> Sequence[AddrInfoType]:
+    """Resolve `host`, without a time limit: resolvers wait 5 s for a dead name server before they
+    ask the next.
+    """
+    return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+async def _connect_to_one(addresses: Sequence[AddrInfoType]) -> socket.socket:
+    connection = await start_connection(
+        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=_new_socket
+    )
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _KEEPALIVE.items():
         if (option := getattr(socket, name, None)) is not None:  # not every system has all
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    return connection
 
 
 _sockets: Final[WeakSet[socket.socket]] = WeakSet()

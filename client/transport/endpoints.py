@@ -119,7 +119,7 @@ class Endpoints:
             is_next_best = url in self._far, url != self._preferred, url not in members
             return (due, url != leader, endpoint.is_lonely, endpoint.is_behind, *is_next_best)
 
-        known = self._endpoints.values()
+        known = [*self._endpoints.values()]  # copied in one step: any thread may call this
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
         return [endpoint.url for endpoint in sorted(usable or known, key=rank)]
 
@@ -153,10 +153,15 @@ class Endpoints:
         return self._leader_url in (None, url)
 
     @property
+    def reachable_leader(self) -> str | None:
+        """The leader's URL, if it is known and not set aside."""
+        leader = self._endpoints.get(self._leader_url or "")
+        return None if leader is None or leader.is_aside else leader.url
+
+    @property
     def is_leader_in_reach(self) -> bool:
         """True if writes can go to the leader itself; else another node must forward them."""
-        leader = self._endpoints.get(self._leader_url or "")
-        return leader is not None and not leader.is_aside
+        return self.reachable_leader is not None
 
     def leads(self, node: str, url: str) -> None:
         """Note that `node`, at `url`, is the leader."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -28,8 +27,7 @@ from .trust import reason_of, trust_now
 _log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class FramedAppend:
+class FramedAppend(msgspec.Struct, frozen=True, gc=False):
     """The head of an append frame, without its timeout."""
 
     stream: str
@@ -51,25 +49,22 @@ class FramedAppend:
         return frames.packed_head(head)
 
 
-@dataclass(frozen=True, slots=True)
-class FramedResponse:
+class FramedResponse(msgspec.Struct, frozen=True, gc=False):
     """A node's response to a framed append, with the interface of an `HttpAnswer`."""
 
     node: str
     answer: ReceiptResponse | ProblemResponse
     cluster: str | None
+    leader: str | None
+    term: int
+    partitions: int
 
-    @property
-    def leader(self) -> str | None:
-        return self.answer.leader
-
-    @property
-    def term(self) -> int:
-        return self.answer.term
-
-    @property
-    def partitions(self) -> int:
-        return 1 if isinstance(self.answer, ProblemResponse) else self.answer.partitions
+    @staticmethod
+    def of(
+        node: str, answer: ReceiptResponse | ProblemResponse, cluster: str | None
+    ) -> FramedResponse:
+        partitions = answer.partitions if isinstance(answer, ReceiptResponse) else 1
+        return FramedResponse(node, answer, cluster, answer.leader, answer.term, partitions)
 
     def failure(self) -> CuteError | None:
         """Return the response's failure, or None for a receipt."""
@@ -126,7 +121,7 @@ class FramedPool:
             if connection is None or not connection.is_of(cluster):
                 return None
         answer = await connection.append(head, batch, timeout_s)
-        return FramedResponse(node, answer, connection.cluster)
+        return FramedResponse.of(node, answer, connection.cluster)
 
     async def opened(
         self, node: str, cluster: str | None, timeout_s: float
@@ -204,6 +199,13 @@ class FramedPool:
             old.abort()
         self._connections[node] = connection
         return connection
+
+    def is_open(self, node: str, cluster: str | None) -> bool:
+        """Return whether there is a usable connection to `node`, which said it is of `cluster`."""
+        connection = self._connections.get(node)
+        if connection is None:
+            return False
+        return connection.cluster == cluster and connection.is_usable(monotonic())
 
     def drop_if_silent(self, node: str, since: float) -> None:
         """Close the connection to `node` if nothing was received after the time `since`, so that

@@ -21,14 +21,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from time import monotonic
 
 from ..models.cluster import ClusterInfo
 from .endpoints import Endpoints, base_url
+from .lifetime import Lifetime
 
 _log = logging.getLogger(__name__)
 
@@ -110,7 +111,9 @@ class LeaderWatch:
         endpoints: Endpoints,
         ask: Callable[[str, float], Awaitable[ClusterInfo | None]],
         learn: Callable[[ClusterInfo], None],
+        lifetime: Lifetime,
     ) -> None:
+        self._lifetime = lifetime
         self._endpoints = endpoints
         self._ask = ask
         self._learn = learn
@@ -122,29 +125,26 @@ class LeaderWatch:
         self._looked_around_at = float("-inf")
         self._asking: dict[str, asyncio.Task[None]] = {}
 
-    @contextmanager
-    def over(
-        self, node: str, give_up: Callable[[str], None], *, hold_s: float, writes: bool
-    ) -> Iterator[None]:
-        """Watch an attempt at `node`, which may delay its response by `hold_s`; call `give_up` with
-        the reason if waiting is pointless.
-        """
-        since = monotonic() + hold_s
-        waiting = Waiting(
-            node, since, self._endpoints.term, writes, give_up, hold_s > 0 and not writes
-        )
+    def begin(self, waiting: Waiting) -> None:
+        """Watch an attempt until `end`, and call its `give_up` if waiting is pointless."""
         self._waiting[waiting] = None
-        self._schedule_probe(since + WAITED_S)
-        try:
-            yield
-        finally:
-            self._waiting.pop(waiting, None)
+        if self._timer is None or waiting.since + WAITED_S < self._looks_at:
+            self._schedule_probe(waiting.since + WAITED_S)
+
+    def end(self, waiting: Waiting) -> None:
+        self._waiting.pop(waiting, None)
 
     def heard(self, node: str) -> None:
-        """Note that `node` has responded."""
+        """Note that `node` has responded. A calling thread may do so too."""
         now = self._heard_at[node] = monotonic()
-        if now - self._looked_around_at >= PERIOD_S:
+        if now - self._looked_around_at < PERIOD_S:
+            return
+        if not self._lifetime.is_off_loop():
             self._probe_due(now)
+        elif self._lifetime.loop is not None:
+            self._looked_around_at = now
+            with suppress(RuntimeError):  # the loop is closed
+                self._lifetime.loop.call_soon_threadsafe(self._probe_due, now)
 
     def _probe_due(self, now: float) -> None:
         """Probe the nodes that are due."""
@@ -154,8 +154,6 @@ class LeaderWatch:
 
     def _schedule_probe(self, at: float) -> None:
         if self._timer is not None:
-            if self._looks_at <= at:
-                return
             self._timer.cancel()
         self._looks_at = at
         self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._probe_all)
@@ -176,7 +174,7 @@ class LeaderWatch:
         self._schedule_probe(max(late_at, now + PERIOD_S))
 
     def _start_probe(self, node: str, timeout_s: float) -> None:
-        if node not in self._asking:
+        if node not in self._asking and not self._lifetime.is_over:
             self._asking[node] = asyncio.create_task(self._probe_node(node, timeout_s))
 
     async def _probe_node(self, node: str, timeout_s: float) -> None:

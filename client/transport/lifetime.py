@@ -1,25 +1,50 @@
-"""A client's lifetime: on one event loop, until it is closed."""
+"""A client's lifetime: on one event loop, until it is closed.
+
+An append of a blocking `Client` starts on the thread that calls it, and moves to the loop only if
+it has to (`LoopThread.run_here`). Code that an append can reach must therefore await `on_loop`
+before it uses asyncio, or state that only the loop may change.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Generator
 from contextlib import suppress
+from types import coroutine
 
 from ..errors import ClientUnusable
+from ..native import thread_id
+
+
+@coroutine
+def _suspend() -> Generator[None, None, None]:
+    yield
 
 
 class Lifetime:
     def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
         """The first event loop that the client was used on, which owns its connections."""
+        self.calling_thread: int | None = None
+        """Id of the one thread whose current call did not start on the loop, if there is one."""
         self._end = asyncio.Event()
+
+    def is_off_loop(self) -> bool:
+        """Return whether the running call is still on the thread that made it."""
+        return self.calling_thread is not None and self.calling_thread == thread_id()
+
+    async def on_loop(self) -> None:
+        """Continue on the event loop. Raises ClientUnusable if that takes no more work."""
+        if self.is_off_loop():
+            await _suspend()
+            self.check_loop()
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running event loop. Raises ClientUnusable if it is not the client's."""
         loop = asyncio.get_running_loop()
-        if self._loop is None:
-            self._loop = loop
-        elif self._loop is not loop:
+        if self.loop is None:
+            self.loop = loop
+        elif self.loop is not loop:
             raise ClientUnusable(
                 "this client was used on another event loop, or before a fork: "
                 "each asyncio.run and each process needs a client of its own"
@@ -28,6 +53,7 @@ class Lifetime:
 
     async def sleep(self, seconds: float) -> None:
         """Wait, but no longer than until the client is closed."""
+        await self.on_loop()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._end.wait()

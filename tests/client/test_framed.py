@@ -259,3 +259,14 @@ async def test_framed_append_is_retried_after_a_lost_response() -> None:
         assert (await log.produce("orders", "a", idempotency_key="k")).first_offset == 4
     first, second = (each.payload for each in node.appends)
     assert first[-60:] == second[-60:]
+
+
+async def test_appends_on_one_connection_time_out_each_at_its_own_time(pool) -> None:
+    async with ScriptedDoor(silence) as node:
+        assert await pool.opened(node.url, None, 5.0)
+        long, *short = (asyncio.ensure_future(ask(pool, node.url, s)) for s in (600, 0.1, 0.02))
+        async with asyncio.timeout(60):
+            outcomes = await asyncio.gather(*short, return_exceptions=True)
+        assert [type(each) for each in outcomes] == [NoAnswer] * 2
+        long.cancel()
+        await asyncio.gather(long, return_exceptions=True)

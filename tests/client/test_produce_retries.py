@@ -17,6 +17,7 @@ from cute_logger.client import (
     Record,
     RecordTooLarge,
     Refused,
+    Throttled,
     TxAppend,
     UnknownStream,
 )
@@ -230,3 +231,27 @@ async def test_a_refusal_leaves_nothing_to_the_garbage_collector(node: ScriptedN
                 assert refusal() is None
     finally:
         gc.enable()
+
+
+async def test_waiting_appends_get_slots_in_order_and_lose_none(
+    node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cute_logger.client.producer.producer_pool.PRODUCERS_MAX", 1)
+    node.plays = [Plays.after(event := asyncio.Event())]
+    async with AsyncClient([node.url]) as log:
+
+        async def first() -> None:
+            await log.produce("s", "a")
+            tasks["c"].cancel()  # it has just been given the slot
+
+        tasks = {"a": asyncio.create_task(first())}
+        tasks |= {name: asyncio.create_task(log.produce("s", name)) for name in "bcde"}
+        await node.wait_for_appends(1)
+        with pytest.raises(Throttled, match="too many appends"):
+            await log.produce("s", "late", timeout=0.01)
+        tasks["b"].cancel()
+        event.set()
+        await asyncio.wait(tasks.values())
+        await log.produce("s", "f")
+        assert log._pool._free_slots == 1
+    assert node.values == [b"a", b"d", b"e", b"f"]

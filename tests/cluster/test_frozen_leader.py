@@ -7,9 +7,10 @@ import signal
 
 import pytest
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, Client
 from cute_logger.client.transport import caller
 from cute_logger.testing.cluster import ProcessCluster
+from support.extent import beyond_sample
 from support.processes import http
 
 SOON_S = 30
@@ -66,3 +67,30 @@ async def test_follower_does_not_wait_for_a_frozen_leader(cluster: ProcessCluste
     await cluster.leader()
     _, page, _ = await http("GET", f"{stream}/records?consistency=linearizable")
     assert page["high_watermark"] == 1
+
+
+@pytest.mark.parametrize("fault", [signal.SIGSTOP, beyond_sample(signal.SIGKILL)])
+async def test_blocking_client_fails_over_with_every_append_once_and_in_order(
+    cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, fault: signal.Signals
+) -> None:
+    monkeypatch.setattr(caller, "ATTEMPT_S", WAITS_S)
+    leader = await cluster.leader()
+    with Client(cluster.urls, timeout=SOON_S) as log:
+        log.create_stream("s")
+        count = 0
+
+        def append_until_direct() -> None:
+            """Append until the calling thread has a connection of its own to the leader."""
+            nonlocal count
+            for _ in range(10_000):
+                assert log.produce("s", b"%d" % count).first_offset == count
+                count += 1
+                if log._client._caller._direct._idle:
+                    return
+            raise AssertionError("no direct connection")
+
+        append_until_direct()
+        cluster.signal(fault, leader)
+        append_until_direct()
+        kept = [record.value for record in log.read_iter("s", consistency="linearizable")]
+    assert kept == [b"%d" % number for number in range(count)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 from types import SimpleNamespace
@@ -9,12 +10,12 @@ from typing import Any
 
 import msgpack
 
-from cute_logger.client import Record, TxAppend, TxCommit
+from cute_logger.client import Client, Record, TxAppend, TxCommit
 from cute_logger.common.headers import in_json
 
 from ..contents import stamped
 from ..model import Content, each_to, expect, require
-from ..run import Run, eventually, operation
+from ..run import DEADLINE_S, Run, eventually, operation
 
 
 @operation(weight=8, is_retried=True)
@@ -44,6 +45,22 @@ async def produce_twice(run: Run) -> None:
     records = [content.record() for content in contents]
     again = await run.log.produce(partition.name, records, idempotency_key=key)
     expect(f"repeat of {key}", (again.duplicate, again.first_offset), (True, offset))
+
+
+@operation(weight=2, is_retried=True)
+async def produce_blocking(run: Run) -> None:
+    """Append with a `Client`, often enough that it goes on to use the calling thread."""
+    partition = await run.partition()
+    log = Client(run.cluster.urls, timeout=DEADLINE_S / 2)
+    try:
+        for _ in range(6):
+            contents = run.some(partition)[:3]
+            records = [content.record() for content in contents]
+            receipt = await asyncio.to_thread(log.produce, partition.name, records)
+            run.model.acknowledge(partition, contents, receipt)
+        run.log._caller.session.see(log.session_token)
+    finally:
+        await asyncio.to_thread(log.close)
 
 
 @operation(weight=2, is_retried=True)

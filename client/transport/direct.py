@@ -1,0 +1,265 @@
+"""The direct connection: a framed connection on which a calling thread sends its own append.
+
+It belongs to one append at a time, and the event loop does not watch it otherwise. The thread waits
+for a prompt response itself. For a late one the loop takes over the wait, so that the leader watch,
+cancellation and `close` apply as to any other request, and the append is not sent again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import select
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from time import monotonic
+from typing import Final, TypeVar
+from urllib.parse import urlsplit
+from weakref import WeakSet
+
+import msgspec
+
+from ..protocol import frames
+from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
+from .connecting import CONNECT_TIMEOUT_S, connected_socket
+from .failures import NoAnswer
+from .framed import IDLE_S, SILENT_S
+from .trust import trust_now
+
+_log = logging.getLogger(__name__)
+
+BATCH_BYTES_MAX: Final = 64 * 1024
+"""Largest batch that is sent directly. For larger ones the thread switch is a small cost."""
+REOPEN_S: Final = 0.1
+"""Shortest time between two openings of the direct connection."""
+_RECEIVED_BYTES_MAX: Final = 16 * 1024
+"""Size of a read: a whole TLS record, so that no decrypted bytes are hidden from `poll`."""
+
+T = TypeVar("T")
+
+
+class DirectConnection:
+    """A non-blocking socket, with or without TLS, for one request at a time."""
+
+    def __init__(self, node: str, connected: socket.socket) -> None:
+        self.node = node
+        self.cluster: str | None = None
+        self._socket = connected
+        self._poll = select.poll()
+        self._poll.register(connected, select.POLLIN)
+        self._unsent = b""
+        self._received = b""
+        self._last_id = 0
+        self._is_idle = False
+        """True once a request has its response; an interrupt or a failure leaves it False."""
+        self._used_at = monotonic()
+        self._frame_bytes_max = 0
+        self._waiter: asyncio.Future[None] | None = None
+
+    def __del__(self) -> None:
+        self.close()  # an interrupt may keep its user from doing so
+
+    def close(self) -> None:
+        self._is_idle = False
+        self._socket.close()
+
+    @property
+    def is_idle(self) -> bool:
+        return self._is_idle
+
+    def is_usable(self, now: float) -> bool:
+        """Return whether an append may be sent. Anything to read means that the node has closed."""
+        return now - self._used_at < IDLE_S and not self._poll.poll(0)
+
+    def fits(self, head: bytes, batch: bytes) -> bool:
+        return frames.append_size(head, batch) <= self._frame_bytes_max
+
+    # ---- on the calling thread
+
+    def append(
+        self, head: bytes, batch: bytes, wait_s: float
+    ) -> ReceiptResponse | ProblemResponse | None:
+        """Send an append and return its response; None if that takes longer than `wait_s`, or the
+        socket is full. Raises NoAnswer.
+        """
+        self._is_idle = False
+        self._used_at = monotonic()
+        self._last_id = self._last_id % 0xFFFF_FFFF + 1
+        self._unsent = frames.append_frame(self._last_id, head, batch)
+        try:
+            self._send()
+            if self._poll.poll(wait_s * 1000):
+                return self._response_in(self._receive())
+        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            pass
+        except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
+            if isinstance(error, OSError) and error.errno is None:
+                raise  # not from the socket: a signal handler's TimeoutError, for example
+            raise NoAnswer(str(error)) from error
+        return None
+
+    # ---- on the event loop
+
+    async def response(self, timeout_s: float) -> ReceiptResponse | ProblemResponse:
+        """Finish an append for which `append` returned None. Raises NoAnswer."""
+        try:
+            async with asyncio.timeout(self._used_at + timeout_s - monotonic()):
+                return self._response_in(await self._exchange())
+        except TimeoutError as error:
+            raise NoAnswer(str(error) or f"no response within {timeout_s:.1f} s") from error
+        except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
+            raise NoAnswer(str(error)) from error
+
+    async def greet(self, token: str | None) -> None:
+        """Complete the handshakes. Raises NoAnswer, OSError, MalformedFrame, MsgspecError."""
+        if isinstance(self._socket, ssl.SSLSocket):
+            await self._when_ready(self._socket.do_handshake)
+        hello = await self._hello_after(frames.PREAMBLE)
+        if hello.needs_token and token is not None:
+            hello = await self._hello_after(frames.token_frame(token))
+        if hello.needs_token:
+            raise PermissionError("the node needs a token")
+        self.cluster, self._frame_bytes_max = hello.cluster or None, hello.frame_bytes_max
+        self._is_idle = not self._received
+
+    def interrupt(self) -> None:
+        """End the event loop's wait on this connection, if there is one."""
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_exception(NoAnswer("the connection was closed"))
+
+    async def _hello_after(self, request: bytes) -> frames.Hello:
+        self._unsent = request
+        frame = await self._exchange()
+        if frame.kind != frames.HELLO:
+            raise MalformedFrame(f"expected a HELLO frame, got kind {frame.kind}")
+        return frames.hello_in(frame.payload)
+
+    async def _exchange(self) -> Frame:
+        await self._when_ready(self._send)
+        return await self._when_ready(self._receive)
+
+    async def _when_ready(self, step: Callable[[], T]) -> T:
+        """Call `step` until it no longer has to wait for the socket."""
+        loop, descriptor = asyncio.get_running_loop(), self._socket.fileno()
+        while True:
+            try:
+                return step()
+            except BlockingIOError:
+                writes = bool(self._unsent)
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                writes = isinstance(error, ssl.SSLWantWriteError)
+            self._waiter = loop.create_future()
+            (loop.add_writer if writes else loop.add_reader)(descriptor, self._wake)
+            try:
+                await self._waiter
+            finally:
+                self._waiter = None
+                (loop.remove_writer if writes else loop.remove_reader)(descriptor)
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    # ---- steps that raise if the socket is not ready, and can then be repeated
+
+    def _send(self) -> None:
+        while self._unsent:
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
+
+    def _receive(self) -> Frame:
+        while True:
+            more = self._socket.recv(_RECEIVED_BYTES_MAX)
+            if not more:
+                raise NoAnswer("the connection was closed")
+            data = self._received + more
+            whole, self._received = frames.frames_in(data)
+            if whole:
+                if len(whole) > 1:
+                    self._received = data  # the node is closing: never idle again
+                return whole[0]
+
+    def _response_in(self, frame: Frame) -> ReceiptResponse | ProblemResponse:
+        if frame.request_id != self._last_id:
+            raise NoAnswer("the node is closing the connection")
+        response = frames.response_in(frame)
+        self._is_idle = not self._received
+        return response
+
+
+class DirectPool:
+    """The owner of a client's direct connection. Any thread may `take` it and `give_back`; the
+    other methods run on the event loop.
+    """
+
+    def __init__(self, trust: ssl.SSLContext | None, token: str | None) -> None:
+        self._trust = trust
+        self._token = token
+        self._idle: list[DirectConnection] = []
+        """The connection, unless it is in use. Popping it is atomic, so no lock is needed."""
+        self._open: WeakSet[DirectConnection] = WeakSet()
+        self._opening: asyncio.Task[None] | None = None
+        self._opens_at = float("-inf")
+        """Earliest time of the next opening."""
+        self._is_closed = False
+
+    def take(self, node: str, cluster: str | None, now: float) -> DirectConnection | None:
+        """Return the idle connection if it leads to `node` of `cluster`; otherwise close it."""
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            return None
+        if connection.node == node and connection.cluster == cluster and connection.is_usable(now):
+            return connection
+        connection.close()
+        return None
+
+    def give_back(self, connection: DirectConnection) -> None:
+        if not connection.is_idle or self._idle:
+            connection.close()
+            return
+        self._idle.append(connection)
+        if self._is_closed:
+            self._close_idle()
+
+    def open_soon(self, node: str) -> None:
+        """Connect to `node` in the background; appends use the event loop meanwhile."""
+        is_due = self._opening is None and monotonic() >= self._opens_at
+        if is_due and not (self._idle or self._is_closed) and hasattr(select, "poll"):
+            self._opening = asyncio.create_task(self._connect(node))
+
+    async def _connect(self, node: str) -> None:
+        url = urlsplit(node)
+        assert url.hostname is not None
+        trust = trust_now(self._trust) if url.scheme == "https" else None
+        port = url.port or (80 if trust is None else 443)
+        try:
+            connection = DirectConnection(node, await connected_socket(url.hostname, port, trust))
+            self._open.add(connection)
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    await connection.greet(self._token)
+            finally:
+                self.give_back(connection)
+            self._opens_at = monotonic() + REOPEN_S
+        except (NoAnswer, OSError, MalformedFrame, msgspec.MsgspecError) as error:
+            _log.debug("no direct connection to %s: %r", node, error)
+            self._opens_at = monotonic() + SILENT_S
+        finally:
+            self._opening = None
+
+    def _close_idle(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+    async def close(self) -> None:
+        """Close the connection. A thread that is using it closes it when its short wait ends."""
+        self._is_closed = True
+        self._close_idle()
+        if (opening := self._opening) is not None:
+            opening.cancel()
+            await asyncio.wait({opening})
+        for connection in [*self._open]:
+            connection.interrupt()
