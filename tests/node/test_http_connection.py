@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import json
+import weakref
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from cute_logger.node.http import connection
+from cute_logger.node.http import bodies, connection
 from cute_logger.node.http.request import Request
 from cute_logger.replication.model.types import Append
 
@@ -200,3 +202,45 @@ async def test_collector_threshold_follows_the_connections(node: Any, end: End) 
     end.close()
     await node.until(lambda: node.context.connections < count)
     assert gc.get_threshold()[0] < threshold
+
+
+LONG = f"POST {RECORDS} HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n".encode()
+
+
+@pytest.mark.parametrize("is_patient", [False, True])
+@pytest.mark.parametrize(
+    "sent",
+    [
+        pytest.param(LONG % 2**30 + bytes(100_000), id="refused body"),
+        pytest.param(LONG % 200_000 + bytes(100_000), id="incomplete body"),
+        pytest.param(LIVE + b"GET /", id="incomplete head"),
+        pytest.param(b"GET /\x00 nonsense", id="malformed"),
+        pytest.param(f"GET {RECORDS}?wait_ms=200 HTTP/1.0\r\n\r\n".encode(), id="long poll"),
+    ],
+)
+async def test_closed_connection_leaves_nothing_to_the_garbage_collector(
+    node: Any, end: End, monkeypatch: pytest.MonkeyPatch, sent: bytes, is_patient: bool
+) -> None:
+    monkeypatch.setattr(connection, "KEEPALIVE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(connection, "LINGER_S", 0.05)
+    monkeypatch.setattr(bodies, "BODY_TIMEOUT_S", 0.05)
+    await node.http.close()
+    connections = node.server._http._connections
+    await node.until(lambda: not connections)
+    gc.disable()
+    try:
+        end.write(sent)
+        async with asyncio.timeout(DEADLINE_S):
+            while not connections:
+                await asyncio.sleep(0)
+        watched = weakref.ref(next(iter(connections)))
+        await asyncio.sleep(0.01)
+        if is_patient:
+            with contextlib.suppress(ConnectionError):
+                await end.rest()
+        end.close()
+        await node.until(lambda: not connections and not node.context.connections)
+        await asyncio.sleep(0.01)
+        assert watched() is None
+    finally:
+        gc.enable()
