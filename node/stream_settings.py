@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from ..common.units import GiB, KiB, MiB
 from ..replication.model.types import StreamConfig
-from ..replication.state.settings import contradiction
+from ..replication.state.settings import DELETE_IDLE, contradiction
 from ..storage.batches.batch import BATCH_BYTES_MAX
 from ..storage.batches.codec import CODECS
 from .nearest import unknown
@@ -54,19 +54,30 @@ def complete_stream_config(given: Mapping[str, Given]) -> StreamConfig:
 
     Raises StreamConfigError.
     """
-    config = whole_stream_config(parse_stream_config(given))
+    config = with_defaults(parse_stream_config(given))
     wrong = contradiction(config)
     if wrong is not None:
         raise StreamConfigError(*wrong)
     return config
 
 
-def whole_stream_config(kept: StreamConfig) -> StreamConfig:
+def with_defaults(kept: StreamConfig) -> dict[str, int | str | bool]:
     """Return the stored settings `kept`, with defaults for any missing settings.
 
     System streams lack settings, and so do streams that are older than a setting.
     """
     return {**{name: setting.default for name, setting in STREAM_SETTINGS.items()}, **kept}
+
+
+def whole_stream_config(kept: StreamConfig) -> StreamConfig:
+    """Return the settings that clients see: `with_defaults`, but `delete.idle.ms` only if set.
+
+    A client may pass them on to a node of an older version, which would refuse that name.
+    """
+    config = with_defaults(kept)
+    if config[DELETE_IDLE] == -1:
+        del config[DELETE_IDLE]
+    return config
 
 
 def shown(name: str, value: int | str | bool) -> str:
@@ -160,6 +171,12 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         -1,
         Number(-1, _EVER),
         "The oldest segment is deleted when the others hold this many records; -1: no limit.",
+    ),
+    DELETE_IDLE: StreamSetting(
+        -1,
+        duration(-1, _EVER),
+        "The stream is deleted once it has been empty and unused"
+        " for this long; -1: never. A stream's description lists it only if it is set.",
     ),
     "cleanup.policy": StreamSetting(
         "delete",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -10,7 +11,9 @@ import click
 
 from ...client.api.streams import StreamCalls
 from ...client.arguments import checked_patterns
+from ...client.errors import Forbidden, UnknownStream
 from ...common.units import about_duration
+from ...replication.model.partitions import whole_of
 from ...replication.model.patterns import Patterns
 from .connect import json_option, on_loop, reaching, server_option, stream_names
 from .output import (
@@ -26,6 +29,9 @@ from .output import (
 
 if TYPE_CHECKING:
     from ...client import StreamInfo
+
+AT_A_TIME = 32
+"""Number of deletions in flight."""
 
 
 @click.group(epilog="Example: cute stream create orders --config retention.ms=7d")
@@ -151,19 +157,76 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
         )
 
 
-@stream.command(epilog="Example: cute stream rm orders --yes")
+@stream.command(epilog="Example: cute stream rm 'chat-2025-*' --dry-run")
 @click.argument("name", shell_complete=stream_names)
 @click.option("is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
+@click.option("is_dry", "--dry-run", is_flag=True, help="Only list what would be deleted.")
 @server_option
 @json_option
 @on_loop
-async def rm(name: str, is_sure: bool, server: str | None, as_json: bool) -> None:
-    """Delete the stream NAME with all its records."""
+async def rm(name: str, is_sure: bool, is_dry: bool, server: str | None, as_json: bool) -> int:
+    """Delete the stream NAME with all its records.
+
+    NAME can be a quoted pattern or a list, such as 'chat-*,stock'. The matching streams are listed
+    first; without a terminal, deleting them requires --yes. Exit status 1 if any was kept.
+    """
     async with reaching(StreamCalls, server) as client:
+        if is_dry or "*" in name or "," in name:
+            return await _remove_all(client, name, is_sure=is_sure, is_dry=is_dry, as_json=as_json)
         if not is_sure and can_ask():
             click.confirm(f"Permanently delete {await _whole(client, name)}?", abort=True, err=True)
         await client.delete_stream(name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
+    return 0
+
+
+async def _remove_all(
+    client: StreamCalls, pattern: str, *, is_sure: bool, is_dry: bool, as_json: bool
+) -> int:
+    """List the matching streams, ask, and delete those listed; return the exit status."""
+    if "@" in pattern:
+        raise click.UsageError(f"{pattern} names partitions: a stream is deleted with all of them")
+    wanted = Patterns(checked_patterns(pattern))
+    found: dict[str, list[StreamInfo]] = {}
+    for each in await client.streams():
+        if wanted.match(each.name) and not each.name.startswith("_"):
+            found.setdefault(whole_of(each.name), []).append(each)
+    lines = [f"{name}: {_offset_count(each):,} records" for name, each in found.items()]
+    if is_dry:
+        summary = f"{len(found):,} streams would be deleted"
+        print_result({"matched": [*found]}, "\n".join([*lines, summary]), as_json=as_json)
+        return 0
+    if found:
+        print("\n".join(lines), file=sys.stderr)
+    if found and not is_sure:
+        if not can_ask():
+            raise click.UsageError(f"{len(found):,} streams match: pass --yes to delete them")
+        records = sum(map(_offset_count, found.values()))
+        question = f"Permanently delete these {len(found):,} streams with {records:,} records?"
+        click.confirm(question, abort=True, err=True)
+    return await _delete(client, [*found], as_json=as_json)
+
+
+async def _delete(client: StreamCalls, names: list[str], *, as_json: bool) -> int:
+    """Delete the streams and print the count; return 1 if any was refused, as an immutable is."""
+    left, deleted, kept = iter(names), list[str](), list[str]()
+
+    async def remove() -> None:
+        for name in left:
+            try:
+                await client.delete_stream(name)
+            except Forbidden as error:
+                print(f"cute: {name} was not deleted: {error.detail}", file=sys.stderr)
+                kept.append(name)
+            except UnknownStream:
+                deleted.append(name)  # by another client, or by an attempt whose response was lost
+            else:
+                deleted.append(name)
+
+    await asyncio.gather(*(remove() for _ in range(AT_A_TIME)))
+    result = {"deleted": sorted(deleted), "kept": sorted(kept)}
+    print_result(result, f"{len(deleted):,} streams deleted", as_json=as_json)
+    return 1 if kept else 0
 
 
 async def _whole(client: StreamCalls, name: str) -> str:

@@ -102,6 +102,7 @@ def _transactions(machine: StateMachine) -> Use:
 
 
 _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
+    "streams": lambda machine: Use(len(machine.streams)),
     "positions": _positions,
     "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
     "kafka_groups": lambda machine: Use(machine.group_metadata.living_count),

@@ -49,7 +49,7 @@ from ..state.commands import (
 from ..state.dedupe import body_digest
 from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.machine import StateMachine
-from ..state.settings import APPEND_BYTES
+from ..state.settings import APPEND_BYTES, DELETE_IDLE
 from .batch_reads import resolve
 from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
 from .reads import Reads
@@ -227,7 +227,7 @@ class Writes:
         """
         if partitions is not None:
             check_kafka_level(self._engine.machine)
-        command = CreateStream(name, dict(config), self.wall_ms(), partitions)
+        command = CreateStream(name, self._storable(config), self.wall_ms(), partitions)
         return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
@@ -245,8 +245,21 @@ class Writes:
         self, name: str, changes: StreamConfig, *, timeout_s: float
     ) -> StreamInfo:
         """Change some of a stream's settings, from the next append on. Raises UnknownStream."""
+        if self._engine.machine.feature_level < levels.IDLE_DELETION:
+            changes = self._storable(changes)
         command = AlterStream(name, dict(changes), self.wall_ms())
         return cast("StreamInfo", await self.call(command, timeout_s))
+
+    def _storable(self, config: StreamConfig) -> dict[str, int | str | bool]:
+        """Return settings without a default `delete.idle.ms`, which older builds do not know.
+
+        Raises NotReady for another value below its feature level.
+        """
+        if config.get(DELETE_IDLE, -1) == -1:
+            return {name: value for name, value in config.items() if name != DELETE_IDLE}
+        if self._engine.machine.feature_level < levels.IDLE_DELETION:
+            raise NotReady(f"{DELETE_IDLE} requires that all members run version 0.4.0 or later")
+        return dict(config)
 
     async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
         """Permanently remove the records below `before`; return the new log start offset.

@@ -19,6 +19,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from itertools import islice
 
 from .. import levels
 from ..config import shared_settings
@@ -26,7 +27,8 @@ from ..raft.messages import Message, RepairData, RepairRead, SnapshotData, Snaps
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..state import retention
-from ..state.commands import Tick
+from ..state.commands import DeleteStream, Tick
+from ..state.idle_streams import due_deletions
 from ..streams.compaction.compactor import Compactor
 from ..streams.disk.capacity import COPIES, Capacity
 from ..streams.disk.checkpoints import Persistence
@@ -49,6 +51,8 @@ KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
 _TICK_SOON_S = 0.2
 """Interval between `Tick` entries while a timed-out Kafka transaction is still open."""
+DELETIONS_MAX = 200
+"""The most idle streams that are deleted in each `retention_period_s`."""
 RELIEVE_S = 3.0
 """Time that the leader waits before it transfers leadership because its disk space is low.
 
@@ -201,7 +205,7 @@ class Background:
         self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_fence, fence), kept)
 
     def _propose_trims(self, now: float) -> None:
-        """Propose trims for the records that no retention setting keeps."""
+        """Propose trims for the records that no retention setting keeps; delete idle streams."""
         if now < self._retention_at:
             return
         self._retention_at = now + self._limits.retention_period_s
@@ -209,6 +213,10 @@ class Background:
         for trim in retention.due_trims(streams, clocks.log_ms(), by_age=not clocks.is_off):
             start = self._machine.streams[trim.name].log_start_offset
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
+        if not clocks.is_off:
+            for name in islice(due_deletions(self._machine, clocks.log_ms()), DELETIONS_MAX):
+                deletion = DeleteStream(name, clocks.wall_ms(), if_idle=True)
+                self._propose(deletion, 0, partial(_deleted, name))
 
     def _keep_time(self, now: float) -> None:
         """Propose a `Tick` periodically, so that log time survives a restart of all nodes.
@@ -260,6 +268,11 @@ class Background:
         if successor is not None:
             logger.warning(why, extra={"to": successor})
             self._core.hand_off_leadership(successor)
+
+
+def _deleted(stream: str, outcome: object) -> None:
+    if outcome is None:
+        logger.info("deleted stream %s: it was empty and idle", stream, extra={"stream": stream})
 
 
 def _trimmed(stream: str, start: int, outcome: object) -> None:

@@ -66,6 +66,13 @@ def refusal(
 
 
 LIMITS: Final[Mapping[str, Limit]] = {
+    "streams": Limit(
+        50_000,
+        "streams and partitions",
+        "No stream or partition can be created; existing ones are not affected. Below feature"
+        " level 7 nothing is refused.",
+        "delete unused streams: `cute stream rm 'PATTERN'`, or set `delete.idle.ms`",
+    ),
     "positions": Limit(
         100_000,
         "positions of consumer groups in stream {stream}",

@@ -15,7 +15,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from .partitions import split_partition
+from .partitions import split_partition, whole_of
 
 ORDER_MARK: Final = "@"
 
@@ -39,6 +39,14 @@ class Patterns:
         whole, number = split_partition(name)
         partition = f"{whole}@{number}"
         return whole in self.names or partition in self.names or bool(self._wild.match(partition))
+
+    def may_match(self, prefix: str) -> bool:
+        """Return False if no stream whose name begins with `prefix` can match."""
+        for pattern in self.text.split(","):
+            head, star, _ = whole_of(pattern).partition("*")
+            if head.startswith(prefix) or (star and prefix.startswith(head)):
+                return True
+        return False
 
 
 patterns_of = lru_cache(1024)(Patterns)

@@ -79,6 +79,8 @@ class CreateStream(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class DeleteStream(msgspec.Struct, frozen=True, array_like=True, tag=3):
     name: str
     timestamp: Timestamp
+    if_idle: bool = False
+    """True to delete it only if `delete.idle.ms` allows that. From feature level 7 on."""
 
 
 class RegisterProducer(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -75,6 +75,11 @@ class KeyTable:
             return None
         return known
 
+    def has_any(self, log_time: int) -> bool:
+        """Return whether any key is still within its window."""
+        newest = next(reversed(self._entries), None)
+        return newest is not None and self.find(newest, log_time) is not None
+
     def find_duplicate(self, key: str, digest: bytes, log_time: int) -> Appended | Refused | None:
         """Return the original append with `key`, a refusal if its records differ, or None."""
         known = self.find(key, log_time)

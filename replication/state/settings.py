@@ -15,6 +15,7 @@ from ..model.types import StreamConfig
 
 IMMUTABLE: Final = "immutable"
 POLICY: Final = "cleanup.policy"
+DELETE_IDLE: Final = "delete.idle.ms"
 RETENTION: Final = ("retention.ms", "retention.bytes", "retention.records")
 KEPT: Final = (
     IMMUTABLE,
@@ -69,6 +70,8 @@ def contradiction(config: StreamConfig) -> tuple[str, str] | None:
         return None
     if compacts(config):
         return POLICY, "an immutable stream cannot be compacted"
+    if config.get(DELETE_IDLE, -1) != -1:
+        return DELETE_IDLE, "an immutable stream cannot be deleted"
     for name in RETENTION:
         value = config.get(name, -1)
         if isinstance(value, int) and value >= 0:

@@ -14,11 +14,13 @@ can cover them with one commit of its journal.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
+from itertools import islice
 
 from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper
 from .names import STORE_SUFFIX
@@ -26,7 +28,7 @@ from .names import STORE_SUFFIX
 DEFERRED_BYTES_MAX = 32 * 1024 * 1024
 """The most bytes of appends buffered in memory for all segment files together.
 
-Beyond this limit, an append syncs another file to free a descriptor for writing.
+Beyond this limit, an append syncs other files to free a descriptor for writing.
 """
 STORE_DEFERRED_BYTES_MAX = 256 * 1024
 """The most bytes of appends buffered in memory for one segment file."""
@@ -102,10 +104,17 @@ class StorePool(FileSystemWrapper):
             self._unsynced.move_to_end(store)
             return file
         if not self.can_write(store):
-            next(iter(self._unsynced)).sync()
+            self._sync_oldest()
         self.descriptor(store)
         file = self._unsynced[store] = self._synced.pop(store)
         return file
+
+    def _sync_oldest(self) -> None:
+        """Free descriptors for writing; in a large pool several, whose fsyncs run together."""
+        oldest = [*islice(self._unsynced, self._open_max // 32 or 1)]
+        with self.syncing_together() if oldest[1:] and not self.is_postponing else nullcontext():
+            for store in oldest:
+                store.sync()
 
     def mark_synced(self, store: _PooledFile) -> None:
         if (file := self._unsynced.pop(store, None)) is not None:
@@ -210,8 +219,8 @@ class _PooledFile:
         """The size of the file on disk, excluding the appends buffered in memory."""
         self._pool = pool
         self._deferred = bytearray()
-        self._unsynced_from: int | None = None
-        """The position of the first write since the last sync; None without one."""
+        self._unsynced_from: int | None = sys.maxsize
+        """The lowest position changed since it was opened or synced; None just after a sync."""
         self._failure: OSError | None = None
         """The error of a failed sync, kept because a write to another file may have triggered it.
         """
@@ -230,7 +239,7 @@ class _PooledFile:
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
         pool, length = self._pool, sum(map(len, buffers))
-        if self._unsynced_from is None:
+        if self._unsynced_from is None or position < self._unsynced_from:
             self._unsynced_from = position
         if (
             not pool.can_write(self)
@@ -247,14 +256,20 @@ class _PooledFile:
         self.disk_size = max(self.disk_size, position + length)
 
     def truncate(self, size: int) -> None:
+        if self._unsynced_from is None:
+            self._unsynced_from = size
         self._flushed(self._pool.writable(self)).truncate(size)
         self.disk_size = size
 
     def sync(self) -> None:
         if self._failure is not None:
             raise self._failure
-        pool, start, self._unsynced_from = self._pool, self._unsynced_from, None
-        pool.sync_cost += 1 if start is None else 1 + max(0, self.size() - start) // COST_BYTES
+        pool, start = self._pool, self._unsynced_from
+        pool.check_syncs()
+        if start is None:  # the pool has synced it
+            return
+        self._unsynced_from = None
+        pool.sync_cost += 1 + max(0, self.size() - start) // COST_BYTES
         try:
             file = self._flushed(pool.descriptor(self))
             if pool.is_postponing:
@@ -268,7 +283,7 @@ class _PooledFile:
             self._pool.mark_synced(self)
 
     def map(self, length: int) -> memoryview:
-        return self._flushed(self._pool.writable(self)).map(length)
+        raise NotImplementedError("a store cannot be mapped: the pool would not see the writes")
 
     def close(self) -> None:
         self._drop_deferred()

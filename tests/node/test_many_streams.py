@@ -1,16 +1,23 @@
-"""Thousands of streams: the cost of following a pattern, and the limit on streams."""
+"""Thousands of streams: the cost of following a pattern, their limit, and deleting them."""
 
 from __future__ import annotations
 
+import io
 import random
 from typing import Any
 
+import click
 import pytest
 
-from cute_logger.client import AsyncClient, TxAppend
+from cute_logger.client import AsyncClient, LimitReached, TxAppend, UnknownStream
+from cute_logger.node.cli import streams_command
+from cute_logger.replication.api.limits import uses
+from cute_logger.replication.errors import Refused
 from cute_logger.replication.model.patterns import Patterns, patterns_of
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.streams.global_order import selections
+from support.applied import lower
+from support.command import cute
 
 
 @pytest.fixture
@@ -76,3 +83,84 @@ async def test_selection_agrees_with_a_scan_of_all_streams(node, log, monkeypatc
         assert found == {each for each in matching if each.segments.last_index > max(0, after)}
         assert len(selection) == len(matching)
         assert selection.last_index == max([0, *(each.segments.last_index for each in matching)])
+
+
+async def test_limit_on_streams_is_announced_and_then_refuses(node, log, monkeypatch):
+    machine = node.replica._engine.machine
+    lower(monkeypatch, "streams", len(machine.streams) + 10)
+    await log.create_stream("a", partitions=9)
+    (use,) = (each for each in uses(machine) if each.name == "streams")
+    assert "delete.idle.ms" in use.detail
+    with pytest.raises(LimitReached, match="streams and partitions"):
+        await log.create_stream("b", partitions=2)
+    with pytest.raises(Refused, match="streams and partitions"):
+        await node.replica.writes.add_partitions("a", 11, timeout_s=30)
+    await log.produce("b", "fits", create=True)
+    with pytest.raises(LimitReached):
+        await log.produce("c", "does not", create=True)
+    await log.create_stream("b")
+    await node.replica.backups.note(b"system streams are exempt", timeout_s=30)
+
+
+async def test_idle_stream_is_deleted_without_a_gap_and_can_be_used_again(start_node):
+    node = await start_node(retention_period=100)
+    machine, config = node.replica._engine.machine, {"retention.ms": 1, "delete.idle.ms": 300}
+    async with AsyncClient([node.config.http_url]) as log:
+        assert "delete.idle.ms" not in (await log.create_stream("chat-kept")).config
+        assert "delete.idle.ms" not in machine.streams["chat-kept"].config
+        await log.create_stream("chat-1")
+        await log.produce("chat-1", "first")
+        tail = log.tail_log("chat-*")
+        assert (await anext(tail)).value == b"first"
+        assert (await log.alter_stream("chat-1", config)).config["delete.idle.ms"] == 300
+        await node.until(lambda: "chat-1" not in machine.streams)
+        with pytest.raises(UnknownStream):
+            await log.produce("chat-1", "refused")
+        await log.produce("chat-1", "second", create=True)
+        record = await anext(tail)
+        assert (record.value, record.offset) == (b"second", 0)
+        await tail.aclose()
+    assert "chat-kept" in machine.streams
+
+
+async def test_idle_deletion_is_refused_below_its_feature_level(node):
+    await node.create("a")
+    engine = node.replica._engine
+    engine.level = engine.machine.feature_level = 6
+    for method, name in (("PUT", "b"), ("PATCH", "a")):
+        body = {"config": {"delete.idle.ms": "1h"}}
+        problem = await node.refused(method, f"/v1/streams/{name}", "not_ready", json=body)
+        assert "delete.idle.ms" in problem["detail"]
+    await node.call("PATCH", "/v1/streams/a", status=200, json={"config": {"delete.idle.ms": -1}})
+    assert "delete.idle.ms" not in engine.machine.streams["a"].config
+
+
+async def test_stream_rm_lists_the_matches_and_needs_consent(node, log, monkeypatch, capsys):
+    await log.create_stream("chat-1", partitions=2)
+    await log.produce("chat-1@1", ["a", "b"])
+    await log.create_stream("chat-ledger", {"immutable": True})
+    await log.create_stream("other")
+    streams = node.replica._engine.machine.streams
+
+    async def remove(pattern: str = "chat-*", *, is_sure=False, is_dry=False) -> int:
+        options = {"is_sure": is_sure, "is_dry": is_dry, "as_json": False}
+        return await streams_command._remove_all(log, pattern, **options)
+
+    assert await remove(is_dry=True) == 0
+    assert capsys.readouterr().out.startswith(
+        "chat-1: 2 records\nchat-ledger: 0 records\n2 streams"
+    )
+    with pytest.raises(click.UsageError, match="2 streams match: pass --yes"):
+        await remove()
+    with pytest.raises(click.UsageError, match="names partitions"):
+        await remove("*@1", is_sure=True)
+    monkeypatch.setattr(streams_command, "can_ask", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    with pytest.raises(click.Abort):
+        await remove()
+    assert "these 2 streams with 2 records?" in capsys.readouterr().err
+    assert "chat-1" in streams
+    done = await cute("stream", "rm", "chat-*,_*", "--yes", CUTE_SERVER=node.config.http_url)
+    assert (done.code, done.stdout) == (1, b"1 streams deleted\n")
+    assert "chat-ledger was not deleted" in done.stderr
+    assert {name for name in streams if name[0] != "_"} == {"chat-ledger", "other"}

@@ -137,6 +137,21 @@ def test_stores_synced_together_are_durable_and_keep_their_descriptors(open_max:
     assert files.open_most <= open_max
 
 
+def test_store_that_the_pool_has_synced_is_not_synced_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store_pool, "DEFERRED_BYTES_MAX", 0)
+    files = Watched()
+    pool = StorePool(files, 128)
+    stores = [pool.open(f"/{n}.log", create=True) for n in range(300)]
+    for store in stores:
+        store.write_at(0, [b"kept"])
+    for store in stores:
+        store.sync()
+    assert {files.durable(f"/{n}.log") for n in range(300)} == {b"kept"}
+    assert (files.syncs, files.open_most, files.closed_unsynced) == (300, 128, 0)
+
+
 class MeetingFolders(FileSystemWrapper):
     """The fsyncs of four folders wait for each other; those on helper threads then fail."""
 

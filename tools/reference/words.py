@@ -31,7 +31,7 @@ _APPEND: Final = (
     "record_too_large",
 )
 CODES: Final = {
-    "put_stream": ("stream_exists", "not_implemented"),
+    "put_stream": ("stream_exists", "not_implemented", "limit_reached"),
     "patch_stream": ("not_implemented",),
     "trim_stream": ("beyond_high_watermark",),
     "append_records": _APPEND,

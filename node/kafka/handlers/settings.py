@@ -20,7 +20,7 @@ from ...stream_settings import (
     StreamConfigError,
     complete_stream_config,
     parse_stream_config,
-    whole_stream_config,
+    with_defaults,
 )
 from ..calls import Call, each_once
 from ..protocol.errors import (
@@ -148,7 +148,7 @@ def _members(listed: object) -> list[str]:
 
 def described(config: StreamConfig, voters: int) -> list[Values]:
     """Return a stream's settings as entries of a DescribeConfigs response."""
-    config = whole_stream_config(config)
+    config = with_defaults(config)
     entry = [
         {
             "name": name,
@@ -239,7 +239,7 @@ async def incremental_alter_configs(call: Call) -> Values:
                 default = STREAM_SETTINGS[name].default if name in STREAM_SETTINGS else None
                 changes[name] = _default_text(default)
             elif name == POLICY and operation in (APPEND, SUBTRACT):
-                now = _members(whole_stream_config(call.broker.topics.config(topic))[POLICY])
+                now = _members(with_defaults(call.broker.topics.config(topic))[POLICY])
                 named = _members(setting["value"])
                 left = [each for each in now if each not in named]
                 changes[name] = ",".join(left + named if operation == APPEND else left)

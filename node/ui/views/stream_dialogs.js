@@ -59,7 +59,9 @@ export function CreateStream({ onClose }) {
 }
 
 export function AlterStream({ stream: { all }, onClose }) {
-  const stream = all[0]; // partitions are altered together
+  // Partitions are altered together. A description lists `delete.idle.ms` only if it is set.
+  const stream = { ...all[0], config: { ...all[0].config } };
+  stream.config["delete.idle.ms"] ??= -1;
   const [given, setGiven] = useState({});
   const isImmutable = stream.config.immutable === true;
   const changes = Object.entries(given).filter(([name, value]) => {

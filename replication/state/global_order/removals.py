@@ -6,19 +6,26 @@ would see no trace of a deleted stream. Recorded from feature level 6 on; change
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator
 from itertools import takewhile
+from os.path import commonprefix
 from typing import Final, TypeAlias
 
 import msgspec
 
 from cute_logger.storage.numbers import Number
 
+from ...model.partitions import whole_of
+from ...model.patterns import Patterns
 from ..stream import Stream
 
 DELETIONS_MAX: Final = 10_000
 """Maximum number of deleted streams that are remembered by name."""
+FAMILIES_MAX: Final = 1_000
+"""Maximum number of summaries of older deletions; each is for names with the same first word."""
+_FIRST_WORD: Final = re.compile(r"_?[A-Za-z]*")
 
 
 class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,6 +54,8 @@ class RemovalRows(msgspec.Struct, frozen=True, array_like=True, tag=45):
     """All removals, as stored in a checkpoint."""
 
     rows: _Rows
+    families: list[Removal] = []
+    """The values of `Removals._families`. From feature level 7 on."""
 
 
 class Removals:
@@ -55,7 +64,12 @@ class Removals:
         """The newest trim of each stream that exists, by stream id."""
         self._deletions: deque[Removal] = deque()
         self.forgotten: Removal | None = None
-        """All deletions evicted from the table, merged into one unnamed removal."""
+        """Deletions evicted from the table and not in `_families`, as one unnamed removal."""
+        self._families: dict[str, Removal] = {}
+        """Evicted deletions, merged by their first word and named by their common prefix.
+
+        So the deletion of many streams `chat-…` causes no gap for a reader of `orders-*`.
+        """
 
     def note_trim(self, stream: Stream, before: int, index: int) -> None:
         """Record that the Raft entry at `index` is about to trim the stream to offset `before`."""
@@ -63,7 +77,7 @@ class Removals:
         through = stream.segments.last_index if row is None else row.last_index
         self.trims[stream.id] = Removal(stream.name, stream.id, through, index, stream.first_index)
 
-    def note_deletion(self, stream: Stream, index: int) -> None:
+    def note_deletion(self, stream: Stream, index: int, *, by_prefix: bool = False) -> None:
         """Record that the Raft entry at `index` deletes the stream."""
         if stream.log_start_offset < stream.next_offset:
             self.note_trim(stream, stream.next_offset, index)
@@ -73,8 +87,38 @@ class Removals:
         self._deletions.append(msgspec.structs.replace(lost, deleted_at=index))
         if len(self._deletions) > DELETIONS_MAX:
             oldest = self._deletions.popleft()
-            through = max(oldest.through, self.forgotten.through if self.forgotten else 0)
-            self.forgotten = Removal("", 0, through, oldest.deleted_at)
+            if not (by_prefix and self._add_to_family(oldest)):
+                through = max(oldest.through, self.forgotten.through if self.forgotten else 0)
+                self.forgotten = Removal("", 0, through, oldest.deleted_at)
+
+    def _add_to_family(self, removal: Removal) -> bool:
+        """Merge an evicted deletion into its family; return False if there is no room for that."""
+        name = whole_of(removal.name)
+        known = self._families.get(_first_word(name))
+        if known is None and len(self._families) >= FAMILIES_MAX:
+            return False
+        known = known or removal
+        self._families[_first_word(name)] = Removal(
+            commonprefix([known.name, name]),  # noqa: RUF071 - names, not paths
+            0,
+            max(known.through, removal.through),
+            max(known.at, removal.at),
+            min(known.since, removal.since),
+        )
+        return True
+
+    def forgotten_in(self, patterns: Patterns, after: int, until: int) -> Removal | None:
+        """Summarize the evicted deletions that may concern a reader of `(after, until]`."""
+        found = [
+            each
+            for each in self._families.values()
+            if each.through > after and each.since <= until and patterns.may_match(each.name)
+        ]
+        if self.forgotten is not None and self.forgotten.through > after:
+            found.append(self.forgotten)
+        if not found:
+            return None
+        return Removal("", 0, max(each.through for each in found), max(each.at for each in found))
 
     def deletions_after(self, index: int) -> Iterator[Removal]:
         """Yield the deletions of streams with records after entry `index`, newest first."""
@@ -85,9 +129,16 @@ class Removals:
         """Return the checkpoint section; None if it is empty, as older builds cannot decode it."""
         if not (self.trims or self._deletions):
             return None
-        return RemovalRows(([*self.trims.values()], [*self._deletions], self.forgotten))
+        rows = [*self.trims.values()], [*self._deletions], self.forgotten
+        return RemovalRows(rows, [*self._families.values()])
 
-    def load(self, rows: _Rows) -> None:
-        trims, deletions, self.forgotten = rows
+    def load(self, section: RemovalRows) -> None:
+        trims, deletions, self.forgotten = section.rows
         self.trims = {each.stream_id: each for each in trims}
         self._deletions = deque(deletions)
+        self._families = {_first_word(each.name): each for each in section.families}
+
+
+def _first_word(name: str) -> str:
+    found = _FIRST_WORD.match(name)
+    return found[0] if found else ""

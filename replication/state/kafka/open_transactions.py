@@ -397,10 +397,7 @@ class OpenTransactionTable:
     def lose_without_stream(self) -> None:
         """Drop the transactions that use a deleted stream, whose sequences were deleted with it."""
         for transaction in list(self.by_producer.values()):
-            named = {each.stream for each in transaction.appends} | {
-                each.stream for each in transaction.commits
-            }
-            if not all(name in self._streams for name in (*named, *transaction.staged)):
+            if not all(name in self._streams for name in transaction.streams()):
                 self.drop(transaction.producer_id)
 
     def lose_all(self) -> None:

@@ -47,6 +47,11 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
     """The partitions whose batches are in staging streams, by name."""
     staged_bytes: int = msgspec.field(default=0, name="aside_bytes")
 
+    def streams(self) -> set[str]:
+        """Return the names of the streams that it appends to or commits offsets in."""
+        named = {each.stream for each in self.appends} | {each.stream for each in self.commits}
+        return named.union(self.staged)
+
 
 def overtakes(refused: Iterable[WriteId], stream: str, sequence: int) -> bool:
     """Return whether an earlier batch of the stream is among the refused writes."""

@@ -278,7 +278,7 @@ class Order:
             for each in removals.deletions_after(after)
             if each.since <= until and patterns.match(each.name)
         ]
-        if (old := removals.forgotten) is not None and old.through > after:
+        if (old := removals.forgotten_in(patterns, after, until)) is not None:
             found.append(LogGap(None, None, old.through, old.at, "forgotten"))
         trims = [
             (stream, trim, stream.log_start_offset)

@@ -87,6 +87,29 @@ async def trim(run: Run) -> None:
     require(start >= partition.start and not any(passed), f"a trim returned {start}")
 
 
+@operation()
+async def delete_when_idle(run: Run) -> None:
+    """Append while `delete.idle.ms` deletes the empty stream: the records stay, or are refused."""
+    topic = f"brief-{len(run.model.history)}"
+    await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 2]))
+    partition = run.random.choice(run.model.topic(topic))
+    await run.log.alter_stream(topic, {"delete.idle.ms": 200})
+    await asyncio.sleep(run.random.random() * 0.35)
+    with suppress(UnknownStream):
+        await run.append(partition, run.some(partition))
+    if partition.end:
+        await asyncio.sleep(0.4)
+        expect("trim", await run.log.trim(partition.name, partition.end), partition.end)
+        partition.trim(partition.end)
+
+    async def is_gone() -> None:
+        await run.applied_index()
+        require(topic not in [each.name for each in await run.log.streams()], f"{topic} remains")
+
+    await eventually(is_gone)
+    await delete(run, topic)
+
+
 @operation(weight=0.2)
 async def trim_immutable(run: Run) -> None:
     if not run.model.topic("ledger"):
