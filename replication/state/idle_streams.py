@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 def due_deletions(machine: StateMachine, now_ms: int) -> Iterator[str]:
     """Yield the names of the streams that are idle at log time `now_ms`."""
     for name, stream in machine.streams.items():
-        if DELETE_IDLE in stream.config and "@" not in name and is_idle(machine, name, now_ms):
+        is_candidate = (
+            stream.log_start_offset == stream.next_offset and DELETE_IDLE in stream.config
+        )
+        if is_candidate and "@" not in name and is_idle(machine, name, now_ms):
             yield name
 
 

@@ -30,6 +30,8 @@ def due_trims(
     Without `by_age`, age limits are ignored.
     """
     for stream in streams:
+        if not (stream.has_retention and stream.segments.size_bytes):
+            continue
         before = kept_from(stream, now_ms, by_age=by_age)
         if before > stream.log_start_offset:
             yield TrimStream(stream.name, before, now_ms, stream.id)
@@ -38,13 +40,14 @@ def due_trims(
 def kept_from(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
     """Return the offset below which nothing has to be kept at log time `now_ms`."""
     age_ms_max = stream.number("retention.ms") if by_age else -1
-    bytes_min = stream.number("retention.bytes")
-    records_min = stream.number("retention.records")
     before = stream.log_start_offset
+    newest = stream.segments.newest() if len(stream.segments) == 1 else None
+    if newest is not None and not 0 <= age_ms_max < now_ms - newest.last_at:
+        return before  # the case of most small streams, which are checked every few seconds
     if not policy.deletes(stream.config) or policy.is_immutable(stream.config):
         return before
-    if max(age_ms_max, bytes_min, records_min) < 0:
-        return before
+    bytes_min = stream.number("retention.bytes")
+    records_min = stream.number("retention.records")
     left_bytes = stream.segments.size_bytes
     left_records = stream.segments.count
     for segment in stream.segments:

@@ -34,7 +34,7 @@ CODES: Final = {
     "put_stream": ("stream_exists", "not_implemented", "limit_reached"),
     "patch_stream": ("not_implemented",),
     "trim_stream": ("beyond_high_watermark",),
-    "append_records": _APPEND,
+    "append_records": (*_APPEND, "limit_reached"),
     "export_logs": (
         "unknown_stream",
         "idempotency_conflict",

@@ -33,7 +33,8 @@ class Pass(NamedTuple):
 
 def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
     """Return the most urgent pass at log time `now_ms`, if any is due."""
-    due = (found for stream in streams if (found := pass_over(stream, now_ms)) is not None)
+    compacted = (stream for stream in streams if stream.is_compacted)
+    due = (found for stream in compacted if (found := pass_over(stream, now_ms)) is not None)
     return max(due, key=lambda each: each.urgency, default=None)
 
 
@@ -43,7 +44,7 @@ def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
     Only sealed segments can be compacted.
     """
     for stream in streams:
-        is_compacted = policy.compacts(stream.config) and not policy.is_immutable(stream.config)
+        is_compacted = stream.is_compacted and not policy.is_immutable(stream.config)
         if is_compacted and stream.has_overdue_segment(now_ms):
             yield EndSegment(stream.name, stream.id, stream.next_offset, now_ms)
 

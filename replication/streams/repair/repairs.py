@@ -158,6 +158,8 @@ class Repairs:
 
     def damaged_ranges(self, count_max: int) -> list[DamagedPlace]:
         """Describe the first `count_max` pending repairs."""
+        if not self._pending:
+            return []
         names = {stream.id: stream.name for stream in self._machine.with_staging_streams()}
         return [
             DamagedPlace(

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from cute_logger.storage.errors import Damaged, DamagedBatch
 from cute_logger.storage.filesystem import FileSystem
@@ -27,12 +27,17 @@ logger = logging.getLogger("cute_logger.replication.repair.scrub")  # the releas
 
 PIECE_BYTES = 64 << 10
 STEP_BYTES_MIN = 16 << 10
-"""Minimum number of bytes that a job is charged against the rate limit."""
+"""Minimum number of bytes that a step is charged against the rate limit."""
+JOB_STEPS = 32
+"""Maximum number of steps in one job; with small streams, a job costs more than a step."""
 FIRST_S = 10.0
 """Time from the node's start to the first scrub round."""
 LATE_S_MAX = 1.0
 """Maximum time by which the scrub may fall behind its rate limit and still make up for it."""
 REPAIR_S = 10.0
+
+_Found: TypeAlias = tuple[VerifyCursor, int] | DamagedBatch | None
+"""The result of a step: the next cursor and the bytes verified, damage, or the stream's end."""
 
 
 class Damages(Protocol):
@@ -88,10 +93,11 @@ class Scrub:
             self._is_at_checkpoint = True
             self._checkpoint.begin()
         if self._is_at_checkpoint:
-            self._jobs.run(WorkerThread.STREAMS, self._checkpoint.step, self._checkpoint_stepped)
+            step = partial(self._checkpoint.step, JOB_STEPS)
+            self._jobs.run(WorkerThread.STREAMS, step, self._checkpoint_stepped)
             return
         skips, self._waits_for = self._waits_for, None
-        job = partial(self._step, self._streams[-1], self._cursor, skips)
+        job = partial(self._steps, self._streams[-JOB_STEPS:], self._cursor, skips)
         self._jobs.run(WorkerThread.STREAMS, job, self._stepped)
 
     def _checkpoint_stepped(self, done: Future[checkpoint.SectionCursor | Damaged | None]) -> None:
@@ -101,7 +107,7 @@ class Scrub:
             self._is_at_checkpoint = False
         else:
             self._measures.scrubbed_bytes += size
-        self._next(size or 0)
+        self._next(max(size or 0, self._checkpoint.stepped_count * STEP_BYTES_MIN))
 
     def _next(self, size: int) -> None:
         """Schedule the next step after `size` bytes were read, or the next round if finished."""
@@ -121,9 +127,24 @@ class Scrub:
         self._waits_for = None
         return False
 
-    def _step(
-        self, stream_id: int, at: VerifyCursor, skips: DamagedBatch | None
-    ) -> tuple[VerifyCursor, int] | DamagedBatch | None:
+    def _steps(
+        self, stream_ids: list[int], at: VerifyCursor, skips: DamagedBatch | None
+    ) -> list[_Found]:
+        """Verify about `PIECE_BYTES` of these streams, the last one first."""
+        results, size = list[_Found](), 0
+        while stream_ids and len(results) < JOB_STEPS and size < PIECE_BYTES // 2:
+            found = self._step(stream_ids[-1], at, None if results else skips)
+            results.append(found)
+            if isinstance(found, DamagedBatch):
+                break
+            if found is None:
+                stream_ids.pop()
+                at = VerifyCursor()
+            else:
+                at, size = found[0], size + found[1]
+        return results
+
+    def _step(self, stream_id: int, at: VerifyCursor, skips: DamagedBatch | None) -> _Found:
         if skips is not None:
             return self._stream_files.skip_segment(stream_id, skips.offset), 0
         try:
@@ -131,10 +152,14 @@ class Scrub:
         except DamagedBatch as damage:
             return damage
 
-    def _stepped(self, done: Future[tuple[VerifyCursor, int] | DamagedBatch | None]) -> None:
+    def _stepped(self, done: Future[list[_Found]]) -> None:
         self._is_reading = False
+        for found in done.result():
+            self._advance(found)
+
+    def _advance(self, found: _Found) -> None:
         assert self._next_at is not None
-        found, size = done.result(), 0
+        size = 0
         if isinstance(found, DamagedBatch):
             self._waits_for = found
             self._waits_until = self._next_at + REPAIR_S
@@ -164,6 +189,8 @@ class CheckpointScrub:
         self._measures = measures
         self._renew = renew
         self._at = checkpoint.SectionCursor()
+        self.stepped_count = 0
+        """Number of sections that the last step verified."""
         self._saved = 0
         """Number of checkpoints saved when this pass began."""
 
@@ -171,17 +198,22 @@ class CheckpointScrub:
         self._at = checkpoint.SectionCursor()
         self._saved = self._measures.checkpoints
 
-    def step(self) -> checkpoint.SectionCursor | Damaged | None:
-        """Check the next section, on the streams thread."""
+    def step(self, count: int = 1) -> checkpoint.SectionCursor | Damaged | None:
+        """Check up to `count` sections, or about `PIECE_BYTES`, on the streams thread."""
+        at, position_max = self._at, self._at.position + PIECE_BYTES
         try:
-            if self._files.exists(self._path):
-                return checkpoint.check_next(self._files, self._path, self._at)
+            for _ in range(count if self._files.exists(self._path) else 0):
+                following = checkpoint.check_next(self._files, self._path, at)
+                at = following or at
+                if following is None or at.position >= position_max:
+                    break
         except Damaged as damage:
             return damage
-        return None
+        return at if at is not self._at else None
 
     def stepped(self, found: checkpoint.SectionCursor | Damaged | None) -> int | None:
         """Process the result of `step`; return the bytes verified, or None when finished."""
+        self.stepped_count = 0
         if self._measures.checkpoints != self._saved:
             # A new checkpoint has replaced the one being read.
             return None
@@ -191,5 +223,6 @@ class CheckpointScrub:
             self._renew()
         if not isinstance(found, checkpoint.SectionCursor):
             return None
+        self.stepped_count = found.count - self._at.count
         size, self._at = found.position - self._at.position, found
         return size

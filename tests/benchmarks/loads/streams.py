@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from benchmarks.tools.calls import latencies, timed
 from benchmarks.tools.processes import anonymous_mib, cpu_s
@@ -37,8 +38,11 @@ async def streams(
         pid = node.process.pid
         async with AsyncClient(cluster.servers, timeout=300) as log:
             await _fill_probed(log)
+            create = partial(
+                log.create_stream, config={"retention.ms": "7d", "delete.idle.ms": "1h"}
+            )
             empty_mib = anonymous_mib(pid)
-            trial.note("streams created a second", await _each(names, log.create_stream))
+            trial.note("streams created a second", await _each(names, create))
             taken: dict[str, list[float]] = {"search": [], "read": []}
             files: list[int] = []
             probing = asyncio.create_task(_probe(log, taken, pid, files))
@@ -59,10 +63,7 @@ async def streams(
                 trial.note(name, latencies(seconds))
                 trial.expect(max(seconds) <= 0.5, f"a {name} took more than 0.5 s")
             _bounded(trial, "open files, at most", max(files), 999)
-            await asyncio.sleep(idle_s)
-            before = cpu_s(pid)
-            await asyncio.sleep(idle_s)
-            _bounded(trial, "idle, % of a core", 100 * (cpu_s(pid) - before) / idle_s, 5)
+            _bounded(trial, "idle, % of a core", await _idle_share(pid, idle_s), 5)
             grown_kb = (anonymous_mib(pid) - empty_mib) * 2**20 / 1000
             _bounded(trial, "memory for each stream, KB", grown_kb / count, 15)
             await _follow(trial, log, names)
@@ -70,6 +71,17 @@ async def streams(
             await cluster.kill(cluster.nodes[node.place.id], how)
             ready_s = await cluster.until_back(node.place.id)
             _bounded(trial, f"ready after {how.name}, s", ready_s, 10)
+            trial.note("CPU time of that start, s", cpu_s(cluster.pids[0]))
+        share = await _idle_share(cluster.pids[0], idle_s)
+        _bounded(trial, "idle while the scrub reads all streams, % of a core", share, 5)
+
+
+async def _idle_share(pid: int, seconds: float) -> float:
+    """Wait for `seconds`; return the percentage of a core that the process uses in as many more."""
+    await asyncio.sleep(seconds)
+    before = cpu_s(pid)
+    await asyncio.sleep(seconds)
+    return 100 * (cpu_s(pid) - before) / seconds
 
 
 def _bounded(trial: Trial, row: str, figure: float, most: float) -> None:
