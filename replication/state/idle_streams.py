@@ -7,18 +7,28 @@ between, such as an append, keeps the stream.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from .. import levels
 from ..model.partitions import partitions_of
+from .groups import GroupTable
+from .kafka.group_metadata import GroupMetadataTable
+from .kafka.open_transactions import OpenTransactionTable
 from .settings import DELETE_IDLE, is_immutable
 from .stream import Stream
 
-if TYPE_CHECKING:
-    from .machine import StateMachine
+
+class State(Protocol):
+    """The parts of `StateMachine` that the rule reads."""
+
+    feature_level: int
+    streams: dict[str, Stream]
+    groups: GroupTable
+    group_metadata: GroupMetadataTable
+    open_transactions: OpenTransactionTable
 
 
-def due_deletions(machine: StateMachine, now_ms: int) -> Iterator[str]:
+def due_deletions(machine: State, now_ms: int) -> Iterator[str]:
     """Yield the names of the streams that are idle at log time `now_ms`."""
     for name, stream in machine.streams.items():
         is_candidate = (
@@ -28,7 +38,7 @@ def due_deletions(machine: StateMachine, now_ms: int) -> Iterator[str]:
             yield name
 
 
-def is_idle(machine: StateMachine, name: str, now_ms: int) -> bool:
+def is_idle(machine: State, name: str, now_ms: int) -> bool:
     """Return whether the stream and its partitions can be deleted at log time `now_ms`."""
     first = machine.streams[name]
     if machine.feature_level < levels.IDLE_DELETION or not _is_expired(first, now_ms):
@@ -51,7 +61,7 @@ def _is_expired(stream: Stream, now_ms: int) -> bool:
     )
 
 
-def _is_read(machine: StateMachine, stream: Stream, now_ms: int) -> bool:
+def _is_read(machine: State, stream: Stream, now_ms: int) -> bool:
     """Return whether a group reads the stream, or has yet to learn of records that it missed."""
     groups = machine.groups
     for group in groups.position_table.groups_in(stream.name):
