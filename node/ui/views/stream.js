@@ -72,7 +72,7 @@ function OneOfSeveral({ stream, query }) {
   const records = stream.all.reduce((sum, each) => sum + each.count, 0);
   const near = stream.all.filter((_, at) => at !== number && Math.abs(at - number) <= NEAR);
   return html`<p role="note">
-    This is partition ${number} of ${count(stream.all.length)}, which have ${plural(records, "record")} in total.
+    This is partition ${number} of ${count(stream.all.length)}, which have ${plural(records, "record")} in total.${" "}
     ${query.all === "1" ? "This search covers all. Show one:" : "Each is shown separately:"}${" "}
     ${near.map((each) => html`<a class="data" href=${link(["streams", each.name], { ...query, all: null })}>${each.name}</a> `)}
     ${near.length < stream.all.length - 1 && html`<a href="#/streams">and others</a>`}
