@@ -247,10 +247,11 @@ def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
     (program,) = programs("docs/logs.md")
     python(cluster, program)
     (error,) = run(cluster, ["sh", "-c", errors]).splitlines()
-    assert json.loads(error)["exception"].endswith("KeyError: 'pears'")
+    assert json.loads(error)["exception.stacktrace"].endswith("KeyError: 'pears'")
     assert run(cluster, ["sh", "-c", both]).splitlines() == [error]
     entries = run(cluster, ["sh", "-c", newest]).splitlines()
     warning = {"service": "shop", "message": "no apples left", "customer": "alice"}
-    assert [json.loads(entries[0]), entries[1]] == [warning, error]
+    assert json.loads(entries[0]).items() > warning.items()
+    assert entries[1] == error
     assert run(cluster, ["sh", "-c", of_shop]).splitlines() == entries[::-1]
     assert run(cluster, ["sh", "-c", of_alice]).splitlines() == entries[:1]

@@ -6,6 +6,7 @@ python -m support.floods KIND HOST PORT runs until it is killed.
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
 import socket
 import ssl
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from cute_logger.node.frames.codec import APPEND, FRAME, PREAMBLE
+from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.replication.raft.messages import (
     FRAME_BYTES_MAX,
     FRAME_HEAD,
@@ -86,6 +88,17 @@ def _bomb() -> bytes:
     return _post(bytes(batch.data), "application/vnd.cute.batch")
 
 
+def _gzipped(body: bytes, content_type: str, path: str = _RECORDS) -> bytes:
+    request = _post(gzip.compress(body), f"{content_type}\r\nContent-Encoding: gzip")
+    return request.replace(_RECORDS.encode(), path.encode(), 1)
+
+
+def _empty_log_records() -> bytes:
+    """An OTLP request of some KB with four million log records."""
+    body = protobuf_field(1, protobuf_field(2, protobuf_field(2, b"") * 4_000_000))
+    return _gzipped(body, "application/x-protobuf", "/v1/logs")
+
+
 def _frames() -> bytes:
     return append(1, batch(b"v"), stream=STREAM) * 500
 
@@ -113,6 +126,11 @@ FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "long polls": lambda: Flood(2000, _get(_RECORDS + "?offset=-1&wait_ms=60000")),
     "unpacking": lambda: Flood(50, more=_bomb(), pause_s=0),
     "nesting": lambda: Flood(50, more=_post(b'{"records":' + b"[" * MIB), pause_s=0),
+    "gzip": lambda: Flood(50, more=_gzipped(bytes(64 * MIB), "text/plain"), pause_s=0),
+    "tiny elements": lambda: Flood(
+        50, more=_gzipped(b"[" + b"0," * 600_000, "application/json"), pause_s=0
+    ),
+    "empty log records": lambda: Flood(50, more=_empty_log_records(), pause_s=0),
     "unfinished frames": lambda: Flood(
         500, PREAMBLE + FRAME.pack(8 * MIB, 1, APPEND) + bytes(MIB // 2), b" "
     ),

@@ -58,12 +58,12 @@ def _row(
     headers = {}
     if nanos := record.time_unix_nano or record.observed_time_unix_nano:
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
-    severity = _text(record.severity_text)
-    named = _SYNONYMS.get(upper := severity.upper(), upper)
-    if level := _LEVELS.get(record.severity_number, named):
+    level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
+    named = level if severity == level else _level_named(_text(severity))
+    if level := level or named:
         line["level"] = headers["level"] = level
     if named and named != level:
-        line["severity"] = severity
+        line["severity"] = _text(severity)
     if logger:
         line["logger"] = headers["logger"] = logger
     if service is not None:
@@ -73,8 +73,8 @@ def _row(
         add_fields(line, body, "body")
     elif body is not None:
         line["message"] = body
-    if record.trace_id or record.span_id or record.event_name:
-        add_fields(line, _context(record), "record")
+    if context := _context(record):
+        add_fields(line, context, "record")
     add_fields(line, _fields(record.attributes), "attribute")
     if of_scope:
         add_fields(line, of_scope, "scope")
@@ -82,18 +82,33 @@ def _row(
     return None, _encode(line), headers, nanos // 1_000_000 if nanos else None
 
 
+def _level_named(severity: str) -> str:
+    return _SYNONYMS.get(upper := severity.upper(), upper)
+
+
 def _context(record: Any) -> dict[str, str]:
     """Return a record's event name and ids. An id of zeros or of the wrong length is no id."""
     fields = {"event": _text(record.event_name)} if record.event_name else {}
-    for name, given, digits in (("trace_id", record.trace_id, 32), ("span_id", record.span_id, 16)):
-        text = given.hex() if type(given) is bytes else (given or "").lower()
-        if len(text) == digits and text.strip("0"):
-            fields[name] = text
+    for name, given, zeros in (
+        ("trace_id", record.trace_id, "0" * 32),
+        ("span_id", record.span_id, "0" * 16),
+    ):
+        if given:
+            text = given.hex() if type(given) is bytes else given.lower()
+            if len(text) == len(zeros) and text != zeros:
+                fields[name] = text
     return fields
 
 
 def _fields(pairs: Iterable[Any] | None) -> dict[str, Any]:
-    return {_text(pair.key): _value(pair.value) for pair in pairs or ()}
+    fields = {}
+    for pair in pairs or ():
+        key, value = pair.key, pair.value
+        text = value and value.string_value  # most values are strings, which need no call
+        fields[key if type(key) is str else _text(key)] = (
+            text if text and type(text) is str else _value(value)
+        )
+    return fields
 
 
 def _text(text: str | bytes | None) -> str:
