@@ -35,6 +35,7 @@ from ..streams.search.searches import Searches
 from .batch_reads import BatchReads, T, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 
+_GIVE_WAY_S = 0.001
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
 batch, except among the newest, which are in memory.
@@ -63,6 +64,15 @@ class Reads(BatchReads):
     async def run_apart(self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files on a separate thread, so it delays no write."""
         return await self.decoder.run(HEAVY, job)
+
+    async def give_way(self) -> None:
+        """Pause a long scan between two of its steps: for `_GIVE_WAY_S` while a write is in flight.
+
+        A write takes several iterations of the event loop, and needs the GIL for its fsync. Merely
+        yielding would add a step of the scan to each of them.
+        """
+        is_writing = self._core.journal.last_index > self._core.applied_index()
+        await asyncio.sleep(_GIVE_WAY_S if is_writing else 0)
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine from now on; waiting readers keep waiting."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from itertools import product
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from aiokafka import AIOKafkaProducer
@@ -15,6 +16,8 @@ from aiokafka import AIOKafkaProducer
 from cute_logger.client import AsyncClient, Client, Record
 from cute_logger.node.http import request, routes
 from cute_logger.node.requests.problems import invalid
+from cute_logger.node.requests.reads import log_pages, pages
+from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute_here, start_cute
 
@@ -107,6 +110,24 @@ async def test_page_is_bounded_and_says_that_there_is_more(node, log, order: str
     assert "more" not in await node.read("logs")
     page = await log.read_log_page("logs", contains="no", max_bytes=1, order=order)
     assert (page.records, page.more) == ([], True)
+
+
+async def test_search_pauses_only_while_a_write_is_in_flight(node, log, monkeypatch) -> None:
+    pauses, give_way = [], Reads.give_way
+
+    async def counted(reads: Reads) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio, "sleep", AsyncMock(side_effect=pauses.append))
+            patch.setattr(reads._core, "applied_index", lambda: applied)
+            await give_way(reads)
+
+    monkeypatch.setattr(Reads, "give_way", counted)
+    for module in (pages, log_pages):
+        monkeypatch.setattr(module, "SEARCH_SLICE_US", 0)
+    for applied, search in product([0, 2**62], [log.read, log.read_log, log.query]):
+        pauses.clear()
+        await search("logs", contains="none")
+        assert {pause > 0 for pause in pauses} == {not applied}
 
 
 async def test_invalid_text_is_refused(node, log) -> None:

@@ -38,6 +38,7 @@ from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX, text_filter
 from .log_query import LogQuery, time_of
+from .pages import SEARCH_SLICE_US
 
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""
@@ -363,6 +364,8 @@ class _Filling:
         if (more := held - page.held_bytes) > _UNCOUNTED_BYTES:
             self._context.responses.take(more, more)
             page.held_bytes = held
-        if self._worked_us > SLICE_US:
+        if self._worked_us > (SLICE_US if self._contains is None else SEARCH_SLICE_US):
             await self._context.time_slices.take(self._share, self._worked_us)
             self._worked_us = 0
+            if self._contains is not None:
+                await self._context.live_replica().reads.give_way()

@@ -68,6 +68,9 @@ class Reader(Protocol):
     async def run_apart(self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files, on a thread that no write waits for."""
 
+    async def give_way(self) -> None:
+        """Pause a long scan between two of its steps, so that it delays no write."""
+
     async def run_together(self, job: Callable[[], T]) -> T:
         """Like `run` for a short `job`, but batched with others that arrive at the same time."""
 

@@ -186,6 +186,8 @@ class Scan:
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
         records, reached, cost = await (self._parse if is_small else self._run)(job, size)
         self._left_bytes -= cost
+        if self._contains is not None:
+            await self._reader.give_way()
         return records, reached
 
     async def _parse(self, job: Callable[[], T], size: int) -> T:
