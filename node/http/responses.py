@@ -190,26 +190,14 @@ async def deliver(request: Request, response: web.Response) -> None:
     """
     body = response.body
     if isinstance(body, bytes) and len(body) > _WHOLE_BYTES_MAX and request.method != "HEAD":
-        request.caller.charge(len(body))
-        await begin(request, response)
         response.body = None
-        async with delivering(request):
-            await write_in_slices(response, body)
-            await response.write_eof()
+        await deliver_parts(request, response, [body])
         return
     send(request, response)
     response.body = None
     if request.connection.writing_paused:
         async with delivering(request):
             await request.writer.drain()
-
-
-async def write_in_slices(response: web.StreamResponse, data: bytes) -> None:
-    """Write `data` in chunks, so that copying a large body does not stall the event loop."""
-    for start in range(0, len(data), _SLICE_BYTES):
-        if start:
-            await asyncio.sleep(0)
-        await response.write(data[start : start + _SLICE_BYTES])
 
 
 async def deliver_parts(
@@ -227,14 +215,19 @@ async def deliver_parts(
     response.headers["Content-Length"] = str(size)
     await begin(request, response)
     async with delivering(request):
-        written = 0
-        for piece in _pieces_of(parts):
-            if written >= _WHOLE_BYTES_MAX:
-                written = 0
-                await asyncio.sleep(0)  # a write does not wait while the client keeps up
-            await response.write(piece)
-            written += len(piece)
+        await write_in_slices(response, *parts)
         await response.write_eof()
+
+
+async def write_in_slices(response: web.StreamResponse, *parts: bytes | memoryview) -> None:
+    """Write `parts` a piece at a time, so that a large body does not stall the event loop."""
+    written = 0
+    for piece in _pieces_of(parts):
+        if written >= _WHOLE_BYTES_MAX:
+            written = 0
+            await asyncio.sleep(0)  # a write does not wait while the client keeps up
+        await response.write(piece)
+        written += len(piece)
 
 
 def _pieces_of(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
