@@ -239,7 +239,7 @@ def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> 
 
 
 def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
-    *before, errors, of_shop, of_alice, both, newest, _tail = [
+    *before, errors, of_shop, of_alice, both, with_text, newest, _tail = [
         c for c, _ in commands("docs/logs.md")
     ]
     for command in before:
@@ -255,3 +255,4 @@ def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
     assert entries[1] == error
     assert run(cluster, ["sh", "-c", of_shop]).splitlines() == entries[::-1]
     assert run(cluster, ["sh", "-c", of_alice]).splitlines() == entries[:1]
+    assert run(cluster, ["sh", "-c", with_text]).splitlines() == entries[:1]

@@ -13,7 +13,7 @@ from tools.reference.words import REQUEST_HEADERS
 
 DOCUMENT = json.loads((DOCS / "openapi.json").read_text())
 OF_HTTP = re.compile(
-    r"Accept|Allow|Access-.*|Authorization|User-Agent|Content-.*|Expect|Host|Origin|Sec-.*|Cute-Forwarded"
+    r"Accept|Allow|Access-.*|Authorization|Content-.*|Expect|Host|Origin|Sec-.*|Cute-Forwarded"
 )
 
 

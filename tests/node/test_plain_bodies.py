@@ -53,7 +53,11 @@ async def logs(node: Any) -> Any:
         (TEXT, "ü\r\nb".encode("utf-16"), ["ü".encode(), b"b"]),
         (TEXT, gzip.compress(b"a\n") + gzip.compress(b"b\n"), [b"a", b"b"]),
         (TEXT, b'{"records": 3}', [b'{"records": 3}']),
-        (LINES, b'{"a": 1.0}\n\n[NaN]\n"\xff\\ud83d"', [b'{"a": 1.0}', b"[NaN]", b'"\xff\\ud83d"']),
+        (
+            LINES,
+            b'{"a": 1.0}\r\n\n[NaN]\n"\xff\\ud83d"',
+            [b'{"a": 1.0}', b"[NaN]", b'"\xff\\ud83d"'],
+        ),
         (LINES, b'{"records":[{"value":"a"}]}\n', [b'{"records":[{"value":"a"}]}']),
         (JSON, b'\xef\xbb\xbf [{"a": 1e2},\n"b", null]', [b'{"a": 1e2}', b'"b"', b"null"]),
     ],
@@ -90,6 +94,8 @@ async def test_fields_give_key_and_time_in_a_compacted_stream(node) -> None:
         problem = await node.refused("POST", path, "invalid_request", **sent(b"\n" + line, LINES))
         assert problem["detail"].startswith("body: line 2: ")
         assert reason in problem["detail"]
+    await node.refused("POST", f"{PATH}?key_field=%FF", "invalid_request", **sent(b"{}", LINES))
+    await node.refused("POST", f"{PATH}?key_field=%FF", "invalid_request", **sent(body, JSON))
     await node.refused("POST", path, "invalid_request", json={"records": [{"value": "a"}]})
 
 

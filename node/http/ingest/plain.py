@@ -63,7 +63,7 @@ def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
     text = _text(raw, packer.body_bytes_max)
     if kind == TEXT:
         _refuse_envelope(text)
-    values = _elements(text, packer.body_bytes_max) if kind == JSON else _lines(text)
+    values = _elements(text, packer.body_bytes_max) if kind == JSON else _lines(text, kind)
     unit = "element" if kind == JSON else "line"
     has_fields = query.key_field is not UNSET or query.time_field is not UNSET
     is_json_line = unit == "line" and (has_fields or kind != TEXT)
@@ -115,12 +115,12 @@ def _refuse_envelope(text: bytes) -> None:
         raise invalid("Content-Type", detail)
 
 
-def _lines(text: bytes) -> list[bytes]:
-    """Split at newlines. As in `cute produce`, CR is part of the line end if most lines have it."""
+def _lines(text: bytes, kind: str) -> list[bytes]:
+    """Split into lines. As in `cute produce`, text keeps a final CR unless most lines have one."""
     ends = text.count(b"\n")
     if ends > LINES_MAX:
         raise too_many("lines", LINES_MAX)
-    if text.count(b"\r\n") * 2 > ends:
+    if kind != TEXT or text.count(b"\r\n") * 2 > ends:
         text = text.replace(b"\r\n", b"\n")
     lines = text.split(b"\n")
     return lines if lines[-1] else lines[:-1]
