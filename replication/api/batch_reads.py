@@ -133,7 +133,7 @@ class BatchReads:
         return await result
 
     async def run_together(self, job: Callable[[], T]) -> T:
-        """Like `run`, but batch a short `job` with others submitted at the same time."""
+        """Like `run`, but batch a short `job` with others that are waiting."""
         return await self._together.run(job)
 
     @property

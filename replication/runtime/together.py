@@ -1,7 +1,7 @@
 """Short jobs that are sent to a worker thread, and completed, as one batch.
 
-Appends that arrive at once should share a Raft entry. If the look-ups for their conditions came
-back one by one, the first would be proposed alone, and an entry costs more than many look-ups.
+A thread switch costs more than a look-up. And if the look-ups for the conditions of concurrent
+appends came back one by one, each append would be proposed in a Raft entry of its own.
 """
 
 from __future__ import annotations
@@ -17,29 +17,33 @@ T = TypeVar("T")
 
 
 class Together:
-    """Batches the jobs submitted in one event loop iteration into one worker thread job."""
+    """Starts a job at once if none is running; those submitted meanwhile share the next switch."""
 
     def __init__(self, runtime: Runtime, thread: WorkerThread) -> None:
         self._runtime = runtime
         self._thread = thread
         self._waiting: dict[asyncio.Future[Any], Callable[[], Any]] = {}
+        self._is_running = False
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the worker thread; return its result, or raise its exception."""
-        loop = asyncio.get_running_loop()
-        if not self._waiting:
-            loop.call_soon(self._begin)
-        result: asyncio.Future[T] = loop.create_future()
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting[result] = job
+        if not self._is_running:
+            self._begin()
         return await result
 
     def _begin(self) -> None:
         waiting, self._waiting = self._waiting, {}
+        self._is_running = True
 
         def run_all() -> list[tuple[Any, Exception | None]]:
             return [_outcome(job) for job in waiting.values()]
 
         def ended(outcomes: Future[list[tuple[Any, Exception | None]]]) -> None:
+            self._is_running = False
+            if self._waiting:
+                self._begin()
             for result, (value, error) in zip(waiting, outcomes.result(), strict=True):
                 if result.cancelled():
                     continue

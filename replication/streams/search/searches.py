@@ -133,9 +133,11 @@ class Searches:
         top: int | None = stream.next_offset
         if as_of is not None:
             top = min(stream.next_offset, as_of + 1)
-        self._warn_of_scan(stream, 0, stream.next_offset)
         while top is not None:
-            search = self._for_key(stream, key)
+            term = self._key_term(stream, [text(key)])
+            if term.tree is None:
+                self._warn_of_scan(stream, 0, stream.next_offset)
+            search = self.of(stream, Query([[term]]), _one_record())
             top = await search.down(0, top)
             if search.page.records:
                 return search.page.records[0]
@@ -298,6 +300,8 @@ class Searches:
         """Return the stream's btree index on key; of several, the one that covers most."""
         ids = [each.id for each in stream.indexes.values() if (each.kind, each.on) == _BTREE_KEY]
         trees = [tree for each in ids if (tree := self._indexer.tree(stream, each)) is not None]
+        if len(trees) == 1:
+            return trees[0]
         return max(trees, key=lambda tree: -1 if tree.tree is None else tree.through, default=None)
 
     def _key_filters(self, stream: Stream) -> FilterContent | None:
