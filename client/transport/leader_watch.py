@@ -37,6 +37,9 @@ WAITED_S = 0.25
 """Time that an attempt waits before the nodes are probed."""
 PERIOD_S = 0.1
 """Shortest time between two probes of a node."""
+WAKE_S = 1.0
+"""Shortest time after which a calling thread wakes the event loop to start the probes that are due.
+"""
 SILENT_S = 1.0
 """Time without a response after which an attempt is abandoned and retried at another node."""
 LEADER_SILENT_S = 2.0
@@ -141,7 +144,7 @@ class LeaderWatch:
             return
         if not self._lifetime.is_off_loop():
             self._probe_due(now)
-        elif self._lifetime.loop is not None:
+        elif self._lifetime.loop is not None and now - self._looked_around_at >= WAKE_S:
             self._looked_around_at = now
             with suppress(RuntimeError):  # the loop is closed
                 self._lifetime.loop.call_soon_threadsafe(self._probe_due, now)
