@@ -11,7 +11,7 @@ from ...common.units import KiB
 
 MEMBER_BYTES: Final = 3 * KiB
 """Bytes counted for each member beside its metadata: its ids, its address and its timers."""
-_TOPIC_BYTES: Final = 64
+_TOPIC_BYTES: Final = 128
 _PARTITION_BYTES: Final = 256
 """Bytes counted beside the name, for each topic and partition of a `ConsumerState`."""
 

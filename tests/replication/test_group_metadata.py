@@ -10,7 +10,9 @@ from cute_logger.replication.api.limits import uses
 from cute_logger.replication.errors import LeaseLost, LimitReached, StaleMember, UnknownGroup
 from cute_logger.replication.model.group_metadata import (
     MEMBER_BYTES,
+    Claim,
     Committer,
+    ConsumerState,
     GroupMetadata,
     MemberRow,
 )
@@ -90,6 +92,17 @@ def test_members_share_a_limit(applied: Applied, monkeypatch: pytest.MonkeyPatch
     assert applied(put(2, "a", "c")) is None
     used = {each.name: each.used for each in uses(applied.machine)}
     assert (used["kafka_groups"], used["kafka_members"]) == (1, 2 * MEMBER_BYTES)
+
+
+def test_member_epochs_fence_commits_after_a_checkpoint(applied: Applied) -> None:
+    state = ConsumerState(("s",), epoch=5, target={"s": 1}, assigned={"s": Claim(1, 3)})
+    members = {"a": MemberRow("a", None, "", "", 1, 1, {}, consumer=state)}
+    applied(PutGroup("g", GroupMetadata(6, members=members, is_incremental=True), None, 0))
+    restored = Applied()
+    restore(Snapshot(applied.machine).sections({1: LogState()}), restored.machine)
+    assert vars(restored.machine.group_metadata) == vars(applied.machine.group_metadata)
+    results = applied(*(commit("a", epoch) for epoch in (2, 3, 5, 6)))
+    assert reasons(results) == ["epoch", None, None, "epoch"]
 
 
 def test_checkpoint_has_group_metadata_and_its_eviction_order(

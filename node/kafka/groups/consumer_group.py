@@ -59,6 +59,8 @@ class Consumer:
     """The epoch in its last heartbeat to this leader."""
     caller: object = None
     """The identity under which it sent that heartbeat."""
+    connection: int = 0
+    """The `Origin.number` of that heartbeat's connection."""
     is_informed: bool = False
     """Whether it has reported its current assignment back."""
 
@@ -117,7 +119,16 @@ class ConsumerGroup:
         return STABLE if is_stable else RECONCILING
 
     def subscribed_topics(self) -> set[str]:
-        return set[str]().union(*(each.state.subscribed for each in self.members.values()))
+        return set[str]().union(*(state.subscribed for state, _ in self._subscriptions()))
+
+    def _subscriptions(self) -> list[tuple[ConsumerState, list[str]]]:
+        """Return each distinct subscription with its members' ids; most groups have only one."""
+        found: dict[object, tuple[ConsumerState, list[str]]] = {}
+        # A static member keeps its place, and so its ranges, under a new member id.
+        for member in sorted(self.members.values(), key=lambda m: m.row.instance or m.row.id):
+            state = member.state
+            found.setdefault((state.topics, state.matched), (state, []))[1].append(member.row.id)
+        return list(found.values())
 
     # ---- membership
 
@@ -229,7 +240,8 @@ class ConsumerGroup:
             # Otherwise a new topic would go to this member alone, and move with each heartbeat.
             for other in self.members.values():
                 if other.caller is caller and other.state.pattern == new.pattern:
-                    self._set(other, replace(other.state, matched=new.matched))
+                    with suppress(Problem):  # its own heartbeat is refused then
+                        self._set(other, replace(other.state, matched=new.matched))
 
     def heartbeat(self, member: Consumer, epoch: int, owned: Owned | None) -> None:
         """Renew a member's session, and move it towards its target. Raises Problem `throttled`."""
@@ -309,12 +321,11 @@ class ConsumerGroup:
         self, assignor: str, topics: dict[str, tuple[int, list[str]]]
     ) -> dict[Consumer, MemberRow]:
         """Run an assignor; return the new rows of the members whose target changes."""
-        # A static member keeps its place, and so its ranges, under a new member id.
-        members = sorted(self.members.values(), key=lambda each: each.row.instance or each.row.id)
+        members = self.members.values()
         subscribers: dict[str, list[str]] = {name: [] for name in topics}
-        for member in members:
-            for name in member.state.subscribed & topics.keys():
-                subscribers[name].append(member.row.id)
+        for state, ids in self._subscriptions():
+            for name in topics.keys() & state.subscribed:
+                subscribers[name] += ids
         targets = ASSIGNORS[assignor](
             [Topic(streams, tuple(subscribers[name])) for name, (_, streams) in topics.items()],
             {member.row.id: member.state.target for member in members},

@@ -50,7 +50,10 @@ class Patterns:
         return matched
 
     async def _match(self, pattern: str, names: list[str], caller: Caller) -> tuple[str, ...]:
-        matches, matched, spent_s = _compile(pattern), [], 0.0
+        matched, spent_s = [], 0.0
+        async with self._slice:
+            await asyncio.sleep(0)
+            matches = _compile(pattern)
         while names:
             if spent_s > MATCH_S_MAX:
                 raise _invalid(f"matching all topics exceeds {MATCH_S_MAX} s of CPU time")

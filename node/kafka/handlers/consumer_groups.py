@@ -25,6 +25,7 @@ from ..protocol.errors import (
     GROUP_ID_NOT_FOUND,
     INCONSISTENT_GROUP_PROTOCOL,
     INVALID_REQUEST,
+    NOT_COORDINATOR,
     TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_MEMBER_ID,
     UNSUPPORTED_ASSIGNOR,
@@ -113,11 +114,25 @@ def _group_of(call: Call) -> ConsumerGroup:
     return group
 
 
+def _refuse_if_late(call: Call) -> None:
+    """Raise Refusal for a delayed heartbeat on a connection that its member has abandoned.
+
+    It would release partitions that the member has received since. As in `late_requests.py`, the
+    connection is closed, so a client that does still use it retries on a new one.
+    """
+    group = call.broker.coordinator.groups().get(call.fields["group"])
+    member = group.members.get(call.fields["member"]) if group is not None else None
+    if isinstance(member, Consumer) and call.origin.number < member.connection:
+        call.origin.is_refused = True
+        raise Refusal(NOT_COORDINATOR, "the member has moved to a newer connection")
+
+
 async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
     """Apply a heartbeat to its group; return the group and the response. Raises Refusal."""
     fields, config = call.fields, call.broker.context.config
     member_id, instance, epoch = fields["member"], fields["instance"], fields["epoch"]
     if epoch in (LEAVE, AWAY):
+        _refuse_if_late(call)
         group = _group_of(call)
         (group.leave if epoch == LEAVE else group.suspend)(group.member(member_id, instance))
         return group, {"member": member_id, "epoch": epoch}
@@ -126,6 +141,7 @@ async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
         pattern = _group_of(call).member(member_id, instance).state.pattern if epoch else ""
     matched = await call.broker.patterns.topics(pattern, call.caller)
     owned = _owned(fields["owned"]) if epoch else Owned()
+    _refuse_if_late(call)
     member = None
     try:
         if epoch == JOIN:
@@ -134,12 +150,13 @@ async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
         else:
             group = _group_of(call)
             member = group.current_member(member_id, instance, epoch, owned)
+        member.connection = call.origin.number
         group.subscribe(member, _updated(call, member, pattern, matched), call.caller)
         group.heartbeat(member, epoch, owned)
     except Problem as problem:
         if problem.code != "throttled":
             raise
-        if member is not None:
+        if member is not None and member.state.epoch == JOIN:  # else it may own partitions
             group.leave(member)
         detail = refusal("kafka_members", KAFKA_CONSUMER_PROTOCOL, {}).detail
         raise Refusal(GROUP_FULL, detail) from None

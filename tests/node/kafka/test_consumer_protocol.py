@@ -22,7 +22,7 @@ ILLEGAL_GENERATION, INCONSISTENT_PROTOCOL, UNKNOWN_MEMBER, TOPIC_FORBIDDEN = 22,
 UNSUPPORTED_VERSION, INVALID_REQUEST, NON_EMPTY_GROUP, NOT_FOUND = 35, 42, 68, 69
 GROUP_FULL, FENCED_INSTANCE, SUBSCRIBED = 81, 82, 86
 FENCED_EPOCH, UNRELEASED_INSTANCE, UNSUPPORTED_ASSIGNOR, STALE_EPOCH = 110, 111, 112, 113
-INVALID_PATTERN = 128
+NOT_COORDINATOR, INVALID_PATTERN = 16, 128
 
 
 @pytest.fixture
@@ -109,6 +109,20 @@ async def test_lost_responses_do_not_fence_a_member(node: Any, pair: Any) -> Non
     assert await first.heartbeat() == 0
     for epoch in (1, 4):  # a delayed duplicate, and one from the future
         assert (await first.send(epoch=epoch))["error"] == FENCED_EPOCH
+
+
+@pytest.mark.parametrize("epoch", [-1, 0, 1])
+async def test_delayed_heartbeat_releases_nothing(
+    node: Any, pair: Any, connect: Any, epoch: int
+) -> None:
+    first, second = pair
+    abandoned = await connect(node, "a")
+    await abandoned.ask("ListGroups", 0)
+    first.ask = (await connect(node, "a")).ask
+    for member in (second, first):
+        await member.heartbeat()
+    assert await abandoned.heartbeat(epoch=epoch) == NOT_COORDINATOR
+    assert (await second.heartbeat(), second.indexes) == (0, [])
 
 
 async def test_old_epoch_commits_only_to_partitions_that_stayed(node: Any, pair: Any) -> None:
@@ -302,6 +316,8 @@ async def test_limits_refuse_new_members_and_keep_the_others(
         patch.setattr(room, "bytes_max", 2 * room.taken)
         await node.replica.writes.add_partitions("orders", 30, timeout_s=60)
         assert (await second.heartbeat(), await settle(first)) == (GROUP_FULL, [[0, 1]])
+        assert await first.heartbeat(topics=[f"t{n}" for n in range(100)]) == GROUP_FULL
+        assert await first.commit("orders", 0) == 0
     assert await settle(first) == [list(range(30))]
     assert room.taken == node.replica.writes._engine.machine.group_metadata.size
 
