@@ -33,6 +33,7 @@ from .system.chance import real_thread_time
 from .system.kernel import Fiber, Process, kernel
 from .system.process_state import send_signal
 
+KAFKA_SESSION_S: Final = 10
 NODES: Final = 3
 HTTP_PORT: Final = 8100
 """Base of the HTTP ports: node number i (from 1) listens on this plus i, as with `cute up`."""
@@ -291,6 +292,7 @@ def _config(number: int) -> NodeConfig:
         "http": f"{_address(number)}:{HTTP_PORT + number}",
         "raft": raft[number],
         "cluster": ",".join(f"n{each}={address}" for each, address in raft.items()),
+        "kafka_session_timeout": f"{KAFKA_SESSION_S}s",
     }
     return load_config(flags, {})
 

@@ -13,4 +13,5 @@ def test_kafka_clients_lose_and_duplicate_nothing_on_failover(cute_cluster: Cute
         found = work.judge(log)
         assert found["numbers"] > 0
         assert [found[figure] for figure in MUST_BE_0] == [0, 0], (name, found, work.troubles)
-    assert works["kafka-python"].joined.numbers.total() == 1, "it joined again"
+    for name in ("kafka-python", "confluent-kafka-848"):
+        assert works[name].joined.numbers.total() == 1, f"{name} joined again"

@@ -27,7 +27,7 @@ DEADLINE_S = 120.0
 """The longest that a step or a wait may take, on a busy machine."""
 SETTINGS = (
     *("--retention-period=100ms", "--compaction-period=100ms", "--cache-bytes=1MiB"),
-    *("--wal-segment-bytes=1MiB", "--checkpoint-bytes=1MiB"),
+    *("--wal-segment-bytes=1MiB", "--checkpoint-bytes=1MiB", "--kafka-session-timeout=30m"),
 )
 ALARMING = re.compile(r"Traceback| ERROR | CRITICAL |damage")
 """Log lines that no run may cause: it harms no file."""

@@ -60,7 +60,7 @@ class EpochReader(Reader):
         self._offset, self._epoch = 0, -1
         while True:
             with suppress(OSError, EOFError):
-                async with _connected(self._ledger) as ask:
+                async with connected(self._ledger) as ask:
                     await self._follow(ask)
             await asyncio.sleep(RETRY_S)
 
@@ -119,7 +119,7 @@ class EpochReader(Reader):
 
 
 @asynccontextmanager
-async def _connected(ledger: Ledger) -> AsyncIterator[Ask]:
+async def connected(ledger: Ledger) -> AsyncIterator[Ask]:
     """Connect to a random node, and yield a function that sends it one Kafka request.
 
     Raises OSError (also for a timeout) and EOFError.

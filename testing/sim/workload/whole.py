@@ -21,6 +21,7 @@ from cute_logger.testing.sim.plan import FAULTS, USUAL_FAULTS
 from cute_logger.testing.sim.programs import call
 from cute_logger.testing.sim.scenario import Sim
 from cute_logger.testing.sim.workload import http_clients, kafka_clients, python_clients
+from cute_logger.testing.sim.workload.consumer_protocol import ConsumerProtocolGroup
 from cute_logger.testing.sim.workload.epoch_reader import EpochReader
 from cute_logger.testing.sim.workload.ledger import EVENTS, Ledger, Reader
 
@@ -41,6 +42,7 @@ READERS: Final[dict[str, type[Reader]]] = {
     "member": kafka_clients.KafkaGroup,
     "kafka-copy": kafka_clients.KafkaCopiers,
     "epochs": EpochReader,
+    "assignee": ConsumerProtocolGroup,
 }
 KINDS: Final = 2
 """Number of kinds of writer, and of reader, that one seed runs."""

@@ -31,13 +31,16 @@ FOLDER: Final = Path(__file__).parent
 CLIENTS: Final[Mapping[str, Sequence[str]]] = {
     # program, script, topic for copies
     "confluent-kafka": (sys.executable, "with_confluent_kafka.py", "copies"),
+    "confluent-kafka-848": (sys.executable, "with_confluent_kafka.py", "copies"),
     "aiokafka": (sys.executable, "with_aiokafka.py", "copies"),
     "kafka-python": (sys.executable, "with_kafka_python.py"),
     "kafkajs": ("node", "with_kafkajs.js", "copies"),
     "FastStream": (sys.executable, "with_faststream.py"),
     "kcat": ("sh", "with_kcat.sh"),
     "Java": ("java", "with_java.java", "copies"),
+    "Java-848": ("java", "with_java.java", "copies"),
 }
+"""A name that ends in -848 uses Kafka's consumer protocol instead of the classic one."""
 NEEDED: Final[Mapping[str, str]] = {"kafkajs": "npm", "kcat": "kcat"}
 """Programs that do not come with the Python packages."""
 MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
@@ -79,13 +82,15 @@ class Work:
         """What else it said."""
         self.count = 0
         often = "yes" if every_s < SELDOM_S else ""
+        protocol = "consumer" if name.endswith("-848") else "classic"
+        settings = {"NODES_DIE_OFTEN": often, "GROUP_PROTOCOL": protocol}
         self._process = subprocess.Popen(
             [program, str(FOLDER / script), nodes, *self.topics],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=os.environ | {"NODE_PATH": str(NODE_MODULES), "NODES_DIE_OFTEN": often},
+            env=os.environ | {"NODE_PATH": str(NODE_MODULES)} | settings,
             start_new_session=True,
         )
         self._is_over = threading.Event()
@@ -151,7 +156,7 @@ def available() -> list[str]:
     """Return the clients that can be had here: kafkajs by npm, Java's if CLASSPATH has its jar."""
     names = [name for name in CLIENTS if name not in NEEDED or shutil.which(NEEDED[name])]
     if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
-        names.remove("Java")
+        names = [name for name in names if not name.startswith("Java")]
     if "kafkajs" in names:
         command = ["npm", "install", "--silent", "--prefix", str(report.BUILD), "kafkajs@2"]
         subprocess.run(command, check=True)

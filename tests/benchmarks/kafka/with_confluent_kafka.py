@@ -11,6 +11,7 @@ AT = {"bootstrap.servers": NODES}
 if os.environ["NODES_DIE_OFTEN"]:  # docs/reference/kafka.md says what these are for
     AT |= {"reconnect.backoff.max.ms": "500", "metadata.recovery.strategy": "none"}
 GROUP = AT | {"auto.offset.reset": "earliest", "enable.auto.commit": "false"}
+GROUP["group.protocol"] = os.environ["GROUP_PROTOCOL"]
 
 
 def tell(text: str) -> None:
@@ -88,7 +89,7 @@ def consume() -> None:
 
 
 def read() -> None:
-    consumer = Consumer(AT | {"auto.offset.reset": "earliest", "group.id": f"{NUMBERS}-reader"})
+    consumer = Consumer(GROUP | {"enable.auto.commit": "true", "group.id": f"{NUMBERS}-reader"})
     consumer.subscribe([NUMBERS])
     while True:
         if (record := consumer.poll()).error() is None:

@@ -40,7 +40,8 @@ class WithJava {
     static KafkaConsumer<String, String> consumer(String group) {
         Map<String, Object> settings = Map.of(
             "bootstrap.servers", nodes, "group.id", group, "isolation.level", "read_committed",
-            "auto.offset.reset", "earliest", "enable.auto.commit", "false");
+            "auto.offset.reset", "earliest", "enable.auto.commit", "false",
+            "group.protocol", System.getenv("GROUP_PROTOCOL"));
         return new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
     }
 

@@ -123,6 +123,38 @@ BUGS = {
         "< 0",
         "appender member",
     ),
+    "a partition is assigned before its owner has revoked it": Bug(
+        "node.kafka.groups.reconciliation:reconcile",
+        "name not in taken",
+        "name not in kept",
+        "appender assignee",
+    ),
+    "a revocation counts as done without the member's word": Bug(
+        "node.kafka.groups.reconciliation:reconcile",
+        " or may_own(state.revoking)",
+        "",
+        "appender assignee",
+    ),
+    "a former owner commits with its old member epoch": Bug(
+        "replication.model.group_metadata:ConsumerState.may_commit",
+        "self.epoch if claim is None",
+        "1 if claim is None",
+        "appender assignee",
+    ),
+    "an assignment is sent before it is durable": Bug(
+        "node.kafka.handlers.consumer_groups:consumer_group_heartbeat",
+        "await call.broker.coordinator.save(group)",
+        "pass",
+        "appender assignee",
+        "kill-leader cut-off-leader",
+    ),
+    "a new leader forgets which partitions are being revoked": Bug(
+        "node.kafka.groups.consumer_group:ConsumerGroup.__init__",
+        "member.state.assigned, member.state.revoking",
+        "member.state.assigned",
+        "appender assignee",
+        "kill-leader transfer",
+    ),
     "a Kafka commit is answered before it is durable": Bug(
         "node.kafka.handlers.positions:_committed",
         "await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)",

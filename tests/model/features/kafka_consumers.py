@@ -1,0 +1,74 @@
+"""Kafka's consumer group protocol: two members that follow all topics for a cluster's lifetime."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from support.consumer_protocol import Member
+from support.kafka import kafka
+
+from ..model import expect, require
+from ..run import Run, eventually, operation
+
+GROUP = "followers"
+NOT_COORDINATOR = 16
+STALE_MEMBER_EPOCH = 113
+
+
+def _members(run: Run) -> list[Member]:
+    """Return this cluster's members. A restored cluster has none, so there they join again."""
+
+    async def ask(name: str, **fields: Any) -> dict[str, Any]:
+        async with kafka(("127.0.0.1", run.cluster.http[await run.leader()])) as end:
+            return await end.ask(name, **fields)
+
+    assignor = run.random.choice(["uniform", "range"])
+    members = [Member(ask, GROUP, name, pattern=".*", assignor=assignor) for name in "ab"]
+    return run.notes.setdefault(f"{GROUP} in cluster {run.clusters.index(run.cluster)}", members)
+
+
+@operation(weight=2)
+async def kafka_consumer_protocol(run: Run) -> None:
+    """Whatever happened to topics and leaders, the members share all partitions, and stay."""
+    members, partition = _members(run), await run.partition()
+    first, second = members
+    if first.epoch and run.random.random() < 0.3:
+        run.note("one leaves")
+        await first.send(epoch=-1)
+        first.epoch, first.owned = 0, set()
+
+    async def describe() -> dict[str, Any]:
+        response = await first.ask("ConsumerGroupDescribe", groups=[GROUP], wants_operations=False)
+        return response["groups"][0]
+
+    async def settle() -> None:
+        for member in members:
+            error = await member.heartbeat()
+            assert error in (0, NOT_COORDINATOR), member.response
+            assert not first.owned & second.owned, "a partition has two owners"
+            require(not error, "no coordinator")
+        expect("state of the group", (await describe())["state"], "Stable")
+
+    await eventually(settle)
+    owners = {
+        (topic["name"], index): member
+        for each, member in zip(
+            sorted((await describe())["members"], key=lambda each: each["member"]),
+            members,
+            strict=True,
+        )
+        for topic in each["assignment"]["topics"]
+        for index in topic["partitions"]
+    }
+    missing = {(each.topic, each.number) for each in run.model.partitions} - owners.keys()
+    expect("partitions without an owner", missing, set())
+    owner, offset = owners[partition.topic, partition.number], run.random.randint(0, partition.end)
+    place = partition.topic, partition.number
+
+    async def commit() -> None:
+        stale = await owner.commit(*place, offset + 1, generation=owner.epoch + 1)
+        expect("commit with a wrong epoch", stale, STALE_MEMBER_EPOCH)
+        expect("commit by the owner", await owner.commit(*place, offset), 0)
+
+    await eventually(commit)
+    partition.offsets[GROUP] = offset
