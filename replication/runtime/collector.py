@@ -1,0 +1,53 @@
+"""Keeps the pauses of Python's garbage collector short, however large the state is.
+
+A full collection visits every object and stops all threads: 0.4 s with 20,000 streams. So the
+survivors of a slow one are frozen, and later ones skip them. Frozen objects are still freed by
+reference counting. Only cycles among them remain, until a rare collection includes them again.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Mapping
+from time import monotonic, thread_time
+from typing import Final
+
+SLOW_S: Final = 0.04
+"""CPU time of a full collection above which its survivors are frozen."""
+GROWTH: Final = 1.5
+THAW_S_MIN: Final = 600.0
+THAW_S_MAX: Final = 86_400.0
+"""Frozen objects are collected after `THAW_S_MAX`; after `THAW_S_MIN` if there are `GROWTH` times
+as many objects as before."""
+_FULL: Final = 2
+
+
+class ShortCollections:
+    """A callback for `gc.callbacks`."""
+
+    def __init__(self) -> None:
+        self._began_s = 0.0
+        self._is_thawed = False
+        self._frozen: tuple[float, int] | None = None
+        """The time of the first freeze since all objects were collected, and their number then."""
+
+    def __call__(self, phase: str, info: Mapping[str, int]) -> None:
+        if info["generation"] != _FULL:
+            return
+        if phase == "start":
+            self._began_s, self._is_thawed = thread_time(), self._is_thaw_due()
+            if self._is_thawed:
+                gc.unfreeze()
+        elif self._is_thawed or thread_time() - self._began_s > SLOW_S:
+            gc.freeze()
+            if self._is_thawed or self._frozen is None:
+                self._frozen = monotonic(), sys.getallocatedblocks()
+
+    def _is_thaw_due(self) -> bool:
+        if self._frozen is None:
+            return False
+        age_s, count = monotonic() - self._frozen[0], self._frozen[1]
+        return age_s >= THAW_S_MAX or (
+            age_s >= THAW_S_MIN and sys.getallocatedblocks() >= GROWTH * count
+        )
