@@ -22,6 +22,7 @@ from .setting_values import (
     parse_flag,
     parse_node_id,
     parse_path,
+    parse_rack,
     parse_url,
     size,
 )
@@ -209,6 +210,14 @@ class NodeConfig:
         "Addresses at which Kafka clients reach the nodes, if not at their `http_advertise`; the"
         " same on all nodes.",
         metavar="n1=HOST:PORT,…",
+    )
+    rack: str | None = _setting(
+        None,
+        parse_rack,
+        "This node's rack or zone; default: its id. Kafka consumers with this `client.rack` read"
+        " here.",
+        Takes.RESTART,
+        metavar="NAME",
     )
     kafka_partitions: int = _setting(
         1,

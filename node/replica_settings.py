@@ -19,6 +19,7 @@ def replica_config(config: NodeConfig, certificates: Certificates | None = None)
         raft_advertise=config.cluster[config.id],
         joins=config.join,
         http_url=config.http_url,
+        rack=config.rack or config.id,
         certificates=certificates,
         timing=Timing(**_values_for(Timing, config)),
         limits=Limits(**_values_for(Limits, config)),

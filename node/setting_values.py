@@ -32,6 +32,12 @@ def parse_node_id(value: object) -> str:
     return value
 
 
+def parse_rack(value: object) -> str:
+    if not isinstance(value, str) or not 0 < len(value) <= 255 or not value.isprintable():
+        raise ValueError(f"expected 1 to 255 printable characters, got {value!r:.300}")
+    return value
+
+
 def parse_text(value: object) -> str:
     if not isinstance(value, str) or not value:
         raise ValueError(f"expected a non-empty string, got {value!r}")

@@ -103,6 +103,8 @@ class ReplicaConfig:
     """True if this node waits to be added to a cluster, and never bootstraps one."""
     http_url: str | None = None
     """Base URL advertised to the other nodes, so that they can forward requests to this one."""
+    rack: str | None = None
+    """Rack or zone advertised to the other nodes."""
     certificates: Certificates | None = None
     """Certificates for TLS and authentication between nodes; None for plain TCP."""
     timing: Timing = field(default_factory=Timing)

@@ -72,7 +72,12 @@ class Replica:
         self._runtime: AsyncioRuntime
         self._engine: Engine
         self._peers = Peers(
-            config.id, config.raft_address, config.address, config.http_url, config.certificates
+            config.id,
+            config.raft_address,
+            config.address,
+            config.http_url,
+            config.certificates,
+            config.rack,
         )
         self.measures = Measures(file_limit=descriptors.file_limit())
         self._opening = asyncio.Lock()

@@ -67,6 +67,8 @@ class NodeInfo:
     """Size of the committed entries that the node lacks; available where `behind_ms` is."""
     open_files: int | None = None
     """Number of files and sockets that the node's process has open."""
+    rack: str | None = None
+    """The node's rack; None until it is heard from, or if its version reports none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -149,6 +149,25 @@ class Status:
         hello = self._peers.hellos.get(node)
         return hello.http_url if hello is not None else None
 
+    @property
+    def rack(self) -> str | None:
+        return self._config.rack
+
+    def has_peer_in(self, rack: str) -> bool:
+        """Return whether any other node has announced this rack; cheaper than `cluster`."""
+        return any(hello.rack == rack for hello in self._peers.hellos.values())
+
+    def _rack_of(self, node: str) -> str | None:
+        if node == self._config.id:
+            return self.rack
+        hello = self._peers.hellos.get(node)
+        return hello.rack if hello is not None else None
+
+    @property
+    def is_drained(self) -> bool:
+        me = self._core.members.newest.get(self._config.id)
+        return me is not None and me.is_drained
+
     def _version_of(self, node: str) -> str | None:
         if node == self._config.id:
             return build_version()
@@ -315,5 +334,6 @@ class Status:
             round_trip_ms=reports.round_trip_ms(node),
             behind_ms=None if behind is None else behind.ms,
             behind_bytes=None if behind is None else behind.bytes,
+            rack=self._rack_of(node),
             **reports.health_of(node).status_fields(),
         )

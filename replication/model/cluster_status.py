@@ -100,6 +100,8 @@ class NodeStatus:
     """Size of the committed entries that the node lacks; available like `behind_ms`."""
     open_files: int | None = None
     """Number of files and sockets that the node's process has open."""
+    rack: str | None = None
+    """The node's rack; null until it is heard from, or if its build reports none."""
 
 
 @dataclass(frozen=True, slots=True)

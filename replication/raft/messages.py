@@ -59,6 +59,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """True if the sender's disk is empty and it would bootstrap. Builds that do not send this field
     apply the same rule to their votes.
     """
+    rack: str | None = None
+    """The sender's rack; None from builds whose followers serve no Kafka consumers."""
 
     @property
     def is_empty(self) -> bool:

@@ -55,6 +55,7 @@ class Peers:
         advertise: Address,
         http_url: str | None,
         certificates: Certificates | None = None,
+        rack: str | None = None,
     ) -> None:
         """Initialize; without `certificates`, connections are unencrypted and unauthenticated."""
         self.node_id = node_id
@@ -79,6 +80,7 @@ class Peers:
         self._refusals: Counter[str] = Counter()
         self._is_stranger_until = 0.0
         self._http_url = http_url
+        self._rack = rack
         self._certificates = certificates
         self._handshakes: Handshakes | None = None
         self._inbox: Inbox | None = None
@@ -174,6 +176,7 @@ class Peers:
             NEWEST_LEVEL,
             build_version(),
             self.members.may_bootstrap,
+            self._rack,
         )
 
     def emit(self, peer: str, message: Message) -> None:

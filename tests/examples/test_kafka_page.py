@@ -103,3 +103,15 @@ def test_the_reference_has_every_request() -> None:
     rows = re.findall(r"^\| (\d+) \| (\w+) \| (\d+)(?:–(\d+))? \|$", table, re.MULTILINE)
     told = [(int(key), name, int(first), int(last or first)) for key, name, first, last in rows]
     assert told == [(each.key, each.name, each.oldest, each.newest) for each in MESSAGES.values()]
+
+
+def test_moving_guide_moves_a_group_to_the_end(cute_cluster: CuteCluster) -> None:
+    page, log = (DOCS / "moving-from-kafka.md").read_text(), cute_cluster.client()
+    (program,) = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    log.create_stream("orders", partitions=2)
+    log.produce("orders", ["a", "b"])
+    log.produce("orders@1", "c")
+    program = program.replace("localhost:8101", cute_cluster.urls[0].removeprefix("http://"))
+    subprocess.run([sys.executable, "-P", "-c", program], timeout=DEADLINE_S, check=True)
+    offsets = {each.stream: each.offset for each in log.group("billing").streams}
+    assert offsets == {"orders": 2, "orders@1": 1}

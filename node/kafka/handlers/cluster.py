@@ -51,11 +51,16 @@ async def describe_cluster(call: Call) -> Values:
     }
 
 
-async def metadata(call: Call) -> Values:
+async def metadata(call: Call) -> Values | None:
     """Describe brokers, leader and topics; create missing topics if the client asks for that."""
     broker, wanted = call.broker, call.fields["topics"]
     await broker.know_leader()
     await reset_if_fenced(call)  # a node that has just started may have been fenced meanwhile
+    if call.consumer.reads_here and broker.context.live_replica().status.leader_id is None:
+        # Clients ask the broker that they are connected to. From a follower that is cut off, its
+        # consumers would never learn of the leader, and would forget the other brokers.
+        call.close("this follower knows no leader for its consumer")
+        return None
     if wanted is None or (not wanted and call.version == 0):
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]
@@ -110,8 +115,9 @@ def _described(call: Call, cluster: Cluster, wanted: Values) -> Values:
     partition = {
         "error": LEADER_NOT_AVAILABLE if cluster.leader < 0 else NONE,
         "leader": cluster.leader,
-        "replicas": cluster.voters,
-        "in_sync": [voter for voter in cluster.voters if voter in alive],
+        # Java's consumer follows the leader only to a broker that is among the replicas.
+        "replicas": cluster.voters + cluster.learners,
+        "in_sync": [voter for voter in cluster.voters if voter in alive] + cluster.learners,
         "offline": [voter for voter in cluster.voters if voter not in alive],
     }
     epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))

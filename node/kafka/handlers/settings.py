@@ -97,6 +97,7 @@ def _of_broker(voters: int, partitions: int) -> dict[str, str]:
         "delete.topic.enable": "true",
         "num.partitions": str(partitions),
         "offsets.topic.replication.factor": str(voters),
+        "replica.selector.class": "org.apache.kafka.common.replica.RackAwareReplicaSelector",
     }
 
 
@@ -202,10 +203,13 @@ async def describe_configs(call: Call) -> Values:
 
 
 def _settings_of(call: Call, resource: Values) -> list[Values]:
-    voters = len(call.broker.cluster.voters)
+    cluster = call.broker.cluster
+    voters = len(cluster.voters)
     if resource["type"] == BROKER:
         call.caller.check("read")
-        return _describe_fixed(_of_broker(voters, call.broker.partition_count))
+        racks = {str(node.id): node.rack for node in cluster.nodes}
+        own = {"broker.rack": rack} if (rack := racks.get(resource["name"])) else {}
+        return _describe_fixed(_of_broker(voters, call.broker.partition_count) | own)
     name = _topic_of(resource)
     call.check("read", stream=name)
     return described(call.broker.topics.config(name), voters)

@@ -16,7 +16,11 @@ from aiokafka.record.default_records import DefaultRecordBatch
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.node.kafka.broker import address_in
 from cute_logger.node.kafka.protocol.envelope import bytes_of, parse_response
-from cute_logger.node.kafka.protocol.errors import FENCED_LEADER_EPOCH, OFFSET_OUT_OF_RANGE
+from cute_logger.node.kafka.protocol.errors import (
+    FENCED_LEADER_EPOCH,
+    NOT_LEADER,
+    OFFSET_OUT_OF_RANGE,
+)
 from cute_logger.node.kafka.protocol.fields import Values
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 
@@ -51,6 +55,8 @@ class EpochReader(Reader):
         self._epochs: dict[bytes | None, int] = {}
         self._offset, self._epoch = 0, -1
         """The next offset, and the epoch of the record before it."""
+        self._address = "", 0
+        """The node that the consumer is connected to."""
 
     @property
     def outlives_cluster(self) -> bool:  # type: ignore[override]
@@ -59,14 +65,18 @@ class EpochReader(Reader):
     async def run(self) -> None:
         self._offset, self._epoch = 0, -1
         while True:
+            self._address = self._next_address()
             with suppress(OSError, EOFError):
-                async with connected(self._ledger) as ask:
+                async with connected(self._ledger, self._address) as ask:
                     await self._follow(ask)
             await asyncio.sleep(RETRY_S)
 
+    def _next_address(self) -> tuple[str, int]:
+        return address_in(random.choice(self._ledger.urls))
+
     async def _follow(self, ask: Ask) -> None:
         """Fetch from one node until it returns an error."""
-        (topic,) = (await ask("Metadata", 7, topics=[{"name": EVENTS}], may_create=False))["topics"]
+        (topic,) = (await _metadata(ask))["topics"]
         if topic["error"]:
             return
         current = topic["partitions"][0]["leader_epoch"]
@@ -75,7 +85,7 @@ class EpochReader(Reader):
         while True:
             epochs = {"leader_epoch": current} if self._compares else {"fetched_epoch": self._epoch}
             topics = _topics(**epochs, offset=self._offset, log_start_offset=-1, bytes_max=1 << 20)
-            reply = _only(await ask("Fetch", 12, **FETCH, topics=topics))
+            reply = await self._fetch(ask, topics)
             if reply["error"] == FENCED_LEADER_EPOCH and not self._compares:
                 await self._validate(ask)
             elif reply["error"] == OFFSET_OUT_OF_RANGE:
@@ -83,6 +93,9 @@ class EpochReader(Reader):
             if reply["error"]:
                 return
             self._take(bytes(reply["records"]))
+
+    async def _fetch(self, ask: Ask, topics: list[Values]) -> Values:
+        return _only(await ask("Fetch", 12, **FETCH, topics=topics))
 
     async def _validate(self, ask: Ask) -> bool:
         """Rewind to the end of the last record's leader epoch, if that is before the position.
@@ -118,9 +131,59 @@ class EpochReader(Reader):
         assert epochs == sorted(epochs), f"leader epochs go back: {epochs}"
 
 
+class RackReader(EpochReader):
+    """A consumer that names a rack, and reads from the follower to which the leader sends it."""
+
+    def __init__(self, ledger: Ledger, name: str) -> None:
+        super().__init__(ledger, name)
+        self._preferred: tuple[str, int] | None = None
+        self._rack = ""
+        self._brokers: dict[int, tuple[str, int]] = {}
+        self._follows_in: list[int] = []
+        """The leader epoch in which the connected node is known to be a follower, if any."""
+
+    def _next_address(self) -> tuple[str, int]:
+        preferred, self._preferred = self._preferred, None
+        if preferred is None:
+            self._rack = ""
+        return preferred or super()._next_address()
+
+    async def _follow(self, ask: Ask) -> None:
+        metadata = await _metadata(ask)
+        brokers = metadata["brokers"]
+        self._brokers = {each["id"]: (each["host"], each["port"]) for each in brokers}
+        self._rack = self._rack or random.choice([each["rack"] or "" for each in brokers] or [""])
+        is_follower = self._brokers.get(metadata["controller"], self._address) != self._address
+        self._follows_in = _epochs_in(metadata) if is_follower else []
+        await super()._follow(ask)
+
+    async def _fetch(self, ask: Ask, topics: list[Values]) -> Values:
+        end = self._ledger.end
+        reply = _only(await ask("Fetch", 12, **FETCH | {"rack": self._rack}, topics=topics))
+        if reply["replica"] >= 0:
+            self._preferred = self._brokers.get(reply["replica"])
+            return {"error": NOT_LEADER}
+        # For a Fetch without a leader epoch, a follower has every acknowledged record.
+        if not (reply["error"] or self._compares) and reply["high_watermark"] < end:
+            async with connected(self._ledger, self._address) as other:
+                epochs = _epochs_in(await _metadata(other))
+            assert not epochs or epochs != self._follows_in or self._ledger.is_replaced, (
+                f"a follower ends at {reply['high_watermark']}, after {end} was acknowledged"
+            )
+        return reply
+
+
+def _epochs_in(metadata: Values) -> list[int]:
+    return [each["leader_epoch"] for each in metadata["topics"][0]["partitions"]]
+
+
+async def _metadata(ask: Ask) -> Values:
+    return await ask("Metadata", 7, topics=[{"name": EVENTS}], may_create=False)
+
+
 @asynccontextmanager
-async def connected(ledger: Ledger) -> AsyncIterator[Ask]:
-    """Connect to a random node, and yield a function that sends it one Kafka request.
+async def connected(ledger: Ledger, address: tuple[str, int] | None = None) -> AsyncIterator[Ask]:
+    """Connect to a node, by default a random one; yield a function that sends it a Kafka request.
 
     Raises OSError (also for a timeout) and EOFError.
     """
@@ -131,8 +194,9 @@ async def connected(ledger: Ledger) -> AsyncIterator[Ask]:
             data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
         return parse_response(_BY_NAME[name], version, data)
 
+    address = address or address_in(random.choice(ledger.urls))
     async with asyncio.timeout(RESPONSE_S):
-        reader, writer = await asyncio.open_connection(*address_in(random.choice(ledger.urls)))
+        reader, writer = await asyncio.open_connection(*address)
     try:
         if ledger.token is not None:
             await ask("SaslHandshake", 1, mechanism="PLAIN")

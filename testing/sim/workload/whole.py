@@ -22,7 +22,7 @@ from cute_logger.testing.sim.programs import call
 from cute_logger.testing.sim.scenario import Sim
 from cute_logger.testing.sim.workload import http_clients, kafka_clients, python_clients
 from cute_logger.testing.sim.workload.consumer_protocol import ConsumerProtocolGroup
-from cute_logger.testing.sim.workload.epoch_reader import EpochReader
+from cute_logger.testing.sim.workload.epoch_reader import EpochReader, RackReader
 from cute_logger.testing.sim.workload.ledger import EVENTS, Ledger, Reader
 
 WRITERS: Final = {
@@ -43,6 +43,7 @@ READERS: Final[dict[str, type[Reader]]] = {
     "kafka-copy": kafka_clients.KafkaCopiers,
     "epochs": EpochReader,
     "assignee": ConsumerProtocolGroup,
+    "racks": RackReader,
 }
 KINDS: Final = 2
 """Number of kinds of writer, and of reader, that one seed runs."""

@@ -118,13 +118,13 @@ async def add_partition(run: Run) -> None:
 
 @reader
 async def fetch(view: View) -> None:
-    """Only the leader serves Fetch."""
+    """The leader serves Fetch, and a follower does for a consumer in its rack."""
     async with kafka(("127.0.0.1", view.run.cluster.http[view.node])) as end:
         for partition, kept in view.kept.items():
             start = offset = view.random.randint(view.starts[partition], partition.end)
             bytes_max, found = view.random.choice([1, 20_000, 1 << 20]), []
             while offset < partition.end:
-                result = await _fetch(end, partition, offset, bytes_max)
+                result = await _fetch(end, partition, offset, bytes_max, view.node)
                 if result["error"] == NOT_LEADER:
                     return
                 got = (result["error"], result["high_watermark"])
@@ -138,7 +138,9 @@ async def fetch(view: View) -> None:
             view.run.counts["records fetched"] += len(found)
 
 
-async def _fetch(end: Any, partition: Partition, offset: int, bytes_max: int) -> dict[str, Any]:
+async def _fetch(
+    end: Any, partition: Partition, offset: int, bytes_max: int, rack: str
+) -> dict[str, Any]:
     wanted = {"index": partition.number, "offset": offset, "bytes_max": bytes_max}
     response = await end.ask(
         "Fetch",
@@ -151,7 +153,7 @@ async def _fetch(end: Any, partition: Partition, offset: int, bytes_max: int) ->
         session=0,
         topics=[{"name": partition.topic, "partitions": [wanted | {"log_start_offset": -1}]}],
         forgotten=[],
-        rack="",
+        rack=rack,
     )
     return one(response["topics"])
 

@@ -117,6 +117,20 @@ BUGS = {
         "producer epochs",
         "restore",
     ),
+    "a follower serves Kafka consumers without asking the leader": Bug(
+        "node.kafka.follower_reads:FollowerReads.confirm",
+        "is_strict or now - self._confirmed_at > CONFIRMED_S",
+        "False",
+        "producer racks",
+        "cut-off-follower",
+    ),
+    "a follower that cannot serve resets a Kafka consumer's offset": Bug(
+        "node.kafka.handlers.fetch:_Reading._respond",
+        "NOT_LEADER if is_for_leader",
+        "1 if is_for_leader and self._call.fields['rack'] == self._context.config.id",
+        "producer racks",
+        "cut-off-follower",
+    ),
     "a new leader knows no members of Kafka's groups": Bug(
         "replication.api.group_metadata:GroupMetadataStore.are_kept.fget",
         ">= levels.KAFKA_GROUPS",

@@ -1,0 +1,90 @@
+"""Follower fetching (KIP-392): which node serves a consumer that names its rack.
+
+The leader sends such a consumer to a follower or learner in that rack. A follower serves it only
+while read barriers show that it keeps up, and otherwise sends it back with NOT_LEADER. It does the
+same for every other error, so only the leader ever makes a consumer reset its offset.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Final, NamedTuple
+
+from ...replication.model.cluster_status import NodeStatus
+from ..requests.admission.context import Context
+
+LAG_S = 1.0
+"""Lag beyond which a follower gets no consumers, and its read barrier fails."""
+CONFIRMED_S = 2.0
+"""Time for which one read barrier lets a follower serve."""
+RECHECK_S: Final = 1.0
+"""Interval at which a waiting Fetch checks that its follower may still serve."""
+REDIRECTS_MAX: Final = 3
+"""Number of times in a row that a consumer is sent away at the same offset."""
+KEPT_S = 30.0
+"""Time for which the leader then serves it: it cannot reach the follower, or ignores the advice."""
+_PARTITIONS_MAX: Final = 10_000
+
+
+class Redirected(NamedTuple):
+    """The last redirects of one connection in one partition."""
+
+    offset: int
+    times: int
+    kept_until: float
+    """Loop time until which the leader serves the partition itself."""
+
+
+class RackConsumer:
+    """The state of one connection's follower fetching."""
+
+    def __init__(self) -> None:
+        self.reads_here = False
+        """Whether it has fetched from this node as from a follower."""
+        self._redirects: dict[str, Redirected] = {}
+
+    def redirect(self, stream: str, offset: int) -> int | None:
+        """Count a redirect; return how many preceded it at this offset, or None to serve here."""
+        now, last = asyncio.get_running_loop().time(), self._redirects.get(stream)
+        if last is not None and now < last.kept_until:
+            return None
+        times = last.times if last is not None and last.offset == offset else 0
+        if last is None and len(self._redirects) >= _PARTITIONS_MAX:
+            del self._redirects[next(iter(self._redirects))]
+        if times >= REDIRECTS_MAX:
+            self._redirects[stream] = Redirected(offset, 0, now + KEPT_S)
+            return None
+        self._redirects[stream] = Redirected(offset, times + 1, -math.inf)
+        return times
+
+
+class FollowerReads:
+    """A follower's check that it may serve consumers."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._confirmed_at = -math.inf
+        """Loop time at which the newest successful read barrier began."""
+
+    def is_meant(self, rack: str) -> bool:
+        """Return whether this node, as a follower, is one for the consumers of `rack`."""
+        status = self._context.live_replica().status
+        return rack == status.rack and status.is_member and not status.is_drained
+
+    async def confirm(self, *, is_strict: bool) -> None:
+        """Wait until this node is known to keep up. Raises NoLeader, NotCaughtUp.
+
+        With `is_strict` it has applied every acknowledged write, at the cost of a round trip.
+        """
+        now = asyncio.get_running_loop().time()
+        if is_strict or now - self._confirmed_at > CONFIRMED_S:
+            await self._context.live_replica().reads.barrier(timeout_s=LAG_S)
+            self._confirmed_at = max(self._confirmed_at, now)
+
+
+def can_serve(node: NodeStatus, rack: str) -> bool:
+    """Return whether the leader may send the consumers of `rack` to `node`."""
+    is_current = node.behind_ms is not None and node.behind_ms <= LAG_S * 1000
+    is_healthy = node.connected and not node.drained and not node.damaged_places
+    return node.rack == rack and node.http is not None and is_healthy and is_current
