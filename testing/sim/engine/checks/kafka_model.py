@@ -15,6 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from msgspec import structs
+
 from cute_logger.replication.errors import StaleMember
 from cute_logger.replication.model.types import TransactionReceipt
 from cute_logger.replication.state.commands import (
@@ -64,7 +66,8 @@ def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> Tra
         taken, places[name] = places.get(name, [])[:count], places.get(name, [])[count:]
         if len(taken) == count:
             whole, first = taken[0]
-            parts.append(replace(whole, first_offset=first, last_offset=taken[-1][1], count=count))
+            last = taken[-1][1]
+            parts.append(structs.replace(whole, first_offset=first, last_offset=last, count=count))
     is_whole = len(parts) == len(sent) and not any(places.values())
     return replace(result, appends=parts if is_whole else [])
 
