@@ -109,6 +109,16 @@ def test_segment_trimmed_during_a_checkpoint_is_removed_by_the_next() -> None:
     assert not node.disk.listdir(folder)
 
 
+def test_log_is_captured_before_compaction_may_change_it() -> None:
+    node = Node(2)
+    node.persistence.renew()
+    log = node.node.stream_files.log_to_change(2)
+    assert log is not None
+    log.trim(1, keeps_newest=False)  # like a swap, it drops a segment that the checkpoint lists
+    node.runtime.run_jobs()
+    assert node.after_power_loss() == {"s0": [0], "s1": [0]}
+
+
 def test_failed_fsync_ends_a_checkpoint_with_its_error() -> None:
     node = Node(3)
     node.persistence.write_now()

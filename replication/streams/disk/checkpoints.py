@@ -38,7 +38,7 @@ CHECKPOINT_AGAIN_S = 5.0
 """Pause after a checkpoint failed for lack of disk space."""
 LONG_REPLAY = 2_000
 """Number of entries to replay at startup above which a checkpoint follows the replay."""
-STEP_STREAMS = 64
+STEP_STREAMS = 32
 """Number of streams that one step writes to, or removes files of."""
 STEP_SECTIONS = 500
 STEP_BYTES = 1 << 20
