@@ -10,7 +10,7 @@ from http.client import responses as phrases
 from typing import Final, cast
 
 import msgspec
-from aiohttp import HttpVersion10, hdrs, web
+from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 from aiohttp.helpers import rfc822_formatted_time
 from aiohttp.http import SERVER_SOFTWARE
 from aiohttp.http_writer import _serialize_headers
@@ -75,13 +75,13 @@ def problem_response(problem: Problem, request_id: str) -> web.Response:
 
 
 def refusal_bytes(context: Context, problem: Problem, *, is_known: bool) -> bytes:
-    """Return a whole response with `problem`, after which the connection closes."""
+    """Return the last response of a connection; in HTTP/1.0: the client's version is unknown."""
     request_id = context.request_id(None)
     response = problem_response(problem, request_id)
     headers, body = response.headers, cast("bytes", response.body)
     _stamp(context, headers, request_id, is_known=is_known)
     headers.update({"Content-Length": str(len(body)), "Connection": "close"})
-    return _serialize_headers(_status_line(1, response.status), headers) + body
+    return _serialize_headers(_status_line(0, response.status), headers) + body
 
 
 @cache
@@ -175,8 +175,9 @@ async def delivering(request: Request) -> AsyncIterator[None]:
 async def begin(request: Request, response: web.StreamResponse) -> None:
     """Send the headers of a streamed response. Raises as `delivering` does."""
     _add_headers(request, response.headers)
-    if not request.keeps_alive or request.version == HttpVersion10:  # it has no chunks
+    if request.version < HttpVersion11 and response.content_length is None:  # it has no chunks
         request.keeps_alive = False
+    if not request.keeps_alive:
         response.force_close()
     request.response = response
     async with delivering(request):

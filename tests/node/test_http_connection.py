@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from aiohttp.helpers import NO_EXTENSIONS
 
 from cute_logger.node.http import bodies, connection
 from cute_logger.node.http.request import Request
@@ -109,6 +110,49 @@ async def test_rare_forms_of_requests_keep_the_connection(end: End, request_: by
     for _ in range(2):
         end.write(request_)
         assert (await end.json())["status"] == "alive"
+
+
+async def test_declined_upgrade_with_a_late_body_announces_the_close(node: Any, end: End) -> None:
+    request = post("x").replace(b"\r\n", b"\r\nConnection: upgrade\r\nUpgrade: websocket\r\n", 1)
+    end.write(request[:-5])
+    await node.until(lambda: node.context.in_flight)
+    end.write(request[-5:])
+    assert (await end.head())[1].get("Connection") == "close"
+    assert json.loads(await end.rest())["first_offset"] == 0
+
+
+async def test_large_page_keeps_the_connection_of_an_http_1_0_client(node: Any, end: End) -> None:
+    await node.append("orders", "x" * 300_000)
+    end.write(
+        f"GET {RECORDS}?offset=0 HTTP/1.0\r\nConnection: keep-alive\r\n"
+        f"Accept: {bodies.BATCHES}\r\n\r\n".encode()
+    )
+    _, headers = await end.head()
+    assert headers.get("Connection") == "keep-alive"
+    assert len(await end.reader.readexactly(int(headers["Content-Length"]))) > 300_000
+    end.write(LIVE)
+    assert (await end.json())["status"] == "alive"
+
+
+@pytest.mark.parametrize(
+    ("query", "header", "code"),
+    [
+        (b"", b"Cute-Cluster: \xff", "session_lost"),
+        (b"", b"Origin: http://caf\xe9", "forbidden"),
+        (b"?%ff=1&%ff=2", b"A: b", "invalid_request"),
+        (b"?%ff=1", b"A: b", "invalid_request"),
+        pytest.param(
+            *(b"?offset=9", b"Content-Length: " + b"0" * 5000, "beyond_high_watermark"),
+            marks=pytest.mark.skipif(NO_EXTENSIONS, reason="the Python parser fails on it"),
+        ),
+    ],
+    ids=["cluster", "origin", "duplicate parameter", "unknown parameter", "padded length"],
+)
+async def test_odd_bytes_in_a_head_get_a_response(
+    end: End, query: bytes, header: bytes, code: str
+) -> None:
+    end.write(b"GET %s%s HTTP/1.1\r\nHost: x\r\n%s\r\n\r\n" % (RECORDS.encode(), query, header))
+    assert (await end.json())["code"] == code
 
 
 async def test_malformed_request_is_refused_after_the_one_in_flight(node: Any, end: End) -> None:
