@@ -6,19 +6,17 @@ import asyncio
 import concurrent.futures
 import selectors
 import socket
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
-from .lazy import importing
-from .native import original, start_thread, threads_are_greenlets
+from .native import original, start_thread
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 HELPER_THREADS_MAX = 8
-"""Maximum number of threads that resolve names and compress at once under gevent."""
+"""Maximum number of threads that resolve names and compress at once."""
 
 
 class ClientLoop(asyncio.SelectorEventLoop):
@@ -59,21 +57,14 @@ class ClientLoop(asyncio.SelectorEventLoop):
         func: Callable[[*Ts], T],
         *args: *Ts,
     ) -> asyncio.Future[T]:
-        if threads_are_greenlets():
-            return self.create_task(self._run_in_thread(lambda: func(*args)))
-        try:
-            with importing:  # asyncio imports its default executor at first use
-                return super().run_in_executor(executor, func, *args)
-        except RuntimeError:
-            if threading.main_thread().is_alive():
-                raise
-        # Executors take no work while Python exits.
-        done: asyncio.Future[T] = self.create_future()
-        _resolve(done, *_outcome_of(lambda: func(*args)))
-        return done
+        return self.create_task(self._run_in_thread(lambda: func(*args)))
 
     async def _run_in_thread(self, func: Callable[[], T]) -> T:
-        """Run `func` on a new real thread: an executor's threads would be greenlets."""
+        """Run `func` on a new real thread.
+
+        An executor's threads would be greenlets under gevent, it takes no work while Python exits,
+        and its import at first use is not safe during a fork.
+        """
         done: asyncio.Future[T] = self.create_future()
 
         def run() -> None:

@@ -45,8 +45,7 @@ def _simplified(value: Any) -> object:
     if isinstance(value, tuple):
         raise TypeError(f"cannot encode a dict key of type {type(value).__name__}")
     if is_pydantic(type(value)):
-        with importing:
-            from pydantic_core import to_jsonable_python
+        from pydantic_core import to_jsonable_python  # the value's class has imported it
 
         fallback = partial(msgspec.to_builtins, str_keys=True, enc_hook=_simplified)
         return to_jsonable_python(value, by_alias=True, fallback=fallback)

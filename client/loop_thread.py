@@ -27,6 +27,7 @@ from .native import (
     thread_id,
     thread_rlock,
     threads_are_greenlets,
+    threads_share_id,
     wait_until_released,
 )
 from .transport.lifetime import Lifetime
@@ -73,7 +74,8 @@ class LoopThread:
     @property
     def is_current(self) -> bool:
         """True if the caller runs on the loop's thread."""
-        return self._runner.thread_id == thread_id()
+        runner = self._runner
+        return runner.thread_id == thread_id() and runner.is_current()  # mostly without a call
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop and return its result. An interrupt in this thread cancels it.
@@ -202,6 +204,11 @@ class _Runner:
         self._ending: asyncio.Task[None] | None = None
         _runners.add(self)
 
+    def is_current(self) -> bool:
+        if self.thread_id != thread_id():
+            return False
+        return not threads_share_id() or threading.current_thread() is self._thread
+
     def leave_to_parent(self) -> None:
         """Refuse further work in the child of a fork, where the thread does not exist."""
         self.lock = thread_rlock()
@@ -286,7 +293,7 @@ class _Runner:
     def join(self) -> None:
         # A `__del__` may get here while Python shuts down, when the thread runs no more: since
         # 3.13 a join then waits forever.
-        if not self.is_started or self.thread_id == thread_id() or sys.is_finalizing():
+        if not self.is_started or self.is_current() or sys.is_finalizing():
             return
         if threads_are_greenlets():
             wait_until_released(self._serving)

@@ -30,9 +30,19 @@ def threads_are_greenlets() -> bool:
 
 
 def is_patched() -> bool:
-    """Return whether gevent has replaced anything, so that a blocking call may stall greenlets."""
+    """Return whether gevent or eventlet has replaced anything, so that a blocking call may stall
+    greenlets.
+    """
+    if "eventlet.patcher" in sys.modules and sys.modules["eventlet.patcher"].already_patched:
+        return True
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_anything_patched()
+
+
+def threads_share_id() -> bool:
+    """Return whether eventlet has made threads greenlets, which may share one `thread_id`."""
+    patcher = sys.modules.get("eventlet.patcher")
+    return patcher is not None and patcher.is_monkey_patched("thread")
 
 
 def original(module: str, name: str) -> Any:

@@ -297,6 +297,13 @@ def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
     return plain
 
 
+def load(compression: str | None) -> None:
+    """Import the libraries that a batch with `compression` needs."""
+    _crc32c()
+    if compression is not None:
+        (_zstd if CODECS[compression] == 1 else _lz4)()
+
+
 @cache
 def _crc32c() -> Callable[..., int]:
     with importing:

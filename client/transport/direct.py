@@ -88,14 +88,18 @@ class DirectConnection:
         self._used_at = monotonic()
         self._last_id = self._last_id % 0xFFFF_FFFF + 1
         self._unsent = frames.append_frame(self._last_id, head, batch)
+        is_waiting = False
         try:
             self._send()
-            if self._poll.poll(wait_s * 1000):
+            is_waiting = True
+            is_ready = self._poll.poll(wait_s * 1000)
+            is_waiting = False
+            if is_ready:
                 return self._response_in(self._receive())
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             pass
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
-            if isinstance(error, OSError) and error.errno is None:
+            if is_waiting or (isinstance(error, OSError) and error.errno is None):
                 raise  # not from the socket: a signal handler's TimeoutError, for example
             raise NoAnswer(str(error)) from error
         return None

@@ -332,7 +332,7 @@ sys.exit(os.waitpid(pid, 0)[1] != 0)
 """
 
 
-@pytest.mark.parametrize("module", ["crc32c", "lz4.frame", "concurrent.futures.thread"])
+@pytest.mark.parametrize("module", ["crc32c", "lz4.frame"])
 async def test_child_works_after_a_fork_during_a_lazy_import(
     node: ScriptedNode, module: str
 ) -> None:
@@ -342,3 +342,94 @@ async def test_child_works_after_a_fork_during_a_lazy_import(
     )
     assert await program.wait() == 0
     assert sorted(node.values) == [b"child" * 20, b"parent" * 20]
+
+
+FORK_DURING_CONNECT = """
+import os, signal, sys, threading
+from cute_logger import Client
+
+signal.alarm(60)
+may_fork, is_forking = threading.Event(), threading.Event()
+os.register_at_fork(before=is_forking.set)
+def profile(frame, event, argument):
+    if is_armed and event == "call" and frame.f_code.co_name in ("submit", "start_thread"):
+        may_fork.set()
+        is_forking.wait()
+is_armed = False
+threading.setprofile(profile)
+with Client(sys.argv[1]) as first:
+    first.streams()  # whatever this imports has registered its own fork handlers
+with Client(sys.argv[1]) as log:
+    is_armed = True
+    call = threading.Thread(target=lambda: sys.setprofile(None) or log.produce("s", "parent"))
+    call.start()
+    may_fork.wait()
+    if not (pid := os.fork()):
+        os._exit(0)
+    call.join()
+os.waitpid(pid, 0)
+"""
+
+
+async def test_fork_does_not_hang_while_the_client_starts_to_connect(node: ScriptedNode) -> None:
+    """A thread pool takes a lock that a fork takes too, so no other such lock may be held."""
+    program = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-c", FORK_DURING_CONNECT, node.url
+    )
+    assert await program.wait() == 0
+    assert node.values == [b"parent"]
+
+
+SIGNAL_DURING_IMPORT = """
+import signal, sys, threading
+from cute_logger import Client
+
+signal.alarm(60)
+log = Client(sys.argv[1])
+log.produce("s", "first") if sys.argv[2] != "crc32c" else log.streams()
+def append(value):
+    log.produce("s", value * 20, idempotency_key=value, compression="lz4")
+is_handled = threading.Event()
+def handle(*_):
+    append("handler")
+    is_handled.set()
+signal.signal(signal.SIGUSR1, handle)
+class Finder:
+    def find_spec(self, name, path, target=None):
+        if name == sys.argv[2]:
+            sys.meta_path.remove(self)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+sys.meta_path.insert(0, Finder())
+append("main")
+is_handled.wait()
+"""
+
+
+@pytest.mark.parametrize("module", ["crc32c", "lz4.frame"])
+async def test_signal_handler_may_append_during_a_lazy_import(
+    node: ScriptedNode, module: str
+) -> None:
+    """The handler's append would wait for an import that the interrupted thread has begun."""
+    program = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-c", SIGNAL_DURING_IMPORT, node.url, module
+    )
+    assert await program.wait() == 0
+    assert {b"main" * 20, b"handler" * 20} <= set(node.values)
+
+
+EVENTLET = """
+import sys
+from cute_logger import Client
+import eventlet
+
+eventlet.monkey_patch()
+with Client(sys.argv[1]) as log:
+    receipts = eventlet.GreenPool().imap(lambda value: log.produce("s", value), "abcd")
+    assert len([*receipts]) == 4
+"""
+
+
+async def test_client_works_if_eventlet_patches_after_the_import(node: ScriptedNode) -> None:
+    program = await asyncio.create_subprocess_exec(sys.executable, "-P", "-c", EVENTLET, node.url)
+    assert await program.wait() == 0
+    assert sorted(node.values) == [b"a", b"b", b"c", b"d"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import sys
 import threading
@@ -20,6 +21,7 @@ from cute_logger.client import (
     Client,
     ClientUnusable,
     ConditionFailed,
+    CuteError,
     NoMatch,
     OutcomeUnknown,
     Unauthenticated,
@@ -153,6 +155,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch, unstarted: Setup) -> None:
 async def test_appends_and_refusals_need_no_thread_switch(setup: Setup) -> None:
     log = await setup.client()
     await in_thread(log.create_index, "s", "by-key", "key")
+    await in_thread(log.produce, "warm", b"x", compression="zstd")  # the loop imports the library
     setup.moves = 0
 
     def append() -> None:
@@ -375,6 +378,47 @@ async def test_signal_handler_may_raise_or_append_at_any_point(
     assert len(set(values)) == len(values)
     assert {offset: values[offset] for offset in acknowledged} == acknowledged
     assert bool(raised) == (kind is not None)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("kind", [UnknownStream, ClientUnusable])
+async def test_refusal_raised_by_a_signal_handler_does_not_cost_the_next_record(
+    setup: Setup, kind: type[CuteError]
+) -> None:
+    """If it passed for the node's refusal, the next append would reuse the sequence number."""
+    log = await setup.client()
+    acknowledged = []
+
+    def handler() -> None:
+        raise kind("from a call in the handler")
+
+    def sweep() -> None:
+        for step in count(0, extent(5, 1)):
+            with suppress(CuteError):
+                if not interrupted_at(step, handler, lambda: log.produce("s", b"interrupted")):
+                    return
+            acknowledged.append(value := b"after %d" % step)
+            log.produce("s", value)
+            if not log._client._caller._direct._idle:
+                connect_directly(log)
+
+    await in_thread(sweep)
+    assert [each for each in await setup.values() if each != b"interrupted"] == acknowledged
+
+
+async def test_signal_handler_may_end_the_wait_with_a_system_error(setup: Setup) -> None:
+    log = await setup.client()
+
+    def profile(frame: Any, event: str, function: Any) -> None:
+        if event == "c_return" and function.__name__ == "poll" and frame.f_code.co_name == "append":
+            raise TimeoutError(errno.ETIMEDOUT, "from the handler")
+
+    def append() -> None:
+        sys.setprofile(profile)  # which Python removes when it raises
+        log.produce("s", b"a")
+
+    with pytest.raises(TimeoutError, match="from the handler"):
+        await in_thread(append)
 
 
 FORK = """
