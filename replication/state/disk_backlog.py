@@ -88,7 +88,7 @@ class DiskBacklog:
         if begins_segment:
             unwritten.runs.append([])
         unwritten.runs[-1] += batches
-        unwritten.end_offset = batches[-1].next_offset
+        unwritten.end_offset = batches[-1].base_offset + batches[-1].span
         unwritten.size_bytes += size
         self.unwritten_bytes += size
 

@@ -23,7 +23,7 @@ from support.replicas import append_of
 APPENDS = 100
 MODULES = ("cute_logger.replication.", "cute_logger.storage.", "pysyncobj.")
 BOUNDS = {"Engine._iterate": 5.5, "Flush.run": 3.1, "Gate.post": 4.3}
-CALLS_MAX = 700
+CALLS_MAX = 695
 
 
 def test_append_call_count_is_bounded(tmp_path: Path) -> None:
