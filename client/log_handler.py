@@ -26,8 +26,9 @@ KEPT_S = 3600.0
 """Longest time that buffered records wait for an unreachable cluster."""
 LINGER_MS = 100
 REPORT_EVERY_S = 60.0
-_STANDARD = {*vars(logging.makeLogRecord({})), "message", "asctime"}
-"""Attributes that every log record has; the others come from `extra`."""
+_STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime"}
+"""Attributes that every log record has; the others come from `extra` or a record factory."""
+_NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 
 
 class _JsonFormatter(logging.Formatter):
@@ -57,7 +58,7 @@ class _JsonFormatter(logging.Formatter):
         add_fields(line, extra, "attribute")
         try:
             return to_json(line).decode()
-        except (TypeError, ValueError):
+        except Exception:  # encoding runs the code of proxies and mappings
             return to_json({_as_text(k): _encodable(v) for k, v in line.items()}).decode()
 
 
@@ -65,8 +66,8 @@ def _encodable(value: object) -> object:
     """Return `value` if JSON can represent it, else its text."""
     try:
         to_json(value)
-    except (TypeError, ValueError):
-        return _as_text(value)
+    except Exception:
+        return _NOT_FINITE.get(text := _as_text(value), text)
     return value
 
 

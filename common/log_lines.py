@@ -12,4 +12,7 @@ def add_fields(line: dict[str, Any], fields: Mapping[str, Any], origin: str) -> 
         line.update(fields)
         return
     for name, value in fields.items():
-        line.setdefault(f"{origin}.{name}" if name in line else name, value)
+        free, prefix = name, f"{origin}."
+        while free in line:
+            free, prefix = f"{prefix}{name}", prefix * 2  # doubled, so that the steps are few
+        line[free] = value

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import io
+import json
 import logging
+import math
+import runpy
 import signal
 import subprocess
 import sys
 import time
+from collections import UserDict
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import takewhile
@@ -15,6 +19,8 @@ from itertools import takewhile
 import pytest
 
 from cute_logger import Client, LogHandler, Record
+from cute_logger.client import log_handler
+from cute_logger.client.log_handler import _JsonFormatter
 from cute_logger.testing import CuteCluster
 
 
@@ -209,7 +215,33 @@ def test_json_format_keeps_any_extra_and_the_handler_creates_its_stream(
         "exception.stacktrace": "KeyError: 'pears'",
         "cart": {"pears": 2},
         "attribute.level": 7,
-        "ratio": "nan",
+        "ratio": "NaN",
         "kind": "<class 'int'>",
     }
     assert gap.json()["lost"] == 3
+
+
+def test_json_format_survives_an_extra_that_raises_and_spells_nan_as_otlp_does() -> None:
+    class Session(UserDict):
+        def keys(self):
+            raise RuntimeError("working outside of a request")
+
+    fields = {"msg": "kept", "session": Session(), "low": -math.inf}
+    line = json.loads(_JsonFormatter(None).format(logging.makeLogRecord(fields)))
+    assert (line["message"], line["session"], line["low"]) == ("kept", "{}", "-Infinity")
+
+
+def test_json_format_keeps_the_fields_of_a_record_factory_set_before_the_import() -> None:
+    def factory(*arguments):
+        record = logging.LogRecord(*arguments)
+        record.request_id = 7
+        return record
+
+    before = logging.getLogRecordFactory()
+    logging.setLogRecordFactory(factory)
+    try:
+        module = runpy.run_path(log_handler.__file__, run_name="cute_logger.client.copy")
+        text = module["_JsonFormatter"](None).format(logging.makeLogRecord({}))
+    finally:
+        logging.setLogRecordFactory(before)
+    assert json.loads(text)["request_id"] == 7
