@@ -27,6 +27,7 @@ from support.otlp import JSON, PROTOBUF, any_value, export, line, pairs
 
 MIB = 1 << 20
 NANOS = 1_769_860_800_123_456_789
+ID = "5b8efff798038103d269b633813fc60c"
 ROOT = "the-root-token"
 both = pytest.mark.parametrize("kind", [PROTOBUF, JSON])
 
@@ -134,6 +135,35 @@ async def test_a_log_record_becomes_flat_json_that_indexes_find(node, kind) -> N
         await log.create_index("logs", "n", "value:/n")
     found = await node.call("GET", f"/v1/streams/logs/search?index=n&eq={2**63 - 1}", status=200)
     assert [each["offset"] for each in found["records"]] == [0]
+
+
+@both
+async def test_no_attribute_is_lost_to_another_of_the_same_name(node, kind) -> None:
+    attributes = pairs({"attribute.service": 1, "service": 2})
+    body = any_value({"trace_id": "own"})
+    await post(node, kind, export(kind, [{"body": body, "attributes": attributes, "traceId": ID}]))
+    (record,) = await stored(node)
+    assert record.json() == {
+        "logger": "cart",
+        "service": "shop",
+        "trace_id": ID,
+        "body.trace_id": "own",
+        "attribute.service": 1,
+        "attribute.attribute.service": 2,
+    }
+
+
+@both
+async def test_a_time_before_1970_gives_way_to_the_observed_time(node, kind) -> None:
+    wrapped_around = str(2**64 - 6_795_364_578_871_345_152)  # Go's zero time
+    lines = [line("a", timeUnixNano=wrapped_around, observedTimeUnixNano=NANOS)]
+    await post(node, kind, export(kind, [*lines, line("b", timeUnixNano=1.7698608e18)]))
+    assert [each.timestamp for each in await stored(node)] == [NANOS // 10**6, 1_769_860_800_000]
+
+
+async def test_json_that_is_not_otlp_gets_a_warning(node) -> None:
+    for body in (b'{"message": "a"}', export(JSON, [line("a")]).replace(b"eLogs", b"e_logs")):
+        assert "resourceLogs" in (await post(node, JSON, body)).partial_success.error_message
 
 
 @both

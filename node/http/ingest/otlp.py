@@ -13,9 +13,9 @@ from ...logs import REJECTED_LINES
 from ...requests.names import checked_name
 from ...requests.problems import RETRY_AFTER_S, invalid
 from ...requests.queries import AppendQuery, WriteQuery
-from ..bodies import JSON
+from ..bodies import JSON, read_body
 from ..request import Request
-from .batches import Packer, append_all, pack
+from .batches import append_all, pack
 from .otlp_lines import convert
 from .otlp_messages import protobuf_field
 
@@ -39,24 +39,32 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
     kind = request.content_type
     if kind not in (PROTOBUF, JSON):
         raise invalid("Content-Type", f"expected {PROTOBUF} or {JSON}, got {kind!r}")
+    is_foreign = kind == JSON and _is_foreign(await read_body(request))
     packer = await pack(request, stream, partial(convert, is_json=kind == JSON))
-    response = _success(request, packer)
+    warning = ""
     if packer.rejected:
         logger.warning(REJECTED_LINES, packer.rejected, stream)
+        warning = f"log records exceed the stream's max.message.bytes ({packer.record_bytes_max})"
+    elif is_foreign and not packer.batches:
+        warning = "nothing was stored: the body has no field resourceLogs, so it is not OTLP's logs"
+    response = _success(request, packer.rejected, warning)
     if not packer.batches:
         return response
     creating = AppendQuery(redirect=query.redirect, timeout_ms=query.timeout_ms, create=1)
     return await append_all(request, creating, stream, packer.batches, lambda _: response)
 
 
-def _success(request: Request, packer: Packer) -> web.Response:
+def _is_foreign(body: bytes) -> bool:
+    """Return whether JSON has only unknown fields, which OTLP does not allow to refuse."""
+    return b'"resourceLogs"' not in body and b'"' in body
+
+
+def _success(request: Request, rejected: int, warning: str) -> web.Response:
     """Return an `ExportLogsServiceResponse`."""
-    count = packer.rejected
-    if not count:
+    if not warning:
         return _response(request, b"", {})
-    text = f"log records exceed the stream's max.message.bytes ({packer.record_bytes_max})"
-    encoded = protobuf_field(1, protobuf_field(1, count) + protobuf_field(2, text.encode()))
-    fields = {"rejectedLogRecords": str(count), "errorMessage": text}
+    encoded = protobuf_field(1, protobuf_field(1, rejected) + protobuf_field(2, warning.encode()))
+    fields = {"rejectedLogRecords": str(rejected), "errorMessage": warning}
     return _response(request, encoded, {"partialSuccess": fields})
 
 

@@ -56,7 +56,7 @@ def _row(
 ) -> Row:
     line: dict[str, Any] = {}
     headers = {}
-    if nanos := record.time_unix_nano or record.observed_time_unix_nano:
+    if nanos := _nanos(record.time_unix_nano) or _nanos(record.observed_time_unix_nano):
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
     named = level if severity == level else _level_named(_text(severity))
@@ -69,17 +69,21 @@ def _row(
     if service is not None:
         line["service"] = service
     body = _value(record.body)
+    if body is not None and type(body) is not dict:
+        line["message"] = body
+    line |= _context(record)
     if type(body) is dict:
         add_fields(line, body, "body")
-    elif body is not None:
-        line["message"] = body
-    if context := _context(record):
-        add_fields(line, context, "record")
     add_fields(line, _fields(record.attributes), "attribute")
     if of_scope:
         add_fields(line, of_scope, "scope")
     add_fields(line, of_resource, "resource")
     return None, _encode(line), headers, nanos // 1_000_000 if nanos else None
+
+
+def _nanos(time: float | None) -> int:
+    """Return 0 for no time, and for one before 1970, which senders cast to a huge unsigned one."""
+    return int(time) if time and time < 2**63 else 0
 
 
 def _level_named(severity: str) -> str:

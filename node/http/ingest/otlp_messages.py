@@ -47,6 +47,12 @@ def _messages() -> tuple[Any, ...]:
     for module in (common_pb2, resource_pb2, logs_pb2):
         file = descriptor_pb2.FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
         file.syntax = "proto2"
+        for message in file.message_type:
+            if message.name == "LogRecord" and all(each.number != 12 for each in message.field):
+                # An application's SDK pins the package, perhaps to a version without this field.
+                message.field.add(
+                    name="event_name", number=12, label="LABEL_OPTIONAL", type="TYPE_STRING"
+                )
         pool.Add(file)
     return tuple(
         message_factory.GetMessageClass(pool.FindMessageTypeByName(each.DESCRIPTOR.full_name))
@@ -64,7 +70,7 @@ def from_protobuf(raw: bytes, bytes_max: int) -> Iterator[Resource]:
     def parsed(kind: Any, data: bytes) -> Any:
         try:
             return kind.FromString(data) if len(data) <= bytes_max else None
-        except DecodeError as error:
+        except (DecodeError, UnicodeError) as error:  # the latter without protobuf's C extension
             detail = f"is not valid OTLP: a {kind.__name__} is malformed or nested too deeply"
             raise invalid("body", detail) from error
 
@@ -173,7 +179,7 @@ class _Head(_Message, frozen=True):
     attributes: Sequence[_KeyValue] | None = None
 
 
-_Nanos: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+_Nanos: TypeAlias = Annotated[int, Meta(ge=0)] | Annotated[float, Meta(ge=0)]
 _Hex: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-fA-F]*\Z")]
 
 
