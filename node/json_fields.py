@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -21,11 +23,20 @@ numbers, such as 20260131 or Excel's 46053.
 
 
 def fields_of(line: bytes) -> Mapping[str, msgspec.Raw] | None:
-    """Return the undecoded fields of a JSON object; None if `line` is anything else."""
-    try:
+    """Return the undecoded fields of a JSON object; None if `line` is anything else.
+
+    Loggers also write NaN and invalid Unicode. In such a line, fractions are returned as strings.
+    """
+    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         return _OBJECT.decode(line)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        return None
+    with suppress(ValueError, RecursionError):
+        fields = json.loads(line.decode(errors="surrogateescape"), parse_float=str)
+        if isinstance(fields, dict):
+            return {
+                name.encode(errors="replace").decode(): msgspec.Raw(json.dumps(value))
+                for name, value in fields.items()
+            }
+    return None
 
 
 def field_text(fields: Mapping[str, msgspec.Raw], name: str) -> str:

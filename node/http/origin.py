@@ -1,7 +1,7 @@
-"""The client's address in a forwarded request.
+"""The client's address in a forwarded request, and the mark of a split body's later batches.
 
-The forwarding node puts it into a header and signs it with the root token, since clients could
-claim any address.
+The forwarding node puts them into headers and signs them with the root token, since clients could
+claim anything.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from ..addresses import is_address
 from .request import Request
 
 ORIGIN: Final = "Cute-Origin"
+CONTINUED: Final = "Cute-Continued"
+"""The mark of a later batch of a split body, which was admitted under the token's quota whole."""
 
 
 def origin_of(request: Request) -> str:
@@ -30,5 +32,16 @@ def signed_origin(request: Request) -> str:
     return f"{address} {request.context.access.sign(_signed_text(request, address))}"
 
 
-def _signed_text(request: Request, address: str) -> str:
-    return f"{address} {request.id}"
+def continuation(request: Request) -> dict[str, str]:
+    """Return the header for forwarding a later batch of this request."""
+    return {CONTINUED: request.context.access.sign(_signed_text(request, CONTINUED))}
+
+
+def is_continuation(request: Request) -> bool:
+    """Return whether the request's header `Cute-Continued` is from a node."""
+    signature = request.headers[CONTINUED]
+    return request.context.access.has_signed(_signed_text(request, CONTINUED), signature)
+
+
+def _signed_text(request: Request, claim: str) -> str:
+    return f"{claim} {request.id}"

@@ -126,14 +126,78 @@ async def test_a_failure_after_the_first_batch_is_not_reported_as_a_refusal(
 
     async def fail_second(*arguments: Any) -> Any:
         if await values(logs):
-            raise Problem("throttled", "busy")
+            raise Problem("unknown_stream", "deleted")
         return await append(*arguments)
 
     monkeypatch.setattr(batches, "RECORDS_MAX", 2)
     monkeypatch.setattr(batches, "_append", fail_second)
     await logs.refused("POST", PATH, "batch_too_large", **sent(b"a\nb\nc", Idempotency_Key="k"))
     problem = await logs.refused("POST", PATH, "outcome_unknown", **sent(b"a\nb\nc"))
-    assert problem["detail"] == "the first 2 records were appended, then: busy"
+    assert problem["detail"] == "the first 2 records were appended, then: deleted"
+
+
+async def test_a_line_without_a_key_keeps_the_whole_body_out_of_a_compacted_stream(
+    node, monkeypatch
+) -> None:
+    monkeypatch.setattr(batches, "RECORDS_MAX", 2)
+    await node.create("logs", **{"cleanup.policy": "compact"})
+    body = sent(b'[{"id": 1}, {"id": 2}, {"id": null}]', JSON)
+    problem = await node.refused("POST", f"{PATH}?key_field=id", "invalid_request", **body)
+    assert "element 3: has no key" in problem["detail"]
+    assert await values(node) == []
+
+
+async def test_later_batches_outlast_refusals_that_pass(logs, monkeypatch) -> None:
+    append, refusals = batches._append, ["throttled", "no_leader"]
+    redirects = []
+
+    async def refuse_second(request: Any, query: Any, *arguments: Any) -> Any:
+        redirects.append(query.redirect)
+        if await values(logs) and refusals:
+            raise Problem(refusals.pop(), "busy")
+        return await append(request, query, *arguments)
+
+    monkeypatch.setattr(batches, "RECORDS_MAX", 2)
+    monkeypatch.setattr(batches, "_append", refuse_second)
+    await logs.call("POST", f"{PATH}?redirect=1", status=200, **sent(b"a\nb\nc"))
+    assert await values(logs) == [b"a", b"b", b"c"]
+    assert redirects == [1, 0, 0, 0]  # a redirect would have the first batch sent again
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": "the-root-token"}], indirect=True)
+async def test_a_quota_admits_a_split_body_once(cluster, monkeypatch) -> None:
+    leader, follower, _ = cluster
+    monkeypatch.setattr(batches, "RECORDS_MAX", 2)
+    async with AsyncClient(leader.config.http_url, token="the-root-token") as log:
+        token = await log.create_token("shipper", "write", bytes_per_s=1000)
+    body = sent((b"x" * 50_000 + b"\n") * 3, Authorization=f"Bearer {token}")
+    receipt = await follower.call("POST", f"{PATH}?create=1&timeout_ms=3000", status=200, **body)
+    assert receipt["count"] == 3
+    body["headers"]["Cute-Continued"] = "forged"
+    await leader.refused("POST", PATH, "throttled", **body)
+
+
+@pytest.mark.parametrize("cluster", [{"body_bytes_max": 4096}], indirect=True)
+async def test_a_follower_keeps_its_batches_within_the_body_size_limit(cluster) -> None:
+    leader, follower, _ = cluster
+    await follower.call("POST", f"{PATH}?create=1", status=200, **sent(b"a\n" * 2000))
+    assert await values(leader) == [b"a"] * 2000
+
+
+async def test_fields_are_found_in_all_lines_that_loggers_write(logs) -> None:
+    rests = [b'"a": NaN', b'"a": "\\ud83d"', b'"\xff": -Infinity']
+    lines = [b'{"id": 1.50, "at": 1769860800.123, %b}' % rest for rest in rests]
+    path = f"{PATH}?key_field=id&time_field=at"
+    await logs.call("POST", path, status=200, **sent(b"\n".join(lines), LINES))
+    found = [(each.key, each.timestamp, each.value) for each in await stored(logs)]
+    assert found == [(b"1.50", 1769860800123, line) for line in lines]
+
+
+@pytest.mark.parametrize("record", [{"value": "a"}, {"value": "a" * 100_000}, {"valeu": "a"}])
+async def test_an_ordinary_append_sent_as_text_is_refused(logs, record) -> None:
+    body = json.dumps({"records": [record]}, indent=1).encode()
+    problem = await logs.refused("POST", PATH, "invalid_request", **sent(body))
+    assert problem["field"] == "Content-Type"
 
 
 async def test_gzip_works_on_other_routes(node) -> None:
@@ -157,6 +221,7 @@ async def test_bad_bodies_are_refused_in_bounded_memory_and_store_nothing(logs) 
         (sent(b"a\n" + b"x" * (MIB + 1)), "record_too_large", "line 2"),
         (sent(b'{}\n{"a":', LINES), "invalid_request", "line 2: is not valid JSON"),
         (sent(b"{}\n" + b"[" * 100_000, LINES), "invalid_request", "nested too deeply"),
+        (sent(b" [ ]", JSON), "invalid_request", "empty array"),
         (sent(b"[1, 2", JSON), "invalid_request", "unexpected end"),
         (sent(b"[" * MIB, JSON), "invalid_request", "not valid JSON"),
         (sent(b"[" + b"0," * 2 * MIB + b"0]", JSON), "batch_too_large", "JSON values"),

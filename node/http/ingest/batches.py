@@ -7,7 +7,7 @@ leader gets ordinary packed batches: it does not pay for the conversion, and may
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 from urllib.parse import urlencode
@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from cute_logger.replication.errors import ReplicationError, UnknownStream
 from cute_logger.replication.model.types import Receipt
-from cute_logger.replication.state.settings import APPEND_BYTES
-from cute_logger.storage.batches.batch import build_batch
+from cute_logger.replication.state.settings import APPEND_BYTES, compacts
+from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, build_batch
 from cute_logger.storage.batches.record import Row, encode_rows, row_size
 
 from ...requests.problems import TABLE, Facts, Problem, problem_of
@@ -33,6 +33,7 @@ from ..bodies import BATCHES, JSON, read_body
 from ..first_append import append_creating
 from ..forward import on_leader
 from ..handlers.records import idempotency_key
+from ..origin import continuation
 from ..request import Converted, Request
 
 LINES_MAX: Final = 250_000
@@ -40,14 +41,22 @@ LINES_MAX: Final = 250_000
 _ROW_BYTES: Final = 48
 """Upper bound on what a row's encoding adds to its size, with two headers."""
 _PROGRESS: Final = ("Cute-Node", "Cute-Leader", "Cute-Term", "Cute-Index")
+_PASSING: Final = ("throttled", "no_leader", "not_ready")
+"""Refusals that are waited out once a part of the body is stored."""
+_PAUSE_S: Final = 0.1
 
 
 class Packer:
     """A collector of rows, which starts a new batch whenever one is full."""
 
-    def __init__(self, record_bytes_max: int, body_bytes_max: int, bytes_max: int) -> None:
-        self.record_bytes_max = record_bytes_max
+    def __init__(
+        self, record_bytes_max: int, body_bytes_max: int, bytes_max: int, needs_keys: bool = False
+    ) -> None:
+        forwarded_max = body_bytes_max - BATCH_HEADER_SIZE  # a batch may go to the leader as a body
+        self.record_bytes_max = min(record_bytes_max, forwarded_max - _ROW_BYTES)
         self.body_bytes_max = body_bytes_max
+        self.needs_keys = needs_keys
+        self._batch_bytes_max = min(APPEND_BYTES, forwarded_max)
         self.batches: list[bytes] = []
         self.rejected = 0
         """Number of lines that were left out because they exceed `record_bytes_max`."""
@@ -66,10 +75,11 @@ class Packer:
         if size > self.record_bytes_max:
             self.rejected += 1
             return False
-        if len(self._rows) == RECORDS_MAX or self._rows_bytes + size + _ROW_BYTES > APPEND_BYTES:
+        size += _ROW_BYTES
+        if len(self._rows) == RECORDS_MAX or self._rows_bytes + size > self._batch_bytes_max:
             self.flush()
         self._rows.append(row)
-        self._rows_bytes += size + _ROW_BYTES
+        self._rows_bytes += size
         return True
 
     def flush(self) -> None:
@@ -97,7 +107,7 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
     config = whole_stream_config(context.stream_config(stream))
     record_bytes_max = min(int(config["max.message.bytes"]), context.append_bytes_max - _ROW_BYTES)
     bytes_max = max(context.body_bytes_max, context.bodies.bytes_max * 3 // 4)
-    packer = Packer(record_bytes_max, context.body_bytes_max, bytes_max)
+    packer = Packer(record_bytes_max, context.body_bytes_max, bytes_max, compacts(config))
 
     def run() -> None:
         convert(raw, packer)
@@ -126,38 +136,57 @@ async def append_all(
     """
     key = idempotency_key(request)
     if len(batches) > 1 and (key or query.if_offset is not UNSET or query.condition is not UNSET):
+        limit = min(APPEND_BYTES, request.context.body_bytes_max)
         detail = (
             "with an Idempotency-Key or a condition, the lines must fit in one batch of"
-            f" {RECORDS_MAX} records and {APPEND_BYTES} bytes"
+            f" {RECORDS_MAX} records and {limit} bytes"
         )
-        raise Problem("batch_too_large", detail, limit_bytes=APPEND_BYTES)
-    total: Receipt | None = None
-    for batch in batches:
+        raise Problem("batch_too_large", detail, limit_bytes=limit)
+    response = await _append(request, query, stream, batches[0], key)
+    if response.status == 307:
+        return response
+    total = _receipt_in(response)
+    for batch in batches[1:]:
         try:
-            response = await _append(request, query, stream, batch, key)
-            if response.status == 307:
-                return response
-            receipt = _receipt_in(response)
+            response, receipt = await _append_next(request, query, stream, batch)
         except (Problem, ReplicationError) as error:
-            if total is None:
-                raise
             reason = problem_of(error, writes=True).detail
             detail = f"the first {total.count} records were appended, then: {reason}"
             raise Problem("outcome_unknown", detail) from error
-        if total is not None:
-            count = total.count + receipt.count
-            receipt = replace(receipt, first_offset=total.first_offset, count=count)
-        total = receipt
-    assert total is not None
+        total = replace(receipt, first_offset=total.first_offset, count=total.count + receipt.count)
     final = respond(total)
     final.headers.update({n: response.headers[n] for n in _PROGRESS if n in response.headers})
     return final
 
 
+async def _append_next(
+    request: Request, query: AppendQuery, stream: str, batch: bytes
+) -> tuple[web.Response, Receipt]:
+    """Append a batch after the first. A redirect or a refusal would have those sent again."""
+    clock, query = asyncio.get_running_loop().time, replace(query, redirect=0)
+    deadline = clock() + query.timeout_ms / 1000
+    while True:
+        try:
+            response = await _append(request, query, stream, batch, None, continuation(request))
+            return response, _receipt_in(response)
+        except (Problem, ReplicationError) as error:
+            if error.code not in _PASSING or clock() >= deadline or request.context.stopping:
+                raise
+        await asyncio.sleep(_PAUSE_S)
+
+
 async def _append(
-    request: Request, query: AppendQuery, stream: str, batch: bytes, key: str | None
+    request: Request,
+    query: AppendQuery,
+    stream: str,
+    batch: bytes,
+    key: str | None,
+    marks: Mapping[str, str] | None = None,
 ) -> web.Response:
-    """Append one batch, here or on the leader; return the response, which is in JSON."""
+    """Append one batch, here or on the leader; return the response, which is in JSON.
+
+    `marks` are further headers for the leader.
+    """
 
     async def here(request: Request, _: WriteQuery) -> web.Response:
         if_offset = None if query.if_offset is UNSET else query.if_offset
@@ -176,7 +205,7 @@ async def _append(
         parameters | {name: value for name, value in given.items() if value is not UNSET},
         errors="surrogateescape",
     )
-    headers = {"Content-Type": BATCHES, "Accept": JSON}
+    headers = {"Content-Type": BATCHES, "Accept": JSON, **(marks or {})}
     request.converted = Converted(f"/v1/streams/{stream}/records?{text}", headers, batch)
     try:
         response = await on_leader(request, query, here)

@@ -24,12 +24,10 @@ from ..bodies import (
     GZIP_PIECES_MAX,
     JSON,
     MSGPACK,
-    SHOWN_BYTES_MAX,
     TEXT,
     body_too_large,
     gzip_slices,
 )
-from ..handlers.records import JsonAppend
 from ..request import Request
 from ..responses import respond
 from ..validation import fault_in_json
@@ -45,6 +43,14 @@ _SOME_VALUES: Final = re.compile(
 )
 """JSON up to the thousandth comma outside of strings."""
 _ENVELOPE: Final = re.compile(rb'\s*\{\s*"(?:records|if|producer)"')
+
+
+class _Envelope(msgspec.Struct, forbid_unknown_fields=True):
+    """The outline of an ordinary append."""
+
+    records: Raw
+    condition: Raw = msgspec.field(name="if", default=Raw())
+    producer: Raw = Raw()
 
 
 async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.StreamResponse:
@@ -83,6 +89,9 @@ def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
             limit = packer.record_bytes_max
             detail = f"{unit} {number} exceeds max.message.bytes ({limit})"
             raise Problem("record_too_large", detail, limit_bytes=limit)
+        if packer.needs_keys and row[0] is None:
+            reason = "has no key, which a compacted stream needs; key_field names its field"
+            raise invalid("body", f"{unit} {number}: {reason}")
 
 
 def _text(raw: bytes, limit: int) -> bytes:
@@ -103,11 +112,13 @@ def _text(raw: bytes, limit: int) -> bytes:
 
 def _refuse_envelope(text: bytes) -> None:
     """Refuse an ordinary append that is sent as text, which is the default of `fetch`."""
-    if len(text) <= SHOWN_BYTES_MAX and _ENVELOPE.match(text):
-        try:
-            msgspec.json.decode(text, type=JsonAppend)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
-            return
+    if not _ENVELOPE.match(text):
+        return
+    try:
+        records = msgspec.json.decode(text, type=_Envelope).records
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return
+    if memoryview(records)[0] == ord("["):
         detail = (
             f'expected {JSON} or {MSGPACK} for a body with "records";'
             " to store it as a line, use application/x-ndjson"
@@ -132,6 +143,8 @@ def _elements(text: bytes, limit: int) -> Iterable[bytes]:
         elements = _ARRAY.decode(text)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise invalid("body", f"is not valid JSON: {fault_in_json(error, text)}") from error
+    if not elements:
+        raise invalid("body", "expected at least one element, got an empty array")
     if len(elements) > LINES_MAX:
         raise too_many("elements", LINES_MAX)
     return map(bytes, elements)
