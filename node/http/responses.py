@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from http.client import responses as phrases
+from itertools import accumulate
 from typing import Final, cast
 
 import msgspec
@@ -33,6 +35,8 @@ _WHOLE_BYTES_MAX: Final = 4 * MiB
 _SLICE_BYTES: Final = 1 * MiB
 _JOINED_BYTES_MAX: Final = 256 * 1024
 """Largest write that joins parts of a body: a larger copy costs more than another write."""
+_GATHERED_PARTS_MAX: Final = 1024
+"""Most buffers that one system call takes (IOV_MAX)."""
 _ENCODED_PER_WEIGHT: Final = 4
 """Bytes of records that count as one unit of the decoder's CPU cost estimate when encoded."""
 _WITHOUT_BODY: Final = (204, 304)
@@ -216,8 +220,30 @@ async def deliver_parts(
     response.headers["Content-Length"] = str(size)
     await begin(request, response)
     async with delivering(request):
-        await write_in_slices(response, *parts)
+        await response.write(b"")  # sends the headers, which aiohttp may have held back
+        await write_in_slices(response, *_send_gathered(request.transport, parts))
         await response.write_eof()
+
+
+def _send_gathered(
+    transport: asyncio.Transport | None, parts: Sequence[bytes | memoryview]
+) -> Sequence[bytes | memoryview]:
+    """Send the first `parts` in one system call, as far as the socket takes them; return the rest.
+
+    asyncio's `writelines` would join them first in Python 3.11.
+    """
+    plain = getattr(transport, "_sock", None)  # a TLS transport has none
+    if transport is None or plain is None or transport.get_write_buffer_size():
+        return parts
+    starts = [*accumulate(map(len, parts[:_GATHERED_PARTS_MAX]), initial=0)]
+    try:
+        sent = plain.sendmsg(parts[: bisect_right(starts, _WHOLE_BYTES_MAX) - 1])
+    except OSError:  # the socket is full or broken, which the transport handles
+        return parts
+    done = bisect_right(starts, sent) - 1
+    if sent == starts[done]:
+        return parts[done:]
+    return [memoryview(parts[done])[sent - starts[done] :], *parts[done + 1 :]]
 
 
 async def write_in_slices(response: web.StreamResponse, *parts: bytes | memoryview) -> None:
@@ -301,7 +327,8 @@ def prefers_batches(request: Request) -> bool:
     return 0 < weights.get(BATCHES, 0) >= others
 
 
-def accepted(accept: str) -> dict[str, float]:
+@lru_cache(32)
+def accepted(accept: str) -> Mapping[str, float]:
     """Return the media types of an `Accept` header with their quality values, from 0 to 1."""
     weights = {}
     for part in accept.split(","):

@@ -52,6 +52,14 @@ async def test_clients_use_frames_and_http_over_tls(node, folder) -> None:
         assert log._caller._framed._connections, "appends went by HTTP"
 
 
+async def test_large_page_of_batches_is_encrypted(node, folder) -> None:
+    values = [bytes([number]) * 200_000 for number in range(3)]
+    async with AsyncClient(node.config.http_url, ca=folder / "ca.pem", timeout=20) as log:
+        for value in values:
+            await log.produce("orders", value, create=True)
+        assert [record.value for record in await log.read("orders")] == values
+
+
 async def test_plaintext_client_on_a_tls_port_gets_a_clear_error(node) -> None:
     plain = node.config.http_url.replace("https", "http")
     async with AsyncClient(plain) as log:
