@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import sys
+import weakref
 from collections.abc import AsyncIterator, Awaitable
 from unittest.mock import Mock
 
 import pytest
 
 from cute_logger.client import AsyncClient, NoMatch, Record
+from cute_logger.common.contains import contains_of
 from cute_logger.replication.runtime import mapped
 from cute_logger.replication.streams.search import fetched, scan
 
@@ -83,6 +86,16 @@ def test_known_matches_are_bounded(monkeypatch) -> None:
     for search in range(1000):
         known.keep(search, {7: 0})
     assert 0 < sum(len(known.get(search, [7])) for search in range(1000)) <= 20
+
+
+async def test_known_matches_do_not_keep_the_texts_of_searches(node, log) -> None:
+    await fill(node, log)
+    assert len(await by_tag(log, contains="x")) == EVENTS
+    text = weakref.ref(contains_of("x", False))
+    contains_of.cache_clear()
+    await by_tag(log)  # the connection may still refer to its last request
+    gc.collect()
+    assert text() is None
 
 
 @pytest.mark.parametrize("is_leader", [True, False])

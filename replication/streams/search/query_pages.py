@@ -90,7 +90,9 @@ async def query_page(
     times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
     query = searches.query(stream, asked.items, times, topic=topic)
     query.contains = asked.contains
-    search = searches.of(stream, query, page, (stream.id, digest, times, asked.contains))
+    # `KnownMatches` would keep each text alive, and has no bound on their size.
+    identity = (stream.id, digest, times) if asked.contains is None else None
+    search = searches.of(stream, query, page, identity)
     if asked.is_descending:
         start, position = moment.start, await search.down(moment.start, at)
     else:
