@@ -61,6 +61,7 @@ READ_BYTES = 1 << 18
 AHEAD_MIN = 200
 """Minimum number of records in one `OfferJobs` command, if the stream has that many."""
 AHEAD_MAX = 5_000
+"""Maximum number of records in one `OfferJobs` command, and in all those added to an entry."""
 CLOCK_LAG_MS = int(TICK_S * 1000) + 3
 """Margin added to a job's delay, so that the job never becomes due early.
 
@@ -393,6 +394,7 @@ class Jobs:
             return []  # it appends records that it does not carry
         ahead, bytes_max = self._awaited_appends(earlier), INLINE_BYTES // len(appends)
         added: list[Pending] = []
+        rows_left = AHEAD_MAX
         for name, batches in appends.items():
             if (stream := self._machine.streams.get(name)) is None:
                 continue
@@ -400,8 +402,12 @@ class Jobs:
             next_offset = start + sum(each.count for each in batches)
             rows = self._appended_rows(batches, start, bytes_max)
             for dispatcher in self._awaited[name] if rows else ():
+                if len(rows) > rows_left:
+                    return added
                 with suppress(Refused):  # the worker's own command will report it
-                    added += self._assign(dispatcher, stream, rows, next_offset)
+                    if assigned := self._assign(dispatcher, stream, rows, next_offset):
+                        added += assigned
+                        rows_left -= len(rows)
         return added
 
     def _awaited_appends(self, commands: Iterable[Command]) -> dict[str, list[AppendBatch]]:

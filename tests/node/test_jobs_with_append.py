@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cute_logger.replication import levels
+from cute_logger.replication.api import jobs
 from cute_logger.replication.api.jobs import AHEAD_MIN, key_digest
 from cute_logger.replication.engine import engine
 from cute_logger.replication.errors import OutcomeUnknown, RecordTooLarge
@@ -118,8 +119,8 @@ async def test_keys_and_delays_still_hold_jobs_back(node) -> None:
     await node.create("s")
     worker = await waiting(node, take=9)
     later = {"cute-not-before": str(int(time.time() * 1000) + 3_600_000)}
-    jobs = [batch(b"late", **later), batch(b"late", b"k", b"k", None)]
-    receipts = await asyncio.gather(*(append(node, each) for each in jobs))
+    appends = [batch(b"late", **later), batch(b"late", b"k", b"k", None)]
+    receipts = await asyncio.gather(*(append(node, each) for each in appends))
     taken = await worker
     assert (taken.jobs, taken.index) == ([(2, 1), (4, 1)], receipts[0].index)
 
@@ -138,6 +139,21 @@ async def test_an_append_that_adds_nothing_does_not_shift_the_keys_of_later_jobs
     assert open_keys(node) == {1: key_digest(b"second")}
 
 
+@pytest.mark.parametrize("fault", ["duplicate", "refused"])
+async def test_an_append_in_flight_that_adds_nothing_voids_the_next_offer(node, fault: str) -> None:
+    await node.create("s")
+    first = replace(batch(b"first"), idempotency_key="once")
+    await append(node, first)
+    workers = [await waiting(node, done=await (await waiting(node))), await waiting(node)]
+    void = first if fault == "duplicate" else replace(batch(b"first"), if_offset=99)
+    node.replica.jobs._engine.batcher._entry_bytes_max = 1  # an entry for each append
+    appends = [append(node, each) for each in (void, batch(b"second"), batch(b"third"))]
+    await asyncio.gather(*appends, return_exceptions=True)
+    taken = await asyncio.gather(*workers)
+    assert sorted(job for each in taken for job in each.jobs) == [(1, 1), (2, 1)]
+    assert open_keys(node) == {1: key_digest(b"second"), 2: key_digest(b"third")}
+
+
 async def test_a_worker_keeps_waiting_after_a_refused_append(node) -> None:
     await node.create("s", **{"max.message.bytes": 1024})
     worker = await waiting(node)
@@ -154,6 +170,16 @@ async def test_a_large_batch_is_offered_after_it_is_applied(node) -> None:
     receipt = await append(node, zstd(batch(*[None] * AHEAD_MIN)))
     taken = await worker
     assert (taken.jobs, taken.index) == ([(0, 1)], receipt.index + 1)
+
+
+async def test_an_entry_carries_a_bounded_number_of_offers(node, monkeypatch) -> None:
+    monkeypatch.setattr(jobs, "AHEAD_MAX", 25)
+    await node.create("s")
+    workers = [await waiting(node, f"g{number}") for number in range(5)]
+    receipt = await append(node, batch(*[None] * 10))
+    taken = await asyncio.gather(*workers)
+    assert [each.jobs for each in taken] == [[(0, 1)]] * 5
+    assert [each.index == receipt.index for each in taken] == [True, True, False, False, False]
 
 
 async def test_a_cancelled_worker_is_not_assigned_a_job(node) -> None:
