@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -13,6 +14,8 @@ from ..model.partitions import partitions_of, whole_of
 from ..state.commands import PutGroup
 from ..state.machine import StateMachine
 from .writes import Writes
+
+TopicsVersion: TypeAlias = tuple[str | None, int, int]
 
 
 class GroupMetadataStore:
@@ -33,12 +36,18 @@ class GroupMetadataStore:
         return self._machine.feature_level >= levels.KAFKA_CONSUMER_PROTOCOL
 
     @property
-    def topics_version(self) -> object:
+    def topics_version(self) -> TopicsVersion:
         """A value that changes whenever a stream is created or deleted."""
         return self._machine.cluster_id, self._machine.next_stream_id, len(self._machine.streams)
 
-    def topic_names(self) -> list[str]:
-        return [name for name in self._machine.streams if whole_of(name) == name]
+    def topic_names(self, since: TopicsVersion | None) -> list[str]:
+        """Return the topics that were created after a `topics_version`, or else all."""
+        first = since[1] if since is not None and since[0] == self._machine.cluster_id else 0
+        streams = self._machine.streams.items()
+        return [name for name, each in streams if each.id >= first and whole_of(name) == name]
+
+    def existing(self, topics: Iterable[str]) -> list[str]:
+        return list(filter(self._machine.streams.__contains__, topics))
 
     def topic(self, name: str) -> tuple[int, list[str]] | None:
         """Return the number of a topic's first stream, and its partitions; None if unknown."""

@@ -11,7 +11,7 @@ from ...common.units import KiB
 
 MEMBER_BYTES: Final = 3 * KiB
 """Bytes counted for each member beside its metadata: its ids, its address and its timers."""
-_TOPIC_BYTES: Final = 128
+TOPIC_BYTES: Final = 128
 _PARTITION_BYTES: Final = 256
 """Bytes counted beside the name, for each topic and partition of a `ConsumerState`."""
 
@@ -30,8 +30,8 @@ class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
 
     topics: tuple[str, ...] = ()
     pattern: str = ""
-    matched: tuple[str, ...] = ()
-    """The topics that match `pattern`, and that the member may read."""
+    reader: str = ""
+    """The name of the member's token, which limits the topics that `pattern` covers."""
     assignor: str | None = None
     rack: str | None = None
     epoch: int = 0
@@ -45,16 +45,12 @@ class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
     """The partitions that the member was told to give up, and still owns."""
 
     @property
-    def subscribed(self) -> set[str]:
-        return {*self.topics, *self.matched}
-
-    @property
     def size(self) -> int:
-        texts = "".join((self.pattern, self.rack or "", *self.topics, *self.matched))
+        texts = "".join((self.pattern, self.reader, self.rack or "", *self.topics))
         partitions = {*self.target, *self.assigned, *self.revoking}
         return (
             len(texts.encode())
-            + _TOPIC_BYTES * (len(self.topics) + len(self.matched))
+            + TOPIC_BYTES * len(self.topics)
             + _PARTITION_BYTES * len(partitions)
             + sum(map(len, partitions))
         )

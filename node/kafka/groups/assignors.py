@@ -7,6 +7,7 @@ moves no partition.
 from __future__ import annotations
 
 import heapq
+import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
@@ -48,8 +49,8 @@ def assign_uniformly(topics: Sequence[Topic], current: Targets) -> Targets:
     """
     owners = {stream: member for member, streams in current.items() for stream in streams}
     pools: dict[tuple[str, ...], list[str]] = {}
-    for streams, subscribers in topics:
-        pools.setdefault(subscribers, []).extend(streams)
+    for subscribers, alike in itertools.groupby(topics, lambda topic: topic.subscribers):
+        pools.setdefault(subscribers, []).extend(name for each in alike for name in each.streams)
     loads = dict.fromkeys(current, 0)
     shares = [_Pool(each, pools[each], owners, loads) for each in sorted(pools, key=len)]
     for pool in shares:

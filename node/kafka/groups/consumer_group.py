@@ -4,8 +4,8 @@ A change of members, subscriptions or topics makes a new target assignment due. 
 computes it (`assignors.py`) under a new group epoch, and each member then moves towards its target
 with its own heartbeats (`reconciliation.py`). No member waits for the whole group.
 
-Everything but the timers is in the group metadata, so the next Raft leader continues even a
-rebalance.
+Everything but the timers and the patterns' matches is in the group metadata, so the next Raft
+leader continues even a rebalance.
 """
 
 from __future__ import annotations
@@ -14,12 +14,19 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from typing import Final
 
 from msgspec.structs import replace
 
 from cute_logger.replication.api.group_metadata import GroupMetadataStore
-from cute_logger.replication.model.group_metadata import ConsumerState, GroupMetadata, MemberRow
+from cute_logger.replication.model.group_metadata import (
+    TOPIC_BYTES,
+    ConsumerState,
+    GroupMetadata,
+    MemberRow,
+)
+from cute_logger.replication.model.partitions import whole_of
 
 from ...requests.admission.context import Budget
 from ...requests.problems import Problem
@@ -57,8 +64,6 @@ class Consumer:
     """The timer that removes the member unless it revokes its partitions in time."""
     heard_epoch: int = 0
     """The epoch in its last heartbeat to this leader."""
-    caller: object = None
-    """The identity under which it sent that heartbeat."""
     connection: int = 0
     """The `Origin.number` of that heartbeat's connection."""
     is_informed: bool = False
@@ -68,6 +73,11 @@ class Consumer:
     def state(self) -> ConsumerState:
         assert self.row.consumer is not None
         return self.row.consumer
+
+    @property
+    def pattern(self) -> tuple[str, str]:
+        """Its pattern and token name; members with the same ones match the same topics."""
+        return self.state.pattern, self.state.reader
 
     def has_epoch(self, epoch: int) -> bool:
         """Return whether the client can be at `epoch`; responses with later ones may be lost."""
@@ -100,6 +110,10 @@ class ConsumerGroup:
         self._topics_version: object = None
         self._topics: dict[str, tuple[int, list[str]]] | None = None
         """Number and streams of each topic in the target assignment, if this leader computed it."""
+        self._no_room_at: object = None
+        """The topics' version and the free memory when an assignment last did not fit."""
+        self._matches: dict[tuple[str, str], tuple[str, ...]] = {}
+        """The matching topics by `Consumer.pattern`, once this leader has had a heartbeat."""
         self.members = {key: Consumer(row) for key, row in metadata.members.items()}
         self._taken = set[str]()
         """Streams that a member owns or has yet to revoke."""
@@ -118,16 +132,29 @@ class ConsumerGroup:
         is_stable = all(each.state.is_reconciled(self.generation) for each in self.members.values())
         return STABLE if is_stable else RECONCILING
 
-    def subscribed_topics(self) -> set[str]:
-        return set[str]().union(*(state.subscribed for state, _ in self._subscriptions()))
+    @property
+    def must_assign(self) -> bool:
+        """Whether the next heartbeat has to check the target assignment, which is costly."""
+        return self._is_due or self._store.topics_version != self._topics_version
 
-    def _subscriptions(self) -> list[tuple[ConsumerState, list[str]]]:
-        """Return each distinct subscription with its members' ids; most groups have only one."""
-        found: dict[object, tuple[ConsumerState, list[str]]] = {}
-        # A static member keeps its place, and so its ranges, under a new member id.
-        for member in sorted(self.members.values(), key=lambda m: m.row.instance or m.row.id):
-            state = member.state
-            found.setdefault((state.topics, state.matched), (state, []))[1].append(member.row.id)
+    def subscribed_topics(self) -> set[str]:
+        return set[str]().union(*(topics for topics, _ in self._subscriptions()))
+
+    def _subscriptions(self) -> list[tuple[set[str], list[Consumer]]]:
+        """Return each distinct subscription with its members; most groups have only one.
+
+        Until a new leader has matched a member's pattern, the topics of its target stand in for the
+        matches, so that it keeps its partitions.
+        """
+        found: dict[object, tuple[set[str], list[Consumer]]] = {}
+        for member in self.members.values():
+            state, matches = member.state, self._matches.get(member.pattern)
+            key: object = state.topics, member.pattern
+            if state.pattern and matches is None:
+                key, matches = member, tuple(map(whole_of, state.target))
+            if key not in found:
+                found[key] = {*state.topics, *(matches or ())}, []
+            found[key][1].append(member)
         return list(found.values())
 
     # ---- membership
@@ -191,7 +218,7 @@ class ConsumerGroup:
     def leave(self, member: Consumer) -> None:
         self._release(member)
         self.draft.remove(member.row.id)
-        self._is_due = True
+        self._is_due, self._no_room_at = True, None
 
     def suspend(self, member: Consumer) -> None:
         """Keep a static member's partitions for the instance that replaces it."""
@@ -210,6 +237,7 @@ class ConsumerGroup:
         self._taken.difference_update(member.state.assigned, member.state.revoking)
         self._room.give_back(member.row.size)
         del self.members[member.row.id]
+        self._drop_matches(member.pattern)
 
     def _renew_session(self, member: Consumer) -> None:
         if member.session is not None:
@@ -227,40 +255,63 @@ class ConsumerGroup:
 
     # ---- heartbeats
 
-    def subscribe(self, member: Consumer, row: MemberRow, caller: object) -> None:
-        """Record a member's settings and subscription. Raises Problem `throttled`."""
-        member.caller, old = caller, member.state
-        if row == member.row:
-            return
-        self._put(member, row)
-        new = member.state
-        if (new.subscribed, new.assignor) != (old.subscribed, old.assignor):
+    def subscribe(self, member: Consumer, row: MemberRow, matches: tuple[str, ...]) -> None:
+        """Record a member's settings and its pattern's matches. Raises Problem `throttled`."""
+        old, new, old_pattern = member.state, row.consumer, member.pattern
+        assert new is not None
+        pattern = new.pattern, new.reader
+        if pattern == old_pattern or pattern in self._matches:
+            with suppress(Problem):  # a new topic without room waits, and fails no member
+                self._set_matches(pattern, matches)
+        else:
+            self._set_matches(pattern, matches)
+        try:
+            self._put(member, row)
+        finally:
+            if pattern != old_pattern:
+                self._drop_matches(pattern)
+                self._drop_matches(old_pattern)
+        if (new.topics, pattern, new.assignor) != (old.topics, old_pattern, old.assignor):
             self._make_due()
-        if new.matched != old.matched:
-            # Otherwise a new topic would go to this member alone, and move with each heartbeat.
-            for other in self.members.values():
-                if other.caller is caller and other.state.pattern == new.pattern:
-                    with suppress(Problem):  # its own heartbeat is refused then
-                        self._set(other, replace(other.state, matched=new.matched))
+
+    def _set_matches(self, pattern: tuple[str, str], matches: tuple[str, ...]) -> None:
+        known = self._matches.get(pattern)
+        if pattern[0] and matches is not known and matches != known:
+            self._resize(TOPIC_BYTES * (len(matches) - len(known or ())))
+            self._matches[pattern] = matches
+            self._topics_version = self._topics = self._no_room_at = None
+
+    def _drop_matches(self, pattern: tuple[str, str]) -> None:
+        """Forget a pattern's matches unless a member uses it."""
+        if pattern in self._matches and all(m.pattern != pattern for m in self.members.values()):
+            self._room.give_back(TOPIC_BYTES * len(self._matches.pop(pattern)))
+
+    def _resize(self, growth: int) -> None:
+        self._room.take(max(growth, 0))
+        self._room.give_back(max(-growth, 0))
 
     def heartbeat(self, member: Consumer, epoch: int, owned: Owned | None) -> None:
         """Renew a member's session, and move it towards its target. Raises Problem `throttled`."""
         member.heard_epoch = epoch
         self._renew_session(member)
+        now = self._store.topics_version, self._room.bytes_max - self._room.taken
         if member.state.epoch == JOIN:
             self._assign()
-        else:
-            with suppress(Problem):  # without room for a new assignment, the old one stays
+        elif self._no_room_at != now:
+            try:
                 self._assign()
-        state = reconcile(member.state, self.generation, owned, self._taken)
+            except Problem:  # without room for a new assignment, the old one stays
+                self._no_room_at = now
+        state = reconcile(member.state, self.generation, epoch, owned, self._taken)
         if state.epoch != member.state.epoch:
             state = replace(state, previous_epoch=epoch)
         self._set(member, state)
         if owned is not None:
-            member.is_informed = owned == as_owned(state.assigned)
+            # At an old epoch it may yet adopt an earlier assignment, with partitions it has lost.
+            member.is_informed = epoch == state.epoch and owned == as_owned(state.assigned)
 
     def _make_due(self) -> None:
-        self._is_due = True
+        self._is_due, self._no_room_at = True, None
         self._record_head()
 
     def _record_head(self) -> None:
@@ -282,8 +333,7 @@ class ConsumerGroup:
         """Replace a member's row. Raises Problem `throttled` if it grows beyond the budget."""
         if row == member.row:
             return
-        self._room.take(max(growth := row.size - member.row.size, 0))
-        self._room.give_back(max(-growth, 0))
+        self._resize(row.size - member.row.size)
         old, member.row = member.state, row
         new = member.state
         self.draft.update(row)
@@ -298,8 +348,7 @@ class ConsumerGroup:
 
     def _assign(self) -> None:
         """Compute the target assignment if its inputs have changed. Raises Problem `throttled`."""
-        version = self._store.topics_version
-        if not self._is_due and version == self._topics_version:
+        if not self.must_assign:
             return
         found = ((name, self._store.topic(name)) for name in sorted(self.subscribed_topics()))
         topics = {name: topic for name, topic in found if topic is not None}
@@ -315,19 +364,27 @@ class ConsumerGroup:
             if rows or self._is_due:
                 self.generation, self.protocol, self._is_due = self.generation + 1, assignor, False
                 self._record_head()
-        self._topics_version, self._topics = version, topics
+        self._topics_version, self._topics = self._store.topics_version, topics
 
     def _retargeted(
         self, assignor: str, topics: dict[str, tuple[int, list[str]]]
     ) -> dict[Consumer, MemberRow]:
         """Run an assignor; return the new rows of the members whose target changes."""
         members = self.members.values()
-        subscribers: dict[str, list[str]] = {name: [] for name in topics}
-        for state, ids in self._subscriptions():
-            for name in topics.keys() & state.subscribed:
-                subscribers[name] += ids
+        subscriptions = self._subscriptions()
+        wanted_by: dict[str, list[int]] = {name: [] for name in topics}
+        for nth, (names, _) in enumerate(subscriptions):
+            for name in topics.keys() & names:
+                wanted_by[name].append(nth)
+
+        @cache
+        def subscribers(*nths: int) -> tuple[str, ...]:
+            rows = (member.row for nth in nths for member in subscriptions[nth][1])
+            # A static member keeps its place, and so its ranges, under a new member id.
+            return tuple(row.id for row in sorted(rows, key=lambda row: row.instance or row.id))
+
         targets = ASSIGNORS[assignor](
-            [Topic(streams, tuple(subscribers[name])) for name, (_, streams) in topics.items()],
+            [Topic(each, subscribers(*wanted_by[name])) for name, (_, each) in topics.items()],
             {member.row.id: member.state.target for member in members},
         )
         numbers = {stream: number for number, streams in topics.values() for stream in streams}

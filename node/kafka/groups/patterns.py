@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
-from ....common.units import KiB
+from ....common.units import KiB, MiB
+from ....replication.api.group_metadata import TopicsVersion
 from ...requests.admission.access import Caller
 from ...requests.admission.context import Context
 from ..partitions import SYSTEMS
@@ -22,16 +25,28 @@ MATCH_S_MAX: Final = 1.0
 """Maximum CPU time to match one pattern against all topics."""
 _SLICE_S: Final = 0.005
 _PROGRAM_BYTES_MAX: Final = 256 * KiB
-_CACHED_MAX: Final = 500
+_CACHE_BYTES_MAX: Final = 16 * MiB
+
+
+@dataclass(slots=True)
+class _Result:
+    """The topics that a pattern matched for one caller."""
+
+    version: TopicsVersion | None = None
+    topics: tuple[str, ...] = ()
+    size: int = 0
+    """Bytes counted against the cache's limit; the names belong to the streams."""
+    updating: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Patterns:
-    """Matches patterns against the topics, and caches the results until the topics change."""
+    """Matches patterns against the topics. Results are cached, so only new topics are matched."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._cache: dict[tuple[str, Caller], tuple[object, tuple[str, ...]]] = {}
-        """The version of the topics, and the matching ones."""
+        self._cache = OrderedDict[tuple[str, Caller], _Result]()
+        """The least recently used result comes first."""
+        self._cache_bytes = 0
         self._slice = asyncio.Lock()
         """Allows one time slice per iteration of the event loop, however many clients wait."""
 
@@ -39,17 +54,31 @@ class Patterns:
         """Return the matching topics that the caller may read. Raises Refusal."""
         if not pattern:
             return ()
-        store = self._context.live_replica().group_metadata
-        version, matched = self._cache.get((pattern, caller), (None, ()))
-        if version != store.topics_version:
-            version, names = store.topics_version, store.topic_names()
-            matched = await self._match(pattern, names, caller)
-            if len(self._cache) >= _CACHED_MAX:
-                del self._cache[next(iter(self._cache))]
-            self._cache[pattern, caller] = version, matched
-        return matched
+        if len(pattern) > PATTERN_CHARS_MAX:
+            raise _invalid(f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}")
+        store, key = self._context.live_replica().group_metadata, (pattern, caller)
+        result = self._cache.get(key) or _Result()
+        self._keep(key, result)
+        async with result.updating:
+            if result.version != (version := store.topics_version):
+                new = await self._match(pattern, store.topic_names(result.version), caller)
+                topics = store.existing(result.topics)
+                if new or len(topics) != len(result.topics):
+                    result.topics = tuple(dict.fromkeys(sorted(topics + new)))
+                result.version = version
+                self._keep(key, result)
+        return result.topics
 
-    async def _match(self, pattern: str, names: list[str], caller: Caller) -> tuple[str, ...]:
+    def _keep(self, key: tuple[str, Caller], result: _Result) -> None:
+        if (former := self._cache.pop(key, None)) is not None:
+            self._cache_bytes -= former.size
+        result.size = KiB + len(key[0].encode()) + 8 * len(result.topics)
+        self._cache[key] = result
+        self._cache_bytes += result.size
+        while self._cache_bytes > _CACHE_BYTES_MAX:
+            self._cache_bytes -= self._cache.popitem(last=False)[1].size
+
+    async def _match(self, pattern: str, names: list[str], caller: Caller) -> list[str]:
         matched, spent_s = [], 0.0
         async with self._slice:
             await asyncio.sleep(0)
@@ -65,14 +94,14 @@ class Patterns:
                     if name not in SYSTEMS and matches(name) and caller.may("read", stream=name):
                         matched.append(name)
                 spent_s += time.thread_time() - began
-        return tuple(sorted(matched))
+        return matched
 
 
 def _compile(pattern: str) -> Callable[[str], object]:
-    import re2
-
-    if len(pattern) > PATTERN_CHARS_MAX:
-        raise _invalid(f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}")
+    try:
+        import re2
+    except ImportError:
+        raise _invalid("the leader cannot match patterns: pip install google-re2 there") from None
     options = re2.Options()
     options.max_mem, options.never_capture, options.log_errors = _PROGRAM_BYTES_MAX, True, False
     try:

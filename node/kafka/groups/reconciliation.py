@@ -24,9 +24,13 @@ def as_owned(claims: Mapping[str, Claim]) -> Owned:
 
 
 def reconcile(
-    state: ConsumerState, group_epoch: int, owned: Owned | None, taken: Container[str]
+    state: ConsumerState,
+    group_epoch: int,
+    heard_epoch: int,
+    owned: Owned | None,
+    taken: Container[str],
 ) -> ConsumerState:
-    """Return a member's state after a heartbeat.
+    """Return a member's state after a heartbeat with `heard_epoch`.
 
     `owned` is None if the heartbeat does not list the member's partitions. `taken` has the streams
     that any member owns or has yet to revoke. Ownership goes by name, so a partition of a recreated
@@ -34,7 +38,9 @@ def reconcile(
     """
 
     def may_own(claims: Mapping[str, Claim]) -> bool:
-        return bool(claims) and (owned is None or not owned.isdisjoint(as_owned(claims)))
+        if owned is None:  # a claim with a later epoch was in a response that got lost
+            return any(claim.epoch <= heard_epoch for claim in claims.values())
+        return not owned.isdisjoint(as_owned(claims))
 
     if state.is_reconciled(group_epoch) or may_own(state.revoking):
         return state

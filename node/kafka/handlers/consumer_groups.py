@@ -134,7 +134,9 @@ async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
     if epoch in (LEAVE, AWAY):
         _refuse_if_late(call)
         group = _group_of(call)
-        (group.leave if epoch == LEAVE else group.suspend)(group.member(member_id, instance))
+        leaving = group.member(member_id, instance)
+        leaving.connection = call.origin.number
+        (group.leave if epoch == LEAVE else group.suspend)(leaving)
         return group, {"member": member_id, "epoch": epoch}
     pattern = fields["pattern"]
     if pattern is None:
@@ -151,7 +153,14 @@ async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
             group = _group_of(call)
             member = group.current_member(member_id, instance, epoch, owned)
         member.connection = call.origin.number
-        group.subscribe(member, _updated(call, member, pattern, matched), call.caller)
+        group.subscribe(member, _updated(call, member, pattern), matched)
+        if group.must_assign:  # one assignment then serves all members that arrive meanwhile
+            await call.broker.coordinator.wait_for_turn()
+            _refuse_if_late(call)
+            if _group_of(call).members.get(member.row.id) is not member:
+                raise Refusal(UNKNOWN_MEMBER_ID, "the member has left the group")
+            if epoch != JOIN:
+                group.current_member(member_id, instance, epoch, owned)
         group.heartbeat(member, epoch, owned)
     except Problem as problem:
         if problem.code != "throttled":
@@ -190,7 +199,7 @@ def _new_row(call: Call) -> MemberRow:
     )
 
 
-def _updated(call: Call, member: Consumer, pattern: str, matched: tuple[str, ...]) -> MemberRow:
+def _updated(call: Call, member: Consumer, pattern: str) -> MemberRow:
     """Return a member's row with a heartbeat's fields; after the join, null means unchanged."""
     fields, row = call.fields, member.row
     given = {name: fields[name] for name in ("topics", "assignor", "rack")}
@@ -202,7 +211,9 @@ def _updated(call: Call, member: Consumer, pattern: str, matched: tuple[str, ...
         row,
         session_ms=call.broker.context.config.kafka_session_timeout,
         rebalance_ms=row.rebalance_ms if fields["rebalance_ms"] < 0 else fields["rebalance_ms"],
-        consumer=replace(member.state, pattern=pattern, matched=matched, **given),
+        consumer=replace(
+            member.state, pattern=pattern, reader=pattern and call.caller.name, **given
+        ),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
@@ -13,7 +14,7 @@ from confluent_kafka.admin import AdminClient
 from kafka.admin import KafkaAdminClient
 
 from cute_logger import AsyncClient
-from cute_logger.node.kafka.groups import consumer_group, patterns
+from cute_logger.node.kafka.groups import assignors, consumer_group, patterns
 from cute_logger.node.kafka.handlers import consumer_groups
 from support.consumer_protocol import Member
 from support.kafka import kafka, of, one, raise_level
@@ -109,6 +110,49 @@ async def test_lost_responses_do_not_fence_a_member(node: Any, pair: Any) -> Non
     assert await first.heartbeat() == 0
     for epoch in (1, 4):  # a delayed duplicate, and one from the future
         assert (await first.send(epoch=epoch))["error"] == FENCED_EPOCH
+
+
+async def test_member_learns_that_a_pending_partition_was_withdrawn(node: Any, pair: Any) -> None:
+    """librdkafka reports one assignment while it holds the next, which it then adopts."""
+    first, second = pair
+    await settle(first, second)
+    await second.heartbeat(epoch=-1)
+    first.epoch = (await first.send())["epoch"]  # partition 1 is pending
+    second.epoch, second.owned = 0, set()
+    await second.heartbeat()
+    for _ in ("the response is lost", "the retry"):
+        (topic,) = (await first.send())["assignment"]["topics"]
+        assert topic["partitions"] == [0]
+
+
+async def test_partition_from_a_lost_response_needs_no_revocation(node: Any, pair: Any) -> None:
+    """librdkafka does not report an assignment that equals its current one."""
+    first, second = pair
+    await settle(first, second)
+    await second.heartbeat(epoch=-1)
+    await first.send(owned=None)
+    second.epoch, second.owned = 0, set()
+    await second.heartbeat()
+    assert (await first.heartbeat(owned=None), first.indexes) == (0, [0])
+    assert (await second.heartbeat(), second.indexes) == (0, [1])
+
+
+async def test_simultaneous_joins_share_an_assignment(
+    node: Any, connect: Any, monkeypatch: Any
+) -> None:
+    await create(node, "orders", 10)
+    members = [await connect(node, f"m{n}") for n in range(10)]
+    await asyncio.gather(*(member.ask("ListGroups", 0) for member in members))
+    runs = []
+
+    def assign(*arguments: Any) -> Any:
+        runs.append(arguments)
+        return assignors.assign_uniformly(*arguments)
+
+    monkeypatch.setitem(assignors.ASSIGNORS, "uniform", assign)
+    assert await asyncio.gather(*(member.heartbeat() for member in members)) == [0] * 10
+    assert len(runs) <= 2
+    assert sorted(await settle(*members)) == [[n] for n in range(10)]
 
 
 @pytest.mark.parametrize("epoch", [-1, 0, 1])
@@ -221,6 +265,65 @@ async def test_pattern_follows_the_topics(node: Any, connect: Any) -> None:
     assert await settle(*members) == [[], [0, 1]]
 
 
+@pytest.mark.parametrize("assignor", ["uniform", "range"])
+async def test_new_leader_moves_nothing_between_overlapping_patterns(
+    node: Any, connect: Any, assignor: str
+) -> None:
+    for topic, partitions in (("a1", 1), ("a2", 5), ("b1", 2), ("b2", 4)):
+        await create(node, topic, partitions)
+    members = [
+        await connect(node, name, topics=[], pattern=pattern, assignor=assignor)
+        for name, pattern in zip("abcd", ("a.*", ".2", "a.*", ".*"), strict=True)
+    ]
+    before = await settle(*members), [member.epoch for member in members]
+    for order in (members, members[::-1]):
+        await node.restart()
+        await settle(*order)
+        assert (await settle(*members), [member.epoch for member in members]) == before
+
+
+async def test_members_share_the_memory_for_their_pattern(
+    node: Any, connect: Any, monkeypatch: Any
+) -> None:
+    for n in range(30):
+        await create(node, f"tenant-{n}")
+    members = [await connect(node, name, topics=[], pattern="tenant.*") for name in "ab"]
+    room, taken = node.server.broker.coordinator.room, []
+    for member in members:
+        await member.heartbeat()
+        await settle(*members[: len(taken) + 1])
+        taken.append(room.taken)
+    assert taken[1] - taken[0] < 4096
+    monkeypatch.setattr(room, "bytes_max", room.taken)
+    await create(node, "tenant-without-room")
+    assert [len(each) for each in await settle(*members)] == [15, 15]
+    assert await members[0].heartbeat(pattern=".*") == GROUP_FULL
+    for member in members:
+        await member.heartbeat(epoch=-1)
+    assert room.taken == 0
+
+
+async def test_each_topic_is_matched_once(node: Any, connect: Any, monkeypatch: Any) -> None:
+    names: list[str] = []
+    monkeypatch.setattr(patterns, "_compile", lambda _: lambda name: not names.append(name))
+    members = [await connect(node, name, topics=[], pattern=".*") for name in "abc"]
+    for topic in ("first", "second"):
+        await create(node, topic)
+        assert await asyncio.gather(*(member.heartbeat() for member in members)) == [0] * 3
+    assert names == ["first", "second"]
+    await node.replica.writes.delete_stream("first", timeout_s=60)
+    assert sorted(await settle(*members)) == [[], [], [0]]
+    await create(node, "first", 2)
+    assert sorted(await settle(*members)) == [[0], [0], [1]]
+
+
+async def test_only_patterns_need_re2(pair: Any, monkeypatch: Any) -> None:
+    monkeypatch.setitem(sys.modules, "re2", None)
+    assert await settle(*pair) == [[0], [1]]
+    assert await pair[0].heartbeat(pattern="a.*") == INVALID_PATTERN
+    assert "pip install google-re2" in pair[0].response["message"]
+
+
 async def test_pattern_cost_is_bounded(node: Any, connect: Any, monkeypatch: Any) -> None:
     await create(node, "a" * 200)
     member = await connect(node, "a", topics=[], pattern="(a+)+b")
@@ -316,6 +419,8 @@ async def test_limits_refuse_new_members_and_keep_the_others(
         patch.setattr(room, "bytes_max", 2 * room.taken)
         await node.replica.writes.add_partitions("orders", 30, timeout_s=60)
         assert (await second.heartbeat(), await settle(first)) == (GROUP_FULL, [[0, 1]])
+        patch.setitem(assignors.ASSIGNORS, "uniform", None)  # no attempt until the room changes
+        assert await settle(first) == [[0, 1]]
         assert await first.heartbeat(topics=[f"t{n}" for n in range(100)]) == GROUP_FULL
         assert await first.commit("orders", 0) == 0
     assert await settle(first) == [list(range(30))]

@@ -267,7 +267,7 @@ async def test_apply_validates_the_committer_of_a_negative_offset(
     assert await reader.commit(-2, member="gone") == UNKNOWN_MEMBER
 
 
-async def test_coordinator_has_no_timer_until_a_group_exists(cluster: list[Any]) -> None:
+async def test_coordinator_has_a_timer_only_on_a_leader_with_groups(cluster: list[Any]) -> None:
     def timers() -> int:
         scheduled = asyncio.get_running_loop()._scheduled
         owners = (getattr(each._callback, "__self__", None) for each in scheduled)
@@ -281,4 +281,7 @@ async def test_coordinator_has_no_timer_until_a_group_exists(cluster: list[Any])
         await reader.join()
         assert timers() == 1
         await reader.sync(reader)
-    await leader.until(lambda: timers() == 3)  # a follower must notice when it becomes the leader
+    await leader.until(lambda: all(each.replica.group_metadata.all() for each in cluster))
+    for node in cluster:
+        node.replica.on_check()
+    assert timers() == 1
