@@ -7,6 +7,7 @@ has changed the view meanwhile, it reads again.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
@@ -88,7 +89,11 @@ async def _pages_of(log: AsyncClient, partition: Partition) -> list:
         except OffsetTrimmed:
             continue
         pages = pages or [await log.read_page(partition.name, consistency="linearizable")]
-        if pages[0].log_start_offset == pages[-1].log_start_offset:
+        start = pages[0].log_start_offset
+        # A committed compaction moves the start a moment before this node replaces its files.
+        if partition.compacts and any(each.offset < start for each in flattened(pages)):
+            await asyncio.sleep(0.05)
+        elif start == pages[-1].log_start_offset:
             return pages
 
 
