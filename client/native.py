@@ -63,8 +63,11 @@ def thread_rlock() -> threading.RLock:
 
 
 def start_thread(target: Callable[[], object]) -> None:
-    """Run `target` on a real daemon thread that the module `threading` does not know."""
-    original("_thread", "start_new_thread")(target, ())
+    """Run `target` on a real daemon thread, which under gevent `threading` does not know."""
+    if threads_are_greenlets():
+        original("_thread", "start_new_thread")(target, ())
+    else:
+        threading.Thread(target=target, name="cute-client-helper", daemon=True).start()
 
 
 def wait_until_released(lock: threading.Lock) -> None:
