@@ -36,6 +36,11 @@ class GroupMetadataStore:
         return self._machine.feature_level >= levels.KAFKA_CONSUMER_PROTOCOL
 
     @property
+    def lifted_fences(self) -> int:
+        """Number of lifted fences. Each may drop all group metadata in the middle of a term."""
+        return len(self._machine.abandoned)
+
+    @property
     def topics_version(self) -> TopicsVersion:
         """A value that changes whenever a stream is created or deleted."""
         return self._machine.cluster_id, self._machine.next_stream_id, len(self._machine.streams)

@@ -16,6 +16,7 @@ from kafka.admin import KafkaAdminClient
 from cute_logger import AsyncClient
 from cute_logger.node.kafka.groups import assignors, consumer_group, patterns
 from cute_logger.node.kafka.handlers import consumer_groups
+from cute_logger.replication.state.commands import AbandonCluster
 from support.consumer_protocol import Member
 from support.kafka import kafka, of, one, raise_level
 
@@ -238,6 +239,18 @@ async def test_static_member_returns_without_a_rebalance(
     assert await former.commit("orders", 0, generation=epoch) == FENCED_INSTANCE
     await other.ask("LeaveGroup", group="billing", members=[{"member": "", "instance": "1"}])
     assert await settle(other) == [[0, 1, 2, 3]]
+
+
+async def test_members_rejoin_if_a_fence_is_lifted_after_they_were_loaded(
+    node: Any, pair: Any
+) -> None:
+    """Otherwise their heartbeats would succeed, and all their commits would fail."""
+    first, _ = pair
+    writes = node.replica.writes
+    await writes.call(AbandonCluster("ab" * 16, True, writes.wall_ms()), 60)
+    assert await first.heartbeat() == UNKNOWN_MEMBER
+    first.epoch, first.owned = 0, set()
+    assert (await settle(first), await first.commit("orders", 0)) == ([[0, 1]], 0)
 
 
 async def test_recreated_topic_waits_for_the_owner_of_the_old_one(node: Any, pair: Any) -> None:
