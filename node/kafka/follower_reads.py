@@ -42,6 +42,8 @@ class RackConsumer:
     def __init__(self) -> None:
         self.reads_here = False
         """Whether it has fetched from this node as from a follower."""
+        self.was_released = False
+        """Whether the last response sent it back to the leader without an error."""
         self._redirects: dict[str, Redirected] = {}
 
     def redirect(self, stream: str, offset: int) -> int | None:

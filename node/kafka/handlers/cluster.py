@@ -112,13 +112,17 @@ def _described(call: Call, cluster: Cluster, wanted: Values) -> Values:
     if not count:
         return topic | {"error": UNKNOWN_TOPIC_OR_PARTITION}
     topic["id"], alive = broker.topics.id_of(name), [node.id for node in cluster.nodes]
+    offline = [voter for voter in cluster.voters if voter not in alive]
+    # These two clients follow the leader's advice only to a broker that is among the replicas.
+    learners = cluster.learners if call.is_java or call.is_kafka_python else []
+    # A learner does not replace a voter in a tool's check against min.insync.replicas.
+    in_sync = [voter for voter in cluster.voters if voter in alive] + ([] if offline else learners)
     partition = {
         "error": LEADER_NOT_AVAILABLE if cluster.leader < 0 else NONE,
         "leader": cluster.leader,
-        # Java's consumer follows the leader only to a broker that is among the replicas.
-        "replicas": cluster.voters + cluster.learners,
-        "in_sync": [voter for voter in cluster.voters if voter in alive] + cluster.learners,
-        "offline": [voter for voter in cluster.voters if voter not in alive],
+        "replicas": cluster.voters + learners,
+        "in_sync": in_sync,
+        "offline": offline,
     }
     epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))
     topic["partitions"] = [

@@ -90,7 +90,7 @@ def _foreign_epoch(call: Call, stream: str, epoch: int) -> int:
         " leader epoch is from another cluster, an earlier topic or a lost history; commit offsets"
         " that are copied from elsewhere without their leader epochs"
     )
-    if call.software == "kafka-python":  # it would retry the other two forever
+    if call.is_kafka_python:  # it would retry the other two forever
         return OFFSET_OUT_OF_RANGE
     with suppress(ReplicationError):  # the topic was deleted meanwhile
         if epoch > call.broker.topics.leader_epoch(stream):

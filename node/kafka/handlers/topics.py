@@ -71,7 +71,8 @@ async def _create(call: Call, topic: Values) -> Values:
     if not topics.is_name(name):
         raise Refusal(INVALID_TOPIC, "topic name must be 1 to 249 characters of [A-Za-z0-9._-]")
     call.check("write", stream=name)
-    voters, replicas = len(call.broker.cluster.voters), topic["replica_count"]
+    cluster, replicas = call.broker.cluster, topic["replica_count"]
+    voters = len(cluster.voters)
     given = {setting["name"]: setting["value"] for setting in topic["settings"]}
     config = config_of(given, voters)
     if config["immutable"]:  # this cannot be undone
@@ -80,7 +81,8 @@ async def _create(call: Call, topic: Values) -> Values:
     if count == -1:
         count = len(topic["assignments"]) or call.broker.partition_count
     check_count(count)
-    if replicas != -1 and not 1 <= replicas <= voters:
+    # Tools copy another topic's number of replicas, which may include the learners.
+    if replicas != -1 and not 1 <= replicas <= voters + len(cluster.learners):
         raise Refusal(
             INVALID_REPLICATION_FACTOR,
             f"expected a replication factor of 1 to {voters} (the voters), got {replicas}",

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from kafka import KafkaConsumer, TopicPartition
 
 from cute_logger.node.kafka import follower_reads
+from cute_logger.node.kafka.broker import Broker
 from cute_logger.node.kafka.follower_reads import REDIRECTS_MAX, can_serve
 from cute_logger.node.setting_values import parse_rack
 from support.kafka import DEADLINE_S, KafkaEnd, kafka, of, one
 
 from .test_transactions import numbers, registered
 
-OUT_OF_RANGE, NOT_LEADER, FENCED_LEADER_EPOCH = 1, 6, 74
+OUT_OF_RANGE, NOT_LEADER, INVALID_REPLICATION_FACTOR, FENCED_LEADER_EPOCH = 1, 6, 38, 74
 
 
 @pytest.fixture(autouse=True)
@@ -132,8 +135,69 @@ async def test_follower_that_is_cut_off_sends_its_consumers_back(
     await leader.until(lambda: not leader.server.broker.followers_for(rack))
 
 
+async def test_kafka_python_stays_at_a_follower_until_it_is_sent_back(cluster: list[Any]) -> None:
+    """It forgets its follower after any response that names none, but not after an error."""
+    leader, follower, rack = await prepared(cluster)
+    partition, values = TopicPartition("orders", 0), []
+
+    def read_until(value: str) -> int | None:
+        deadline = time.monotonic() + DEADLINE_S
+        while value not in values:
+            assert time.monotonic() < deadline, values
+            values.extend(each.value.decode() for each in consumer.poll(100).get(partition, []))
+        return consumer._subscription.assignment[partition].preferred_read_replica()
+
+    address = "{}:{}".format(*leader.config.http)
+    settings = {"client_rack": rack, "auto_offset_reset": "none", "fetch_max_wait_ms": 50}
+    consumer = await asyncio.to_thread(KafkaConsumer, bootstrap_servers=address, **settings)
+    try:
+        consumer.assign([partition])
+        consumer.seek(partition, 0)
+        assert await asyncio.to_thread(read_until, "b") == int(rack[1:])
+        await leader.call("PUT", f"/v1/cluster/members/{rack}/drain", status=200)
+        await leader.until(lambda: follower.replica.status.is_drained)
+        for value in "cd":
+            await leader.append("orders", value)
+            node = await asyncio.to_thread(read_until, value)
+        assert (node, values) == (None, list("abcd"))
+    finally:
+        await asyncio.to_thread(consumer.close)
+
+    # If it takes this node for the leader, only an error makes it look for the real one.
+    async with kafka(follower.config.http, "kafka-python") as end:
+        assert [(await fetch(end, rack))["error"] for _ in range(4)] == [0, NOT_LEADER] * 2
+
+
+async def check_replicas(leader: Any, patch: pytest.MonkeyPatch) -> None:
+    """Check what clients are told of three voters and the learner n4."""
+
+    async def replicas(software: str | None) -> tuple[list[int], list[int]]:
+        async with kafka(leader.config.http, software) as end:
+            told = await end.ask("Metadata", 7, topics=[{"name": "orders"}], may_create=False)
+        return one(told["topics"])["replicas"], one(told["topics"])["in_sync"]
+
+    for software in (None, "librdkafka"):
+        assert await replicas(software) == ([1, 2, 3], [1, 2, 3])
+    for software in ("apache-kafka-java", "kafka-python"):
+        assert await replicas(software) == ([1, 2, 3, 4], [1, 2, 3, 4])
+
+    async with kafka(leader.config.http) as end:  # tools copy a topic's replication factor
+        for count, error in ((4, 0), (5, INVALID_REPLICATION_FACTOR)):
+            topic = {"name": "copy", "partition_count": 1, "replica_count": count}
+            topics = [topic | {"assignments": [], "settings": []}]
+            told = await end.ask("CreateTopics", topics=topics, timeout_ms=1000, only_check=True)
+            assert told["topics"][0]["error"] == error
+
+    # With a voter down, a check against min.insync.replicas must find no replica to spare.
+    view = leader.server.broker.cluster
+    degraded = view._replace(nodes=[node for node in view.nodes if node.id != 2])
+    with patch.context() as inner:
+        inner.setattr(Broker, "cluster", degraded)
+        assert await replicas("apache-kafka-java") == ([1, 2, 3, 4], [1, 3])
+
+
 async def test_learner_serves_until_it_is_drained_or_removed(
-    cluster: list[Any], joining: Callable[..., Any], tmp_path: Path
+    cluster: list[Any], joining: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, follower, rack = await prepared(cluster)
     async with joining(leader.config, "n4", tmp_path) as learner:
@@ -142,9 +206,7 @@ async def test_learner_serves_until_it_is_drained_or_removed(
         await leader.until(lambda: learner.replica.status.ready)
         assert (await fetch_at(leader, "n4"))["replica"] == 4
         assert (await fetch_at(learner, "n4"))["records"]
-        async with kafka(leader.config.http) as end:
-            told = await end.ask("Metadata", 7, topics=[{"name": "orders"}], may_create=False)
-        assert one(told["topics"])["replicas"] == one(told["topics"])["in_sync"] == [1, 2, 3, 4]
+        await check_replicas(leader, monkeypatch)
 
         await leader.call("PUT", f"/v1/cluster/members/{rack}/drain", status=200)
         await leader.until(lambda: follower.replica.status.is_drained)
