@@ -9,22 +9,17 @@ from __future__ import annotations
 
 import json
 import re
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Final
 
 CONTAINS_CHARS_MAX: Final = 4096
 
 _JSON: Final = re.compile(
-    rb'\A\s*+(?:\[(?:[][{}\s,0-9.eE+-]|true|false|null|NaN|Infinity)*+)?"|\{\s*+"'
+    rb'\A(?:\xef\xbb\xbf)?\s*+(?:\[(?:[][{}\s,0-9.eE+-]|true|false|null|NaN|Infinity)*+)?"|\{\s*+"'
 )
 """Matches in a value that begins as a JSON string or array, or has a JSON object anywhere."""
 _NOT_AN_ESCAPE: Final = re.compile(r'\\(?!["/bfnrt]|u[0-9a-fA-F]{4})')
-_SHORT_ESCAPES: Final = dict(zip('"\\/\b\f\n\r\t', '"\\/bfnrt', strict=True))
 _BACKSLASH: Final = ord("\\")
-_ASCII: Final = bytes(range(128))
-_ANCHOR_CHARS: Final = range(3, 64)
-"""Lengths of a useful anchor. Shorter ones occur everywhere, and longer ones exclude no more."""
-_STEP_BYTES: Final = 1 << 16
 
 _parse_json = json.JSONDecoder(strict=False).decode
 
@@ -34,73 +29,23 @@ class Contains:
 
     def __init__(self, text: str, *, ignore_case: bool) -> None:
         """Raises UnicodeEncodeError if `text` has surrogates."""
-        self._ignore_case = ignore_case
-        self._text = text.casefold() if ignore_case else text
-        self._bytes = self._text.encode()
-        self._head = self._text[: _ANCHOR_CHARS.stop]
-        meanings = {char: char for char in self._head}
-        if ignore_case:
-            wanted = set(self._head)
-            meanings |= {c: fold for c, fold in _foldings().items() if not wanted.isdisjoint(fold)}
-        self._cases = {c.encode(): fold for c, fold in meanings.items() if c != fold and c > "\x7f"}
-        """The folding of each other case of the head's characters, beyond ASCII."""
-        self._escapes: dict[bytes, str] = {}
-        """The characters that an escape sequence may stand for, by the bytes after its backslash.
-
-        A surrogate pair is represented by its first half.
-        """
-        for char, meaning in meanings.items():
-            for escape in {f"u{char.encode('utf-16-be')[:2].hex()}", _SHORT_ESCAPES.get(char)}:
-                if escape is not None:
-                    key = escape.encode()
-                    self._escapes[key] = self._escapes.get(key, "") + meaning
-        choices = b"|".join(map(re.escape, self._escapes))
-        self._find_escapes = re.compile(rb"\\(?=((?i:%b)))" % choices).findall
+        self.ignore_case = ignore_case
+        self.text = text.casefold() if ignore_case else text
+        self.encoded = self.text.encode()
 
     def matches(self, value: bytes | None) -> bool:
         """Return whether a record's value contains the text; a tombstone never does."""
         if value is None:
             return False
-        if not self._ignore_case or value.isascii():
-            if (value.lower() if self._ignore_case else value).find(self._bytes) >= 0:
+        if not self.ignore_case or value.isascii():
+            if (value.lower() if self.ignore_case else value).find(self.encoded) >= 0:
                 return True
-        elif self._text in value.decode(errors="surrogateescape").casefold():
+        elif self.text in value.decode(errors="surrogateescape").casefold():
             return True
         if _BACKSLASH not in value or not _JSON.search(value):
             return False
         text = _unescaped(value.decode(errors="surrogateescape"))
-        return self._text in (text.casefold() if self._ignore_case else text)
-
-    def anchors(self, data: bytes) -> tuple[bytes, list[bytes]]:
-        """Prepare a byte search of `data`, which holds many values among other bytes.
-
-        Returns data of the same length, and the *anchors* that occur in it: every matching value
-        has one of them. This spares most records the much slower `matches`.
-        """
-        if self._ignore_case:
-            data = data.lower()
-        anchors = [self._bytes]
-        if spellings := self._spellings(data):
-            varying = {*"".join(spellings.values())}.intersection(self._head)
-            fixed = re.split(f"[{re.escape(''.join(sorted(varying)))}]", self._head)
-            if len(longest := max(fixed, key=len)) >= _ANCHOR_CHARS.start:
-                anchors = [longest.encode()]
-            else:
-                char = max(varying)
-                anchors = [char.encode(), *(each for each in spellings if char in spellings[each])]
-        return data, [anchor for anchor in anchors if data.find(anchor) >= 0]
-
-    def _spellings(self, data: bytes) -> dict[bytes, str]:
-        """Return the escapes and other cases of the head's characters that occur in `data`."""
-        found: dict[bytes, str] = {}
-        if self._escapes and _BACKSLASH in data:
-            for at in range(0, len(data), _STEP_BYTES):
-                for each in set(self._find_escapes(data, at, at + _STEP_BYTES + len("uXXXX"))):
-                    found[b"\\" + each] = self._escapes[each.lower()]
-        if self._cases:
-            text = data.translate(None, _ASCII)
-            found |= {each: fold for each, fold in self._cases.items() if text.find(each) >= 0}
-        return found
+        return self.text in (text.casefold() if self.ignore_case else text)
 
 
 @lru_cache(maxsize=128)
@@ -119,9 +64,3 @@ def _unescaped(text: str) -> str:
     text = _NOT_AN_ESCAPE.sub(r"\\u005c", text.replace("\\\\", "\\u005c"))
     decoded: str = _parse_json('"' + text.replace('\\"', '"').replace('"', '\\"') + '"')
     return decoded
-
-
-@cache
-def _foldings() -> dict[str, str]:
-    """Return the case folding of every character that has one; all are in the first two planes."""
-    return {char: fold for char in map(chr, range(0x20000)) if (fold := char.casefold()) != char}

@@ -11,6 +11,7 @@ from .codec import CODEC_KAFKA
 from .kafka import decode_some, decompressed_records, record_bounds
 from .packed_rows import PackedRows
 from .record import StoredRecord
+from .text_finder import finder_of
 
 
 class TextScan:
@@ -23,23 +24,21 @@ class TextScan:
         self.size = len(data) or bytes_max
         """Decompressed bytes that were searched; the limit if decompression failed."""
         self.candidates: list[tuple[int, int, int]] = []
-        """The number, start and end in the body of each record that has an anchor."""
-        data, anchors = contains.anchors(data)
-        if not anchors:
+        """The number, start and end in the body of each record that may match."""
+        find = finder_of(contains).for_data(data)
+        if (at := find(data, 0)) < 0:
             return
         if batch.codec == CODEC_KAFKA:
-            bounds = record_bounds(self._data, batch.count)
+            bounds = record_bounds(data, batch.count)
         else:
-            self._rows = PackedRows(self._data, count=batch.count, span=batch.span)
+            self._rows = PackedRows(data, count=batch.count, span=batch.span)
             bounds = self._rows.bounds(self.size)
-        numbers = set()
-        for anchor in anchors:
-            end = bounds[0]
-            while 0 <= (at := data.find(anchor, end)) < bounds[-1]:
-                after = bisect_right(bounds, at)
-                numbers.add(after - 1)
-                end = bounds[after]
-        self.candidates = [(each, bounds[each], bounds[each + 1]) for each in sorted(numbers)]
+        if at < bounds[0]:
+            at = find(data, bounds[0])
+        while 0 <= at < bounds[-1]:
+            after = bisect_right(bounds, at)
+            self.candidates.append((after - 1, bounds[after - 1], bounds[after]))
+            at = find(data, bounds[after])
 
     def records(self) -> list[StoredRecord]:
         """Return the candidates whose value contains the text, by offset. Raises CorruptBatch."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from random import Random
 
 import pytest
@@ -11,6 +12,7 @@ from cute_logger.common.contains import contains_of
 from cute_logger.storage.batches.batch import Batch, build_batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, CODEC_ZSTD, pack
 from cute_logger.storage.batches.record import encode_rows, encode_sparse_rows
+from cute_logger.storage.batches.text_finder import finder_of
 from cute_logger.storage.batches.text_scan import TextScan
 from support.kafka_batches import forged, kafka_batch
 from support.text_search import contains
@@ -49,6 +51,9 @@ def found(batch: Batch, text: str, ignore_case: bool = False) -> list[bytes | No
         (rb'{"html":"\u003cb\u003e"}', "<b>", True, True),
         (rb'INFO {"user": "\u00fc", "cut off', 'INFO {"user": "ü"', True, True),
         (rb'[INFO] "C:\temp" \u00fc', "\t", False, False),
+        (b'\xef\xbb\xbf["M\\u00fcller"]', "Müller", True, True),
+        (rb'{"a":"Stra\u00dfe"}', "se", False, True),
+        ("İstanbul".encode(), "i", False, True),
         (rb"plain \u00fc", "ü", False, False),
         ("Straße".encode(), "STRASSE", False, True),
         ("ΟΔΟΣ ОШИБКА".encode(), "οδος ошибка", False, True),
@@ -105,6 +110,22 @@ def test_scan_decodes_only_records_that_may_match() -> None:
     batch = batch_of([*lines, rb'{"user":"M\u00fcller"}'])
     for text, ignore_case in (("Müller", False), ('"user":"MÜLLER"'[7:], True)):
         assert len(TextScan(batch, contains_of(text, ignore_case)).candidates) == 1
+
+
+@pytest.mark.parametrize(("escaped", "ignore_case"), [(True, False), (True, True), (False, True)])
+def test_scan_of_non_latin_text_decodes_only_the_match(escaped: bool, ignore_case: bool) -> None:
+    texts = ["пользователь оплатил заказ, шаблон ящика"] * 50 + ["ошибка оплаты"]
+    texts = [text.title() if ignore_case else text for text in texts]
+    batch = batch_of([json.dumps([text], ensure_ascii=escaped).encode() for text in texts])
+    assert len(TextScan(batch, contains_of("ошибка", ignore_case)).candidates) == 1
+
+
+def test_scan_without_re2_checks_every_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "re2", None)
+    finder_of.cache_clear()
+    values = [b"Meier", rb'["M\u00fcller"]', None, "MÜLLER".encode()]
+    assert found(batch_of(values), "müller", ignore_case=True) == values[1::2]
+    finder_of.cache_clear()
 
 
 def test_undecodable_kafka_batch_has_no_matches() -> None:

@@ -10,7 +10,7 @@ _BEFORE_A_STRING = re.compile(rb"true|false|null|NaN|Infinity|[][{}\s,0-9.eE+-]"
 
 
 def has_json(value: bytes) -> bool:
-    before, quote, _ = value.lstrip().partition(b'"')
+    before, quote, _ = value.removeprefix(b"\xef\xbb\xbf").lstrip().partition(b'"')
     is_array = before.startswith(b"[") and not _BEFORE_A_STRING.sub(b"", before)
     return bool(quote) and (not before or is_array or b'{"' in b"".join(value.split()))
 

@@ -22,6 +22,8 @@ P99_RATIO_MAX = 1.5
 HIT_EVERY = 1000
 """One line in so many matches, which is one in every batch."""
 SEARCHES = 3
+SINGLE, SINGLE_SHARE = "appended one at a time", 50
+"""The search of one-record batches, whose stream has one line in so many."""
 ALONE, BESIDE = "appends alone", "appends during searches"
 
 
@@ -40,13 +42,21 @@ def as_json(number: int) -> Record:
     return Record(value.encode(), headers={"level": level, "logger": "shop.orders"})
 
 
+def in_cyrillic(number: int) -> Record:
+    """Return a line of 240 bytes in JSON, most of it escapes."""
+    event = "ошибка оплаты" if number % HIT_EVERY == 7 else "заказ оплачен"
+    line = {"n": number, "level": "INFO", "message": f"запрос пользователя: {event}"}
+    return Record(json.dumps(line).encode())
+
+
 async def contains(
     trial: Trial, lines: int = 1_000_000, rounds: int = 5, seconds: float = 5.0, rate: float = 200.0
 ) -> None:
     """The leader of three nodes is searched for text that one line in 1,000 contains.
 
-    Lines have about 100 bytes, or 150 and two headers as JSON, in batches of 1,000. Then appends of
-    1 KB at a fixed rate alternate between running alone and beside one search after another.
+    Lines have about 100 bytes, or 150 and two headers as JSON, in batches of 1,000. Lines that
+    were appended one at a time are measured too, without a bound. Then appends of 1 KB at a fixed
+    rate alternate between running alone and beside one search after another.
     """
     async with cute_cluster(trial.folder) as cluster:
         leader = await cluster.leader()
@@ -54,15 +64,16 @@ async def contains(
             log._caller._endpoints.candidates = lambda **_: [leader.place.http]
             await _fill(log, leader.place.http, lines)
             for name, search in _searches(log).items():
-                costs = []
+                costs, size = [], lines // SINGLE_SHARE if name == SINGLE else lines
                 for _ in range(rounds):
                     before_s = cpu_s(leader.process.pid)
                     for _ in range(SEARCHES):
-                        found = await search()
-                        trial.expect(len(found) == lines // HIT_EVERY, f"{name}: wrong result")
-                    costs.append(1e6 * (cpu_s(leader.process.pid) - before_s) / SEARCHES / lines)
+                        hits = len(await search())
+                        trial.expect(hits == len(range(7, size, HIT_EVERY)), f"{name}: {hits} hits")
+                    costs.append(1e6 * (cpu_s(leader.process.pid) - before_s) / SEARCHES / size)
                     trial.note(name, {"µs of node CPU per line": costs[-1]})
-                trial.expect(statistics.median(costs) <= LINE_US_MAX, f"{name} exceeds 1 µs")
+                is_fast = statistics.median(costs) <= LINE_US_MAX
+                trial.expect(is_fast or name == SINGLE, f"{name} exceeds 1 µs")
             await _beside_appends(trial, log, rounds, seconds, rate)
 
 
@@ -70,10 +81,14 @@ async def _fill(log: AsyncClient, url: str, lines: int) -> None:
     for stream, record, config in (
         ("text", plain, {}),
         ("json", as_json, {}),
+        ("cyrillic", in_cyrillic, {}),
         ("zstd", plain, {"compression.type": "zstd"}),
     ):
         await log.create_stream(stream, config)
         await fill(log, stream, range(lines), record)
+    await log.create_stream("single")
+    for number in range(lines // SINGLE_SHARE):
+        await log.produce("single", [plain(number)])
     await log.create_stream("kafka")
     server = url.removeprefix("http://")
     async with AIOKafkaProducer(bootstrap_servers=server, max_batch_size=1 << 20) as producer:
@@ -104,6 +119,9 @@ def _searches(log: AsyncClient) -> dict[str, Callable[[], Awaitable[list[Record]
         "text, by a pattern": lambda: log.read_log("te*", **exact),
         "JSON with escapes": read("json", **exact),
         "JSON with escapes, ignoring case": read("json", **folded),
+        "escaped Cyrillic": read("cyrillic", contains="ошибка"),
+        "escaped Cyrillic, ignoring case": read("cyrillic", contains="ОШИБКА", ignore_case=True),
+        SINGLE: read("single", **exact),
         "compressed with zstd": read("zstd", **exact),
         "written by a Kafka client": read("kafka", **exact),
     }

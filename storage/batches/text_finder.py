@@ -1,0 +1,98 @@
+"""The search of undecoded bytes for the places where a text may occur, in any of its spellings.
+
+It finds every match of `Contains`, and few other places. RE2 does this in one pass, in linear time;
+`re` is four times slower, and backtracks exponentially on runs of backslashes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache, lru_cache
+from typing import Final, TypeAlias
+
+from ...common.contains import Contains
+from ...common.units import MiB
+
+Find: TypeAlias = Callable[[bytes, int], int]
+"""Returns the first place in the data, from a position on; -1 if there is none."""
+
+_PATTERN_CHARS: Final = 32
+"""Characters that the pattern covers: the text's last, which tend to be the most distinctive.
+
+With more, RE2's automaton can outgrow its memory, and become a hundred times slower.
+"""
+_PATTERN_BYTES_MAX: Final = MiB
+_SHORT_ESCAPES: Final = dict(zip('"\\/\b\f\n\r\t', '"\\/bfnrt', strict=True))
+_BACKSLASH: Final = ord("\\")
+
+
+class TextFinder:
+    """The byte search for one text. Threads share it through `finder_of`."""
+
+    def __init__(self, contains: Contains) -> None:
+        part, encoded = contains.text[-_PATTERN_CHARS:], contains.encoded
+        self._ignore_case = contains.ignore_case
+        self._find_literal: Find = lambda data, start: data.find(encoded, start)
+        self._find_spellings = _compile(_pattern(part, ignore_case=contains.ignore_case))
+        short = "".join({_SHORT_ESCAPES.get(char, "") for char in part})
+        self._search_escape = re.compile(rb"\\[u%b]" % re.escape(short).encode()).search
+
+    def for_data(self, data: bytes) -> Find:
+        """Return the fastest search that misses nothing in `data`."""
+        if self._ignore_case or (_BACKSLASH in data and self._search_escape(data)):
+            return self._find_spellings
+        return self._find_literal
+
+
+finder_of: Final = lru_cache(maxsize=128)(TextFinder)
+
+
+def _pattern(text: str, *, ignore_case: bool) -> str:
+    """Return a pattern over bytes for `text`, which is case-folded if `ignore_case` is set."""
+    if not (ignore_case and text):
+        return "".join(map(_any_of, text))
+    cases = _cases()
+    pattern = "".join([_any_of(char + cases.get(char, "")) for char in text])
+    # A character that folds to several, such as ß, is a place by itself if it could be in a match.
+    for fold, chars in cases.items():
+        if len(fold) > 1 and (fold in text or text[0] in fold or text[-1] in fold):
+            pattern += "|" + _any_of(chars)
+    return pattern
+
+
+def _any_of(chars: str) -> str:
+    """Return a pattern for one of the characters, in UTF-8 or as an escape sequence of JSON."""
+    choices = []
+    for char in chars:
+        units = char.encode("utf-16-be").hex(" ", 2).split()
+        choices += [_literal(char), "".join([rf"\\u(?i:{unit})" for unit in units])]
+        if char in _SHORT_ESCAPES:
+            choices.append(_literal("\\" + _SHORT_ESCAPES[char]))
+    return f"(?:{'|'.join(choices)})"
+
+
+def _literal(text: str) -> str:
+    return "".join([rf"\x{byte:02x}" for byte in text.encode()])
+
+
+def _compile(pattern: str) -> Find:
+    try:
+        import re2
+    except ImportError:  # not available on every platform: every record is then checked
+        return lambda _, start: start
+    options = re2.Options()
+    options.encoding = options.Encoding.LATIN1
+    options.max_mem, options.log_errors = _PATTERN_BYTES_MAX, False
+    search = re2.compile(pattern.encode(), options).search
+    return lambda data, start: found.start() if (found := search(data, start)) else -1
+
+
+@cache
+def _cases() -> dict[str, str]:
+    """Return the other characters that have each case folding; all are in the first two planes."""
+    cases: dict[str, str] = {}
+    for char in map(chr, range(0x20000)):
+        if (fold := char.casefold()) != char:
+            cases[fold] = cases.get(fold, "") + char
+    return cases
