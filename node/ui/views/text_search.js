@@ -3,6 +3,7 @@
 import { html } from "../vendor/preact.js";
 
 const MARKS_MAX = 200; // In one text; each is an element.
+const PATTERN_CHARS = 100; // Only these are highlighted: matching can take this many steps per character.
 const SHORT_ESCAPES = { '"': '"', "\\": "\\", "/": "/", "\b": "b", "\f": "f", "\n": "n", "\r": "r", "\t": "t" };
 
 /** `asked`: `{contains, ignore_case}`, as in the address; `onInput` gets the one that changed. */
@@ -36,8 +37,11 @@ export function patternOf({ contains, ignore_case }) {
   if (!contains) return null;
   const cases = (char) => (ignore_case === "1" ? [char, char.toLowerCase(), char.toUpperCase()] : [char]);
   const choices = (char) => `(?:${[...new Set(cases(char))].flatMap(spellings).join("|")})`;
+  const chars = [...contains].slice(0, PATTERN_CHARS);
+  // `choices` reads two backslashes as one, which is wrong outside JSON.
+  const literal = chars.join("").replace(/[$()*+.?[\\\]^{|}]/g, "\\$&");
   // The flag `i` would let two choices match the same text, and a long search backtrack without end.
-  return new RegExp([...contains].map(choices).join(""), "g");
+  return new RegExp(`${chars.map(choices).join("")}|${literal}`, "g");
 }
 
 function spellings(text) {

@@ -236,6 +236,7 @@ async def test_text_is_found_in_all_partitions_and_highlighted(
         await log.create_index("lines", "k", "key")
         await log.produce("lines@1", "x" * 500 + f"müller {MARKUP}", key="a")
         await log.produce("lines", [Record(r'{"user": "M\u00FCller"}', "a"), Record("Meier", "a")])
+        await log.produce("lines", [rb"at \\host\share", "=" * 150 + "end"])
     tab = await visit(f"{shared_cluster.url('n1')}/#/streams/lines")
     await tab.locator(".offset").first.wait_for()
     await tab.get_by_label("Text in the value").fill("MÜLLER")
@@ -244,6 +245,11 @@ async def test_text_is_found_in_all_partitions_and_highlighted(
     await tab.get_by_text("2 records in total").wait_for()
     await tab.locator("mark").nth(1).wait_for()
     assert sorted(await tab.locator("mark").all_inner_texts()) == [r"M\u00FCller", "müller"]
+    for text, mark in ((r"\\host\share", r"\\host\share"), ("=" * 150, "=" * 100)):
+        await tab.get_by_label("Text in the value").fill(text)
+        await tab.get_by_role("button", name="Find").click()
+        await tab.locator("mark", has_text=mark).wait_for()
+        assert await tab.locator("mark").all_inner_texts() == [mark]
     address = f"{shared_cluster.url('n1')}/#/streams/lines?all=1&contains=%3Cimg"
     for way in ("by=query&q=k%3Da", "by=index&index=k&q=a", "by=key&q=a", "by=newest"):
         await tab.goto(f"{shared_cluster.url('n1')}/#/streams")
