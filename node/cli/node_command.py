@@ -110,7 +110,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     import asyncio
 
     with quick_imports():
-        from ...replication.runtime.collector import ShortCollections
+        from ...replication.runtime import collector
         from ..event_loop import new_event_loop
         from ..logs import configure_logging
         from ..node import run_node
@@ -119,7 +119,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     # A log write completes on a thread, which needs the GIL three times, and would wait for
     # 5 ms each time while the event loop is busy.
     sys.setswitchinterval(0.001)
-    gc.callbacks.append(ShortCollections())
+    collector.take_over()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(run_node(config, read))
 

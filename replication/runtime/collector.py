@@ -1,4 +1,6 @@
-"""Keeps the pauses of Python's garbage collector short, however large the state is.
+"""Tunes Python's garbage collector in a node's own process, from `take_over` on.
+
+A node inside another program, such as a test, leaves that program's collector alone.
 
 A full collection visits every object and stops all threads: 0.4 s with 20,000 streams. So the
 survivors of a slow one are frozen, and later ones skip them. Frozen objects are still freed by
@@ -20,7 +22,30 @@ THAW_S_MIN: Final = 600.0
 THAW_S_MAX: Final = 86_400.0
 """Frozen objects are collected after `THAW_S_MAX`; after `THAW_S_MIN` if there are `GROWTH` times
 as many objects as before."""
+REQUEST_OBJECTS: Final = 40
+"""Approximate number of objects that the garbage collector tracks for a request in flight."""
+_PACED_CONNECTIONS_MAX: Final = 300
 _FULL: Final = 2
+
+_threshold: int | None = None
+"""The collector's threshold without connections; None before `take_over`."""
+
+
+def take_over() -> None:
+    """Tune the collector from now on; the process must run nothing but one node."""
+    global _threshold
+    _threshold = gc.get_threshold()[0]
+    gc.callbacks.append(ShortCollections())
+
+
+def pace(connections: int) -> None:
+    """Let one request per connection be in flight without triggering a collection.
+
+    A collection starts when the number of objects has grown by the threshold. Requests begin and
+    end in groups, so at the default each would be scanned, and none would be garbage.
+    """
+    if _threshold is not None:
+        gc.set_threshold(_threshold + REQUEST_OBJECTS * min(connections, _PACED_CONNECTIONS_MAX))
 
 
 class ShortCollections:

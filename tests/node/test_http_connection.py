@@ -16,6 +16,7 @@ from aiohttp.helpers import NO_EXTENSIONS
 from cute_logger.node.http import bodies, connection
 from cute_logger.node.http.request import Request
 from cute_logger.replication.model.types import Append
+from cute_logger.replication.runtime import collector
 
 LIVE = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
 RECORDS = "/v1/streams/orders/records"
@@ -239,13 +240,22 @@ async def test_requests_leave_nothing_to_the_garbage_collector(node: Any, end: E
         gc.enable()
 
 
-async def test_collector_threshold_follows_the_connections(node: Any, end: End) -> None:
+@pytest.mark.parametrize("is_own_process", [True, False])
+async def test_collector_threshold_follows_the_connections_only_in_a_nodes_own_process(
+    node: Any, end: End, monkeypatch: pytest.MonkeyPatch, is_own_process: bool
+) -> None:
     end.write(LIVE)
     await end.json()
-    threshold, count = gc.get_threshold()[0], node.context.connections
+    thresholds, count = list[int](), node.context.connections
+    monkeypatch.setattr(gc, "set_threshold", thresholds.append)
+    if is_own_process:
+        monkeypatch.setattr(gc, "callbacks", [])
+        monkeypatch.setattr(collector, "_threshold", None)  # undone after the test
+        collector.take_over()
     end.close()
     await node.until(lambda: node.context.connections < count)
-    assert gc.get_threshold()[0] < threshold
+    expected = gc.get_threshold()[0] + collector.REQUEST_OBJECTS * (count - 1)
+    assert thresholds[:1] == ([expected] if is_own_process else [])
 
 
 LONG = f"POST {RECORDS} HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n".encode()

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from typing import Final
 
+from ....replication.runtime import collector
 from .context import Context
 from .time_slices import Share
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""
-_COLLECTED_AT: Final = gc.get_threshold()[0]
-_REQUEST_OBJECTS: Final = 40
-"""Approximate number of objects that the garbage collector tracks for a request in flight."""
-_PACED_CONNECTIONS_MAX: Final = 300
 
 
 class ConnectionSlot:
@@ -40,7 +36,7 @@ class ConnectionSlot:
         if context.connections >= limit and context.idle:
             next(iter(context.idle)).evict()
         context.connections += 1
-        _pace_collector(context.connections)
+        collector.pace(context.connections)
         self.is_surplus = context.connections > limit
         if context.connections > min(2 * limit, shares.connections + shares.refused):
             transport.abort()
@@ -75,14 +71,5 @@ class ConnectionSlot:
         if not self._is_left:
             self._is_left = True
             self._context.connections -= 1
-            _pace_collector(self._context.connections)
+            collector.pace(self._context.connections)
             self.heard()
-
-
-def _pace_collector(connections: int) -> None:
-    """Let one request per connection be in flight without triggering a garbage collection.
-
-    A collection starts when the number of objects has grown by the threshold. Requests begin and
-    end in groups, so at the default each would be scanned, and none would be garbage.
-    """
-    gc.set_threshold(_COLLECTED_AT + _REQUEST_OBJECTS * min(connections, _PACED_CONNECTIONS_MAX))
