@@ -7,7 +7,6 @@ has changed the view meanwhile, it reads again.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
@@ -82,18 +81,19 @@ async def view_of(run: Run, node: str, log: AsyncClient) -> View:
 
 
 async def _pages_of(log: AsyncClient, partition: Partition) -> list:
-    """Read a whole partition, again if retention removed records meanwhile."""
+    """Read a whole partition, again if retention or compaction moved its start meanwhile."""
+    start = None
     while True:
         try:
             pages = await listed(log.read_pages(partition.name, consistency="linearizable"))
         except OffsetTrimmed:
             continue
         pages = pages or [await log.read_page(partition.name, consistency="linearizable")]
-        start = pages[0].log_start_offset
-        # A committed compaction moves the start a moment before this node replaces its files.
-        if partition.compacts and any(each.offset < start for each in flattened(pages)):
-            await asyncio.sleep(0.05)
-        elif start == pages[-1].log_start_offset:
+        before, start = start, pages[0].log_start_offset
+        # A read begins at the old start, and reports the new one if a compaction commits meanwhile.
+        # The node's files still have the records between them. Twice at one start, it is a fault.
+        is_overtaken = partition.compacts and any(each.offset < start for each in flattened(pages))
+        if start == pages[-1].log_start_offset and (start == before or not is_overtaken):
             return pages
 
 
