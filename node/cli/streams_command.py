@@ -12,7 +12,7 @@ import click
 from ...client.api.streams import StreamCalls
 from ...client.arguments import checked_patterns
 from ...client.errors import Forbidden, UnknownStream
-from ...common.units import about_duration
+from ...common.units import about_duration, counted
 from ...replication.model.partitions import whole_of
 from ...replication.model.patterns import Patterns
 from .connect import json_option, on_loop, reaching, server_option, stream_names
@@ -191,25 +191,32 @@ async def _remove_all(
     for each in await client.streams():
         if wanted.match(each.name) and not each.name.startswith("_"):
             found.setdefault(whole_of(each.name), []).append(each)
-    lines = [f"{name}: {_offset_count(each):,} records" for name, each in found.items()]
+    lines = [f"{name}: {counted(_offset_count(each), 'record')}" for name, each in found.items()]
     if is_dry:
-        summary = f"{len(found):,} streams would be deleted"
+        summary = f"{counted(len(found), 'stream')} would be deleted"
         print_result({"matched": [*found]}, "\n".join([*lines, summary]), as_json=as_json)
         return 0
     if found:
         print("\n".join(lines), file=sys.stderr)
+    recreated = set[str]()
     if found and not is_sure:
+        streams = counted(len(found), "stream")
         if not can_ask():
-            raise click.UsageError(f"{len(found):,} streams match: pass --yes to delete them")
-        records = sum(map(_offset_count, found.values()))
-        question = f"Permanently delete these {len(found):,} streams with {records:,} records?"
-        click.confirm(question, abort=True, err=True)
-    return await _delete(client, [*found], as_json=as_json)
+            raise click.UsageError(f"pass --yes to delete {streams}")
+        records = counted(sum(map(_offset_count, found.values())), "record")
+        click.confirm(f"Permanently delete {streams} with {records}?", abort=True, err=True)
+        # The answer may have taken long, and holds only for the streams that were listed.
+        ids = {each.id for partitions in found.values() for each in partitions}
+        recreated = {each.name for each in await client.streams() if each.id not in ids} & {*found}
+    for name in sorted(recreated):
+        print(f"cute: {name} was not deleted: it was recreated after the listing", file=sys.stderr)
+    names = [name for name in found if name not in recreated]
+    return await _delete(client, names, [*recreated], as_json=as_json)
 
 
-async def _delete(client: StreamCalls, names: list[str], *, as_json: bool) -> int:
-    """Delete the streams and print the count; return 1 if any was refused, as an immutable is."""
-    left, deleted, kept = iter(names), list[str](), list[str]()
+async def _delete(client: StreamCalls, names: list[str], kept: list[str], *, as_json: bool) -> int:
+    """Delete the streams and print the count; add refused ones to `kept`, and return 1 if any."""
+    left, deleted = iter(names), list[str]()
 
     async def remove() -> None:
         for name in left:
@@ -225,7 +232,7 @@ async def _delete(client: StreamCalls, names: list[str], *, as_json: bool) -> in
 
     await asyncio.gather(*(remove() for _ in range(AT_A_TIME)))
     result = {"deleted": sorted(deleted), "kept": sorted(kept)}
-    print_result(result, f"{len(deleted):,} streams deleted", as_json=as_json)
+    print_result(result, f"{counted(len(deleted), 'stream')} deleted", as_json=as_json)
     return 1 if kept else 0
 
 

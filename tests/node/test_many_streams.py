@@ -150,7 +150,7 @@ async def test_stream_rm_lists_the_matches_and_needs_consent(node, log, monkeypa
     assert capsys.readouterr().out.startswith(
         "chat-1: 2 records\nchat-ledger: 0 records\n2 streams"
     )
-    with pytest.raises(click.UsageError, match="2 streams match: pass --yes"):
+    with pytest.raises(click.UsageError, match="pass --yes to delete 2 streams"):
         await remove()
     with pytest.raises(click.UsageError, match="names partitions"):
         await remove("*@1", is_sure=True)
@@ -158,9 +158,34 @@ async def test_stream_rm_lists_the_matches_and_needs_consent(node, log, monkeypa
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
     with pytest.raises(click.Abort):
         await remove()
-    assert "these 2 streams with 2 records?" in capsys.readouterr().err
+    assert "delete 2 streams with 2 records?" in capsys.readouterr().err
     assert "chat-1" in streams
     done = await cute("stream", "rm", "chat-*,_*", "--yes", CUTE_SERVER=node.config.http_url)
-    assert (done.code, done.stdout) == (1, b"1 streams deleted\n")
+    assert (done.code, done.stdout) == (1, b"1 stream deleted\n")
     assert "chat-ledger was not deleted" in done.stderr
     assert {name for name in streams if name[0] != "_"} == {"chat-ledger", "other"}
+
+
+async def test_stream_rm_keeps_streams_that_were_created_after_its_listing(
+    node, log, monkeypatch, capsys
+):
+    for name in ("chat-1", "chat-2"):
+        await log.create_stream(name)
+    list_streams = log.streams
+
+    async def list_and_then_create() -> list:
+        listed = await list_streams()
+        monkeypatch.setattr(type(log), "streams", lambda _: list_streams())
+        await log.delete_stream("chat-1")
+        for name in ("chat-1", "chat-3"):
+            await log.produce(name, "not listed", create=True)
+        return listed
+
+    monkeypatch.setattr(type(log), "streams", lambda _: list_and_then_create())
+    monkeypatch.setattr(streams_command, "can_ask", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+    options = {"is_sure": False, "is_dry": False, "as_json": False}
+    status = await streams_command._remove_all(log, "chat-*", **options)
+    streams = node.replica._engine.machine.streams
+    assert ({name for name in streams if name[0] != "_"}, status) == ({"chat-1", "chat-3"}, 1)
+    assert "chat-1 was not deleted: it was recreated" in capsys.readouterr().err
