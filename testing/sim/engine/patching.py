@@ -21,6 +21,7 @@ from cute_logger.replication.raft.upstream import Peer
 from cute_logger.replication.runtime import clock, descriptors, mapped, memory
 from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.kafka import open_transactions
+from cute_logger.replication.streams.disk import checkpoints, stream_files
 from cute_logger.replication.streams.snapshots import catchup
 from cute_logger.replication.streams.snapshots import source as snapshot_source
 from cute_logger.storage.segments import store_pool
@@ -41,6 +42,8 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),
     (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
     (machine_module, "SEGMENT_BYTES_MAX", 600),
+    (checkpoints, "STEP_STREAMS", 2),
+    (stream_files, "STEP_LOGS", 3),
 ]
 """Production limits, lowered so that a few records reach them."""
 PAGE_FAULT_SHARE = 0.01
