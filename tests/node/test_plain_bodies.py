@@ -60,6 +60,7 @@ async def logs(node: Any) -> Any:
         ),
         (LINES, b'{"records":[{"value":"a"}]}\n', [b'{"records":[{"value":"a"}]}']),
         (JSON, b'\xef\xbb\xbf [{"a": 1e2},\n"b", null]', [b'{"a": 1e2}', b'"b"', b"null"]),
+        (JSON, gzip.compress(b" [1, 2]", mtime=0), [b"1", b"2"]),
     ],
 )
 async def test_each_line_or_element_becomes_a_record(logs, kind, body, expected) -> None:
@@ -221,6 +222,8 @@ async def test_bad_bodies_are_refused_in_bounded_memory_and_store_nothing(logs) 
         (sent(b"a\n" + b"x" * (MIB + 1)), "record_too_large", "line 2"),
         (sent(b'{}\n{"a":', LINES), "invalid_request", "line 2: is not valid JSON"),
         (sent(b"{}\n" + b"[" * 100_000, LINES), "invalid_request", "nested too deeply"),
+        (sent(bomb, JSON), "batch_too_large", "body_bytes_max"),
+        (sent(gzip.compress(b'{"records": []}'), JSON), "invalid_request", "Content-Encoding"),
         (sent(b" [ ]", JSON), "invalid_request", "empty array"),
         (sent(b"[1, 2", JSON), "invalid_request", "unexpected end"),
         (sent(b"[" * MIB, JSON), "invalid_request", "not valid JSON"),

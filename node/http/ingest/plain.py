@@ -21,6 +21,7 @@ from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery
 from ...requests.reads.freshness import with_stream
 from ..bodies import (
+    ARRAY,
     GZIP_PIECES_MAX,
     JSON,
     MSGPACK,
@@ -138,6 +139,8 @@ def _lines(text: bytes, kind: str) -> list[bytes]:
 
 
 def _elements(text: bytes, limit: int) -> Iterable[bytes]:
+    if not ARRAY.match(text):
+        raise invalid("body", "is gzipped and not a JSON array: send Content-Encoding: gzip")
     check_value_count(text, limit)
     try:
         elements = _ARRAY.decode(text)
