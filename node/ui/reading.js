@@ -95,9 +95,9 @@ async function read(stream, asked, next, signal) {
   const query = withText(new URLSearchParams({ limit, max_bytes: contains ? SEARCH_BYTES : PAGE_BYTES }), asked);
   if (isDown) query.set("order", "desc");
   if (by === "key") query.set("key", q);
+  if (by === "time") query.set("from_time", timeOf(q ?? ""));
   if (next !== null) query.set("offset", next);
   else if (by === "offset") query.set("offset", q);
-  else if (by === "time") query.set("timestamp", new Date(q).getTime());
   const page = await get(`${pathOf(stream)}/records?${query}`, { signal });
   const isEnd = isDown
     ? page.next_offset <= page.log_start_offset

@@ -5,16 +5,15 @@ import { Copy, Time } from "../parts.js";
 import { link } from "../router.js";
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
 import { Resend, originOf } from "./jobs.js";
-import { marked } from "./text_search.js";
+import { excerpt, marked } from "./text_search.js";
 
 const LINE_CHARS = 400;
-const LEAD_CHARS = 40; // Shown before the first match of a search for text.
 const LINE_HEADERS = 8;
 const FOLDED_CHARS = 4_000;
 const FOLDED_BYTES = 512;
 const COLOURED_TOKENS = 10_000;
 
-/** `pattern` matches what is highlighted in the value. */
+/** `pattern` says what is highlighted in the value. */
 export function Row({ stream, record, isOpen, pattern }) {
   const [isUnfolded, setIsUnfolded] = useState(isOpen);
   const element = useRef();
@@ -46,8 +45,7 @@ function line(record, name, pattern) {
   const text = record[name];
   if (text == null) return null;
   if (!pattern) return text.slice(0, LINE_CHARS).replace(/\s+/g, " ");
-  const start = Math.max(0, text.search(pattern) - LEAD_CHARS);
-  return [start > 0 && "…", marked(text.slice(start, start + LINE_CHARS), pattern)];
+  return excerpt(text, pattern, LINE_CHARS);
 }
 
 const headersOf = (record) => record.header_list ?? Object.entries(record.headers ?? {});

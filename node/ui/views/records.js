@@ -77,9 +77,8 @@ function Finder({ stream, asked }) {
       : html`<input
             required
             aria-label=${WAYS[by]}
-            placeholder=${by === "index" ? "Value" : WAYS[by].split(" ")[1]}
-            type=${{ time: "datetime-local", offset: "number" }[by] ?? "text"}
-            step=${by === "time" ? "1" : undefined}
+            placeholder=${{ index: "Value", time: "-1h, 2026-01-31 12:00" }[by] ?? WAYS[by].split(" ")[1]}
+            type=${by === "offset" ? "number" : "text"}
             min="0"
             value=${wanted}
             onInput=${(event) => setWanted(event.target.value)}

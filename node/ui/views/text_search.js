@@ -3,8 +3,9 @@
 import { html } from "../vendor/preact.js";
 
 const MARKS_MAX = 200; // In one text; each is an element.
-const PATTERN_CHARS = 100; // Only these are highlighted: matching can take this many steps per character.
-const SHORT_ESCAPES = { '"': '"', "\\": "\\", "/": "/", "\b": "b", "\f": "f", "\n": "n", "\r": "r", "\t": "t" };
+const LEAD_CHARS = 40; // Shown before the first match.
+const ESCAPE = /\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])/g;
+const UNIT = new RegExp(`${ESCAPE.source}|[^\\0-\\x7f]`, "gu"); // What decoding or folding can change in length.
 
 /** `asked`: `{contains, ignore_case}`, as in the address; `onInput` gets the one that changed. */
 export const TextFields = ({ asked, onInput }) =>
@@ -32,37 +33,69 @@ export function withText(query, { contains, ignore_case }) {
   return query;
 }
 
-/** Return an expression for the text as a value may spell it, with JSON's escapes; null without a text. */
+/** Return what to highlight, `{fold, needle}`; null without a text. */
 export function patternOf({ contains, ignore_case }) {
   if (!contains) return null;
-  const cases = (char) => (ignore_case === "1" ? [char, char.toLowerCase(), char.toUpperCase()] : [char]);
-  const choices = (char) => `(?:${[...new Set(cases(char))].flatMap(spellings).join("|")})`;
-  const chars = [...contains].slice(0, PATTERN_CHARS);
-  // `choices` reads two backslashes as one, which is wrong outside JSON.
-  const literal = chars.join("").replace(/[$()*+.?[\\\]^{|}]/g, "\\$&");
-  // The flag `i` would let two choices match the same text, and a long search backtrack without end.
-  return new RegExp(`${chars.map(choices).join("")}|${literal}`, "g");
+  const fold = ignore_case === "1" ? folded : (text) => text;
+  return { fold, needle: fold(contains) };
 }
 
-function spellings(text) {
-  const units = text.split("").map((unit) => unit.charCodeAt(0).toString(16).padStart(4, "0"));
-  const anyCase = (hex) => hex.replace(/[a-f]/g, (digit) => `[${digit}${digit.toUpperCase()}]`);
-  const raw = units.map((hex) => `\\u${hex}`).join("");
-  const escaped = units.map((hex) => `\\\\u${anyCase(hex)}`).join("");
-  const short = SHORT_ESCAPES[text];
-  if (short === "\\") return [escaped, "\\\\\\\\", "(?<!\\\\)\\\\(?!\\\\)"];
-  return short ? [escaped, `\\\\${short}`, raw] : [escaped, raw];
+/** Close to Unicode's case folding, which JavaScript lacks. */
+const folded = (text) => text.toLowerCase().toUpperCase().toLowerCase().replaceAll("ς", "σ");
+
+const decoded = (text) => text.replace(ESCAPE, (escape) => JSON.parse(`"${escape}"`));
+
+/** Return `[start, end]` in `text` for each place where `convert(text)` has the needle. */
+function spansOf(text, needle, convert) {
+  const converted = convert(text);
+  const units = text.matchAll(UNIT);
+  let unit = units.next().value;
+  let shift = 0; // From a position in `converted` to that in `text`.
+  let passed = 0;
+  const origin = (at, isEnd) => {
+    for (; unit && unit.index - shift < at; unit = units.next().value) {
+      const { length } = convert(unit[0]);
+      if (length === unit[0].length) continue;
+      if (!isEnd && unit.index - shift + length > at) return unit.index;
+      shift += unit[0].length - length;
+      passed = unit.index + unit[0].length;
+    }
+    return Math.max(at + shift, passed);
+  };
+  const spans = [];
+  for (let at = converted.indexOf(needle); at >= 0 && spans.length < MARKS_MAX; ) {
+    spans.push([origin(at, false), origin(at + needle.length, true)]);
+    at = converted.indexOf(needle, at + needle.length);
+  }
+  return spans;
 }
 
 /** Return the text as strings and marks; it is never parsed as markup. */
 export function marked(text, pattern) {
   if (!pattern) return text;
+  const { fold, needle } = pattern;
+  const escaped = text.includes("\\") ? spansOf(text, needle, (part) => fold(decoded(part))) : [];
+  const spans = [...escaped, ...spansOf(text, needle, fold)].sort(([a], [b]) => a - b);
+  return withMarks(text, spans, 0, text.length);
+}
+
+/** Return `length` characters around the first match; decoded, if the text matches only that way. */
+export function excerpt(stored, { fold, needle }, length) {
+  const text = fold(stored).includes(needle) ? stored : decoded(stored);
+  const spans = spansOf(text, needle, fold);
+  const lead = text.slice(0, spans[0]?.[0] ?? 0);
+  // Not between the halves of a surrogate pair.
+  const start = lead.length - lead.slice(-LEAD_CHARS).replace(/^[\udc00-\udfff]/, "").length;
+  return [start > 0 && "…", withMarks(text, spans, start, start + length)];
+}
+
+function withMarks(text, spans, from, to) {
   const pieces = [];
-  let end = 0;
-  for (const found of text.matchAll(pattern)) {
-    pieces.push(text.slice(end, found.index), html`<mark>${found[0]}</mark>`);
-    end = found.index + found[0].length;
-    if (pieces.length >= 2 * MARKS_MAX) break;
+  let at = from;
+  for (const [start, end] of spans) {
+    if (start < at || start >= Math.min(end, to)) continue;
+    pieces.push(text.slice(at, start), html`<mark>${text.slice(start, Math.min(end, to))}</mark>`);
+    at = end;
   }
-  return [...pieces, text.slice(end)];
+  return [...pieces, text.slice(at, to)];
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from pathlib import Path
 
@@ -244,12 +245,12 @@ async def test_text_is_found_in_all_partitions_and_highlighted(
     await tab.get_by_role("button", name="Find").click()
     await tab.get_by_text("2 records in total").wait_for()
     await tab.locator("mark").nth(1).wait_for()
-    assert sorted(await tab.locator("mark").all_inner_texts()) == [r"M\u00FCller", "müller"]
-    for text, mark in ((r"\\host\share", r"\\host\share"), ("=" * 150, "=" * 100)):
+    assert sorted(await tab.locator("mark").all_inner_texts()) == ["Müller", "müller"]
+    for text in (r"\\host\share", "=" * 150):
         await tab.get_by_label("Text in the value").fill(text)
         await tab.get_by_role("button", name="Find").click()
-        await tab.locator("mark", has_text=mark).wait_for()
-        assert await tab.locator("mark").all_inner_texts() == [mark]
+        await tab.locator("mark", has_text=text).wait_for()
+        assert await tab.locator("mark").all_inner_texts() == [text]
     address = f"{shared_cluster.url('n1')}/#/streams/lines?all=1&contains=%3Cimg"
     for way in ("by=query&q=k%3Da", "by=index&index=k&q=a", "by=key&q=a", "by=newest"):
         await tab.goto(f"{shared_cluster.url('n1')}/#/streams")
@@ -261,3 +262,43 @@ async def test_text_is_found_in_all_partitions_and_highlighted(
     await tab.get_by_text("2 streams, in commit order").wait_for()
     assert await tab.locator("summary mark").all_inner_texts() == ["<img"]
     assert await tab.locator("main img, main script").count() == 0
+
+
+async def test_a_row_shows_its_match_however_it_is_spelt(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    line = {"before": "ß😀" * 100, "message": f"Straße, ёжик {MARKUP} ΟΔΟΣ"}
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("spelt")
+        await log.produce("spelt", [json.dumps(line), json.dumps(line, ensure_ascii=False)])
+    address = f"{shared_cluster.url('n1')}/#/streams/spelt?ignore_case=1&contains="
+    tab = await visit(address, viewport={"width": 1300, "height": 900})
+    marks = tab.locator("summary mark")
+    for text, mark in (("STRASSE", "Straße"), ("οδοσ", "ΟΔΟΣ"), ("ЁЖИК <img", "ёжик <img")):
+        await tab.goto(address + text)
+        await marks.filter(has_text=mark).nth(1).wait_for(timeout=20_000)
+        assert await marks.all_inner_texts() == [mark, mark]
+        for each in await marks.all():
+            box = await each.bounding_box()
+            assert box["x"] + box["width"] < 1250
+    await tab.locator("summary").last.click()
+    assert await tab.locator("pre mark").inner_text() == json.dumps("ёжик <img")[1:-1]
+    assert await tab.locator("main img, main script").count() == 0
+
+
+async def test_from_time_takes_a_span_and_leaves_out_older_records(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("mixed")
+        await log.produce("mixed", [Record("word", timestamp=at) for at in [None, 10**12] * 60])
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/mixed")
+    await tab.get_by_label("Which records").select_option("From time")
+    await tab.get_by_label("From time", exact=True).fill("-1h")
+    await tab.get_by_label("Text in the value").fill("word")
+    await tab.get_by_role("button", name="Find").click()
+    await tab.locator("mark").first.wait_for()
+    await tab.get_by_role("button", name="More").click()
+    await tab.get_by_text("60 records in total").wait_for()
