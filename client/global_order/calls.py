@@ -10,7 +10,9 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from ...common.moments import looks_like_seconds
 from ..api.groups import GroupCalls
+from ..api.read_options import ms_of
 from ..api.reads import PAGE_BYTES
 from ..api.text_filter import TextFilter, text_filter
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
@@ -26,9 +28,11 @@ from ..tail.tail import PROGRESS_S, OnGap
 from ..transport.call import Call
 from .consumer import LogConsumer
 from .options import Headers, LogOptions, Streams
-from .pages import LogPages
+from .pages import LogPages, in_time_range
 
 PAGE_RECORDS = 20_000
+TIMED_PAGE_RECORDS = 1000
+"""Records that a page needs where a range of time may leave out most of them."""
 POLL_MS = 5000
 """Duration of a long poll, and so the longest time that a frozen node goes unnoticed."""
 
@@ -93,6 +97,8 @@ class LogCalls(GroupCalls):
         *,
         limit: int | None = None,
         timestamp: int | str | datetime | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
         key: bytes | str | None = None,
         headers: Headers | None = None,
         contains: bytes | str | None = None,
@@ -111,8 +117,9 @@ class LogCalls(GroupCalls):
         after index `after`, up to and including `until`: by default all that is retained when the
         first page is read. `timestamp` starts the range, and a datetime or str as `until` ends it,
         at the first record at or after that time. `order` "desc" yields the newest first. `key` and
-        `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `contains` and `ignore_case`, as in
-        `read_page`. `limit` counts records, but only whole entries are returned, and at least one.
+        `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `contains`, `ignore_case`, `from_time`
+        and `to_time`, as in `read_page`. `limit` counts records, but only whole entries are
+        returned, and at least one.
 
         Records share their `index` with all others of their entry, so store a page's `cursor`, and
         pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
@@ -123,8 +130,12 @@ class LogCalls(GroupCalls):
         `gaps` instead. Raises SessionLost if the log never reached `after`, if the cluster is not
         `cluster`, or if a cursor lies beyond what a restored cluster has of the old one.
         """
+        since, before = _bound("from_time", from_time), _bound("to_time", to_time)
+        if since:
+            timestamp = max(since, ms_of("timestamp", timestamp) or 0)
         if limit is not None:
-            page_records = min(page_records, checked_count("limit", limit, least=1))
+            least = 1 if since is None and before is None else TIMED_PAGE_RECORDS
+            page_records = min(page_records, max(least, checked_count("limit", limit, least=1)))
         options = LogOptions(
             streams,
             0,
@@ -140,7 +151,11 @@ class LogCalls(GroupCalls):
             cluster=cluster,
             text=text_filter(contains, ignore_case),
         ).at(after)
-        resume = LogPages(partial(self._log_page, timeout=timeout), options, on_gap).to_end
+
+        async def read(options: LogOptions) -> LogPage:
+            return in_time_range(await self._log_page(options, timeout), since, before)
+
+        resume = LogPages(read, options, on_gap).to_end
         if limit is None:
             return ResumablePages(resume)
         return ResumablePages(_limited(resume, limit, is_down=order == "desc"))
@@ -310,6 +325,14 @@ class LogCalls(GroupCalls):
         gaps = [gap for gap in page.gaps if gap.at > began]
         began = page.index if options.is_first else began
         return replace(page, gaps=gaps, cluster=session.cluster, began=began)
+
+
+def _bound(name: str, moment: int | str | datetime | None) -> int | None:
+    """Return a bound of a range of time in ms. Raises TypeError, ValueError."""
+    ms = ms_of(name, moment)
+    if ms is not None and looks_like_seconds(ms):
+        raise ValueError(f"{name}: {ms} is in early 1970: expected ms, but this may be seconds")
+    return ms
 
 
 def _following(

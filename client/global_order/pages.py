@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
+from math import inf
 from typing import TypeAlias, get_args
 
 from ..arguments import checked_choice, checked_patterns
@@ -91,6 +92,15 @@ class LogPages:
         self._reported = set(page.gaps)
         self._options = options.following(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
+
+
+def in_time_range(page: LogPage, since: int | None, until: int | None) -> LogPage:
+    """Return `page` with only the records whose timestamps are in `[since, until)`."""
+    if since is None and until is None:
+        return page
+    first, end = since or 0, inf if until is None else until
+    records = [each for each in page.records if first <= (each.timestamp or 0) < end]
+    return replace(page, records=records)
 
 
 def _as_error(gaps: list[LogGap], after: int) -> Gap:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 import click
 
 from ...common.defaults import DEFAULT_SERVERS
+from .output import escaped
 
 if TYPE_CHECKING:
     from ...client.api.base import Calls
@@ -164,10 +165,13 @@ def _instead_of_pattern(error: Exception) -> str | None:
     if not (is_pattern(given) and str(error).startswith(f"stream: {given!r}")):
         return None
     pattern, key = shlex.quote(given), shlex.quote(context.params.get("key") or "KEY")
-    by_key = f"`cute read {pattern} --key {key}` searches them all; add `-n 1` for the newest"
+    wanted = f"--key {key}"
+    if (text := context.params.get("contains")) is not None:
+        wanted = f"--contains {shlex.quote(text)}{' -i' if context.params['ignore_case'] else ''}"
+    read = f"`cute read {pattern} {escaped(wanted)}` searches them all; add `-n 1` for the newest"
     instead = {
-        "get": by_key,
-        "search": by_key,
+        "get": read,
+        "search": read,
         "commit": f"a group's position in the global order is named {shlex.quote(f'@{given}')}",
     }.get(context.command.name or "", f"`cute stream ls {pattern}` lists those that match")
     return f"{pattern} is a pattern, and this command takes one stream: {instead}"

@@ -99,6 +99,8 @@ Filters = Mapping[str, Any]
 
 
 def filters_of(key: str | None, contains: str | None, *, ignore_case: bool) -> Filters:
+    if ignore_case and contains is None:
+        raise click.UsageError("-i (--ignore-case) requires --contains")
     by_key = {} if key is None else {"key": key}
     return by_key | ({} if contains is None else {"contains": contains, "ignore_case": ignore_case})
 

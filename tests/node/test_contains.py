@@ -67,6 +67,7 @@ async def check_every_read(log: AsyncClient) -> None:
         assert numbers([each async for each in pages]) == late
         assert numbers(await log.read_log("lo*", page_records=2, **options)) == wanted
         assert numbers(await log.read_log("lo*", key="Müller1", **options)) == odd
+        assert numbers(await log.read_log("lo*", **times, **options)) == late
         assert numbers((await log.query("logs", **times, **options)).records) == late
         assert numbers((await log.query("logs", {"k": "Müller1"}, **options)).records) == odd
         found = log.search("logs", "k", prefix="Müller1", limit=7, **options)
@@ -235,3 +236,33 @@ async def test_tail_command_prints_earlier_and_new_matches(node, log, name: str)
     finally:
         tail.kill()
         await tail.wait()
+
+
+async def test_pattern_reads_select_by_time_when_timestamps_are_out_of_order(log) -> None:
+    for number in (50, 5, 60, 10, 55):
+        await log.produce("logs", [line(number)])
+
+    async def found(**options: Any) -> list[int]:
+        return numbers(await log.read_log("lo*", contains="Müller", **options))
+
+    assert await found(from_time=BASE + 35) == [35, 50, 60, 55]
+    assert await found(from_time=BASE + 35, timestamp=BASE + 60) == [60, 55]
+    assert await found(from_time=BASE + 35, order="desc", limit=2) == [55, 60]
+    assert await found(from_time=0, to_time=BASE + 10) == [0, 5, 5]
+    assert await found(from_time="-1h") == []
+    with pytest.raises(ValueError, match=r"to_time: .* may be seconds"):
+        await found(to_time=BASE // 1000)
+
+
+async def test_commands_explain_a_text_search_that_cannot_work(node, log) -> None:
+    await log.create_index("logs", "k", "key")
+    for words, code, note in (
+        ("search lo* k=a --contains a\x9b -i", 2, "cute read 'lo*' --contains 'a\\u009b' -i`"),
+        ("search logs k=a\x9b --contains b\x9b", 0, '"a\\u009b" in key, and the text "b\\u009b"'),
+        ("search logs k --eq a\x9b --contains b\x9b", 0, '"a\\u009b" in key, and the text "b\\u'),
+        ("search logs k=a -i", 2, "requires --contains"),
+        ("read logs -i", 2, "requires --contains"),
+        ("tail logs -n 1 -i", 2, "requires --contains"),
+    ):
+        done = await cute_here(*words.split(), "--server", node.config.http_url)
+        assert (done.code, note in done.stderr) == (code, True), done.stderr

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
-from dataclasses import replace
 from math import inf
 from typing import Any, Literal
 
@@ -17,7 +16,8 @@ import click
 
 from cute_logger.client import AsyncClient, LogPage, Record
 from cute_logger.client.arguments import checked_patterns
-from cute_logger.client.global_order.calls import PAGE_RECORDS
+from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
+from cute_logger.client.global_order.pages import in_time_range
 
 from ..positions import Position
 
@@ -31,8 +31,6 @@ LATER_RECORDS_TOLD = 500_000
 """Number of scanned records with timestamps after `--to` at which a note on stderr explains why the
 search continues.
 """
-_PAGE_RECORDS_MIN = 1000
-"""Minimum page size where records are filtered by time."""
 
 
 async def read_order(
@@ -136,22 +134,19 @@ async def _pages(
     **options: Any,
 ) -> Pages:
     """Yield the records of `[start, stop)` in pages of about `size`."""
-    since = start.timestamp or -inf
-    until = inf if stop is None or stop.timestamp is None else stop.timestamp
-    is_timed = (since, until) != (-inf, inf)
-    size = min(PAGE_RECORDS, max(size, _PAGE_RECORDS_MIN) if is_timed else size)
-    pages = client.read_log_pages(streams, page_records=size, **options, **_range(start, stop))
+    since, until = start.timestamp or None, None if stop is None else stop.timestamp
+    is_timed = (since, until) != (None, None)
+    size = min(PAGE_RECORDS, max(size, TIMED_PAGE_RECORDS) if is_timed else size)
+    options |= _range(start, stop)
+    pages = client.read_log_pages(streams, page_records=size, from_time=since, **options)
     later = 0
     async with aclosing(pages):
         async for page in pages:
-            if not is_timed:
-                yield page
-                continue
-            early = [each for each in page.records if (each.timestamp or 0) < until]
-            yield replace(page, records=[each for each in early if (each.timestamp or 0) >= since])
-            before, later = later, later + len(page.records) - len(early)
-            if before < LATER_RECORDS_TOLD <= later:
-                await _note_long_search(client, streams, int(until))
+            early = in_time_range(page, None, until)  # here, to count the later records
+            yield early
+            before, later = later, later + len(page.records) - len(early.records)
+            if until is not None and before < LATER_RECORDS_TOLD <= later:
+                await _note_long_search(client, streams, until)
 
 
 async def _note_long_search(client: AsyncClient, streams: str, until: int) -> None:

@@ -17,6 +17,7 @@ from cute_logger.client.models.conditions import TermValue
 
 from ..connect import connected, on_loop, server_option, stream_argument
 from ..global_order.partitions import by_time
+from ..output import escaped
 from ..positions import Position, PositionType
 from ..read_command import (
     FORMATS,
@@ -164,7 +165,7 @@ async def search(
             if is_json or not count:
                 asked = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these records have" if count else "no record has"
-                print(f"{have} {asked} in {on}{_and_text(options)}", file=sys.stderr)
+                _note(f"{have} {asked} in {on}{_and_text(options)}")
 
 
 async def _labels(client: AsyncClient, stream: str, *, all_partitions: bool) -> list[str | None]:
@@ -194,6 +195,10 @@ async def _found(
                 needs_hint = False
                 click.echo("cute: to search every partition, add --all-partitions", err=True)
             yield None, page.records
+
+
+def _note(text: str) -> None:
+    print(escaped(text), file=sys.stderr)
 
 
 def _and_text(options: dict[str, Any]) -> str:
@@ -234,13 +239,11 @@ async def _by_query(
     count = await print_all(render, found, count_max)
     values = [value for item in items for _, some in item for value in some]
     if count and not all(isinstance(value, str | bytes) for value in values):
-        print(f"these records have {described(items, sources)}", file=sys.stderr)
+        _note(f"these records have {described(items, sources)}")
     elif count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
         where = " in that range" if is_bounded else ""
-        print(
-            f"no record{where} has {described(items, sources)}{_and_text(options)}", file=sys.stderr
-        )
+        _note(f"no record{where} has {described(items, sources)}{_and_text(options)}")
 
 
 def _quoted(text: str) -> TypedTerm:
