@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import socket
 import ssl
 import sys
@@ -14,17 +15,32 @@ from weakref import WeakSet
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from ..native import original
+from ..native import is_patched, original
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
 """Delay before the next address of a host name is tried in parallel (Happy Eyeballs)."""
+QUIET_S: Final = 0.002
+"""Idle time after which a connection is checked with `is_closed_by_peer` before it is reused."""
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
 """TCP keepalive options: a machine that vanishes is noticed within 3 s, even while a request waits
 there. The peer's kernel answers the probes, however busy its programs are.
 """
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
+
+
+def is_closed_by_peer(transport: asyncio.Transport) -> bool:
+    """Return whether the peer has closed the connection, even if the event loop has yet to notice.
+
+    A request sent there would count as possibly applied. False where the system cannot tell.
+    """
+    hang_up, connection = getattr(select, "POLLRDHUP", None), transport.get_extra_info("socket")
+    if hang_up is None or connection is None or connection.fileno() < 0 or is_patched():
+        return False
+    poll = select.poll()
+    poll.register(connection.fileno(), hang_up)
+    return bool(poll.poll(0))
 
 
 async def connected(
