@@ -96,11 +96,29 @@ class GroupPosition:
 
 
 @dataclass(frozen=True, slots=True)
+class KafkaMember:
+    """A Kafka consumer in a group."""
+
+    id: str
+    """The member id."""
+    instance: str | None
+    """The `group.instance.id` of a static member."""
+    client: str
+    """The consumer's `client.id`."""
+    host: str
+    """The address from which it connected."""
+
+
+@dataclass(frozen=True, slots=True)
 class GroupInfo:
     """A consumer group with its progress in each stream."""
 
     name: str
     streams: list[GroupPosition]
+    gaps: list[str] = field(default_factory=list)
+    """The positions on a pattern, such as `@orders-*`, whose unread records were removed."""
+    members: list[KafkaMember] = field(default_factory=list)
+    """The group's Kafka consumers, as of the last completed rebalance."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,6 +181,22 @@ groups:
           summary: "A consumer group is {{ $value | humanize }} records behind, and has fallen back further for hours."
           runbook: docs/runbooks/group-lag.md
 
+      - alert: CutePatternGroupLag
+        expr: max(cute_pattern_group_lag_max{job="cute"}) > 10000 and deriv(max(cute_pattern_group_lag_max{job="cute"})[1h:1m]) > 0
+        for: 3h
+        labels: { severity: warning }
+        annotations:
+          summary: "A group on a pattern is {{ $value | humanize }} Raft entries behind, and has fallen back further for hours."
+          runbook: docs/runbooks/group-lag.md
+
+      - alert: CutePatternGroupGap
+        expr: max(cute_pattern_group_gaps{job="cute"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Records were removed before a group on a pattern read them. `cute doctor` names the group."
+          runbook: docs/runbooks/group-lag.md
+
       - alert: CuteJobsRemoved
         expr: max(increase(cute_jobs_removed_total{job="cute", reason="trimmed"}[1h])) > 0
         labels: { severity: warning }

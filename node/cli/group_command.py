@@ -12,15 +12,17 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
 from .global_order.log import index_at
-from .output import can_ask, print_json, print_result, print_table
+from .health.findings import group_gaps
+from .output import can_ask, in_words, print_json, print_result, print_table
 from .positions import Position, PositionType, span_ms
 
 if TYPE_CHECKING:
-    from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts
+    from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts, JobInfo
 
 
 AT_A_TIME = 32
@@ -59,6 +61,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
         print_json(asdict(found))
     else:
         _print_positions([found])
+        _print_members(found)
 
 
 @group.command(epilog="Example: cute group show mailers")
@@ -68,10 +71,13 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
-    """Show the unfinished jobs of the workers of the group NAME."""
+    """Show the group NAME: its unfinished jobs, and on stderr its positions and members."""
     async with reaching(JobCalls, server) as client:
-        streams = (await client.group(name)).streams
-        found = {each.stream: await client.jobs(each.stream, name, limit=count) for each in streams}
+        described = await client.group(name)
+        shared = [each.stream for each in described.streams if each.jobs is not None]
+        partitions.told.update(shared)  # the group has a position for each partition that it uses
+        found: dict[str, list[JobInfo]] = {each.stream: [] for each in described.streams}
+        found |= {stream: await client.jobs(stream, name, limit=count) for stream in shared}
     if as_json:
         print_json({stream: [asdict(job) for job in jobs] for stream, jobs in found.items()})
         return
@@ -80,13 +86,12 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
         for stream, jobs in found.items()
         for job in jobs
     ]
-    print_table(("STREAM", "OFFSET", "STATE", "ATTEMPTS", "MEMBER", "FREE IN MS"), rows)
-    for each in streams:
-        if each.jobs is not None:
-            told = f"{each.stream}: {_counts_text(each.jobs)}; {each.lag:,} behind"
-            if each.offset is not None and each.offset < each.log_start_offset:
-                told += f"; unfinished jobs below offset {each.log_start_offset} were removed"
-            print(told, file=sys.stderr)
+    if shared:
+        print_table(("STREAM", "OFFSET", "STATE", "ATTEMPTS", "MEMBER", "FREE IN MS"), rows)
+    for each in described.streams:
+        print(in_words(f"{each.stream}: {_progress_text(each)}"), file=sys.stderr)
+    _print_members(described)
+    _print_gaps([described])
 
 
 @group.command(epilog="Example: cute group resend jobs.dead 17")
@@ -242,6 +247,34 @@ async def _offset_of(client: AsyncClient, stream: str, position: Position) -> in
     return (page.records[0].offset or 0) if page.records else page.high_watermark
 
 
+def _progress_text(position: GroupPosition) -> str:
+    offset = position.offset
+    is_trimmed = offset is not None and offset < position.log_start_offset
+    if position.jobs is not None:
+        parts = [_counts_text(position.jobs), f"{position.lag:,} behind"]
+    elif position.stream.startswith("@"):
+        parts = [f"after index {offset or 0}", f"lag {position.lag:,} in Raft entries"]
+    else:
+        at = "nothing committed" if offset is None else f"at offset {offset}"
+        parts = [at, f"{position.lag:,} behind"]
+    if position.lease is not None and position.lease.expires_in_ms:
+        parts.append(f"leased by {position.lease.member}")
+    if is_trimmed:
+        lost = "unread records" if position.jobs is None else "unfinished jobs"
+        parts.append(f"{lost} below offset {position.log_start_offset} were removed")
+    return "; ".join(parts)
+
+
+def _print_members(group: GroupInfo) -> None:
+    for each in group.members:
+        print(in_words(f"member {each.id}: client {each.client} at {each.host}"), file=sys.stderr)
+
+
+def _print_gaps(groups: list[GroupInfo]) -> None:
+    for finding in group_gaps(groups):
+        print(finding.reason, file=sys.stderr)
+
+
 def _holder_text(position: GroupPosition) -> str | None:
     if position.lease is not None:
         return position.lease.member
@@ -270,3 +303,6 @@ def _print_positions(groups: list[GroupInfo]) -> None:
     ]
     columns = ("GROUP", "STREAM", "OFFSET", "HIGH WATERMARK", "LAG", "MEMBER", "EXPIRES IN MS")
     print_table(columns, rows)
+    if any(position.stream.startswith("@") for each in groups for position in each.streams):
+        print("a position on a pattern (@) counts Raft entries, not records", file=sys.stderr)
+    _print_gaps(groups)

@@ -25,6 +25,7 @@ from ..model.types import (
     DoneJobs,
     GroupInfo,
     GroupPosition,
+    KafkaMember,
     LeaseGrant,
     OffsetCommit,
     Transaction,
@@ -45,6 +46,7 @@ from ..state.machine import StateMachine
 from ..state.positions import Position, rows_of
 from ..state.stream import Stream, stream_number
 from ..streams.global_order.order import check_order_level
+from .pattern_groups import PatternGroups
 from .reads import Reads
 from .writes import Writes, batch_of, check_kafka_level
 
@@ -55,7 +57,7 @@ AT_A_TIME = 2_000
 class Groups:
     """Offsets, leases and transactions. The writes also raise the errors of `Writes`.
 
-    Holds no state: reads use the applied state on any node, and writes are commands on the leader.
+    Reads use the applied state on any node, and writes are commands on the leader.
     """
 
     def __init__(self, writes: Writes, reads: Reads) -> None:
@@ -63,9 +65,11 @@ class Groups:
         self._reads = reads
         self._machine: StateMachine
         self._clocks: Clocks
+        self.on_patterns: PatternGroups
 
     def attach(self, engine: Engine) -> None:
         self._machine, self._clocks = engine.machine, engine.clocks
+        self.on_patterns = PatternGroups(self._reads.order, engine.machine.groups.position_table)
 
     # ---- reads, on any node
 
@@ -77,6 +81,7 @@ class Groups:
     async def all(self) -> AsyncIterator[list[GroupInfo]]:
         """Yield all groups by name, in chunks so as not to block the loop. Raises NotReady."""
         self._reads.check_synced()
+        await self.on_patterns.refresh()
         found: dict[str, list[tuple[str, Position]]] = {}
         rows = rows_of(self._machine.groups.position_table.dump())
         while some := list(islice(rows, AT_A_TIME)):
@@ -96,7 +101,15 @@ class Groups:
             raise unknown_group(name)
         return self._described(name, positions)
 
+    async def refresh_gaps(self, name: str) -> None:
+        """Bring the `gaps` that `info` reports for a group up to date."""
+        names = [stream for stream, _ in self._machine.groups.positions(name) if is_order(stream)]
+        if names:
+            await self.on_patterns.refresh(names)
+
     def _described(self, name: str, positions: list[tuple[str, Position]]) -> GroupInfo:
+        kafka = self._machine.group_metadata.by_group.get(name)
+        members = () if kafka is None else kafka.members.values()
         return GroupInfo(
             name,
             [
@@ -104,6 +117,8 @@ class Groups:
                 for stream, position in positions
                 if (found := self._machine.positioned(stream)) is not None
             ],
+            [stream for stream, _ in positions if self.on_patterns.has_gap(name, stream)],
+            [KafkaMember(each.id, each.instance, each.client, each.host) for each in members],
         )
 
     def _describe(self, group: str, stream: Stream, position: Position | None) -> GroupPosition:

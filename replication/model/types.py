@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -225,10 +225,28 @@ class GroupPosition:
 
 
 @dataclass(frozen=True, slots=True)
+class KafkaMember:
+    """A Kafka consumer in a group."""
+
+    id: str
+    """The member id."""
+    instance: str | None
+    """The `group.instance.id` of a static member."""
+    client: str
+    """The consumer's `client.id`."""
+    host: str
+    """The address from which it connected."""
+
+
+@dataclass(frozen=True, slots=True)
 class GroupInfo:
     name: str
     streams: list[GroupPosition]
     """The group's progress in each stream."""
+    gaps: list[str] = field(default_factory=list)
+    """The positions on a pattern, such as `@orders-*`, whose unread records were removed."""
+    members: list[KafkaMember] = field(default_factory=list)
+    """The group's Kafka consumers, as of the last completed rebalance."""
 
 
 class LeasedJobs(msgspec.Struct, frozen=True, array_like=True):

@@ -192,6 +192,34 @@ async def test_a_trim_removes_unfinished_jobs(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteJobsRemoved"}, before, after)
 
 
+async def test_a_group_on_a_pattern_falls_behind(ward: Ward) -> None:
+    async with ward.client() as client:
+        await client.create_stream("talk-1")
+        read = await client.produce("talk-1", "a")
+        await client.commit_offset("indexer", "@talk-*", read.index)
+        before = await scrape(ward)
+        for _ in range(150):
+            await client.produce("talk-1", "b")
+        after = await scrape(ward)
+        await client.delete_group("indexer")
+    metric = "cute_pattern_group_lag_max"
+    check_raised(ward.folder, {"CutePatternGroupLag"}, before, after, hours=5, goes_on=metric)
+
+
+async def test_a_group_on_a_pattern_loses_records(ward: Ward) -> None:
+    async with ward.client() as client:
+        await client.create_stream("chat-1")
+        await client.commit_offset(
+            "archiver", "@chat-*", (await client.produce("chat-1", "a")).index
+        )
+        before = await scrape(ward)
+        await client.produce("chat-1", "b")
+        await client.delete_stream("chat-1")
+        after = await scraped(ward, "cute_pattern_group_gaps", bool)
+        await client.delete_group("archiver")
+    check_raised(ward.folder, {"CutePatternGroupGap"}, before, after)
+
+
 async def test_approaching_limit_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     async with ward.client() as client:

@@ -126,6 +126,13 @@ def test_shell_sessions_print_the_documented_output(cluster: CuteCluster, page: 
     type_session(cluster, page)
 
 
+def test_append_recreates_an_idle_stream_with_its_settings(cluster: CuteCluster) -> None:
+    (program,) = programs("docs/retention.md")
+    python(cluster, program)
+    stream = cluster.client().stream("chat-4712")
+    assert (stream.high_watermark, stream.config["delete.idle.ms"]) == (1, 3_600_000)
+
+
 def test_every_program_creates_the_streams_that_it_uses() -> None:
     """Kafka clients are left out: a topic is created on first use."""
     calls = "produce|producer|consume|work|tail|tail_pages|read_iter|read_pages|partition|TxAppend"

@@ -74,6 +74,25 @@ async def test_metrics_report_the_largest_group_lag(node) -> None:
     assert seen.value("cute_group_lag_max") == 2
 
 
+async def test_metrics_report_pattern_groups_that_lag_or_lost_records(node) -> None:
+    async def figures() -> tuple[float, float]:
+        seen = await scrape(node)
+        return seen.value("cute_pattern_group_lag_max"), seen.value("cute_pattern_group_gaps")
+
+    assert await figures() == (0, 0)
+    await node.create("orders")
+    read = (await node.append("orders", "a"))["index"]
+    path = "/v1/groups/audit/streams/@ord*/offset"
+    await node.call("PUT", path, status=200, json={"offset": read})
+    assert await figures() == (0, 0)
+    unread = (await node.append("orders", "b", "c"))["index"]
+    assert await figures() == (unread - read, 0)
+    await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 3})
+    assert (await figures())[1] == 1
+    await node.call("DELETE", "/v1/groups/audit", status=204)
+    assert await figures() == (0, 0)
+
+
 async def test_metrics_report_index_progress(node) -> None:
     assert (await scrape(node)).value("cute_indexes") == 0
     await node.create("orders")

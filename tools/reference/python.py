@@ -34,6 +34,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.IndexInfo,
         client.GroupInfo,
         client.GroupPosition,
+        client.KafkaMember,
         client.CommitReceipt,
         client.Lease,
         client.JobInfo,

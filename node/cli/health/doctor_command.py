@@ -6,13 +6,15 @@ import asyncio
 import os
 import socket
 import ssl
-from dataclasses import asdict
+from contextlib import suppress
+from dataclasses import asdict, replace
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
 import click
 
 from cute_logger.client.api.cluster import ClusterCalls
+from cute_logger.client.api.groups import GroupCalls
 from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.endpoints import without_password
@@ -41,7 +43,7 @@ async def doctor(server: str | None, as_json: bool) -> int:
     Exit status: 0 if healthy, 1 if something needs attention, 2 if appends are not possible. Each
     finding names its runbook in docs/runbooks.
     """
-    survey = await ask_all(urls_of(server))
+    survey = await examine(urls_of(server))
     findings = diagnose(survey)
     code = _code_of(findings)
     if as_json:
@@ -113,6 +115,18 @@ async def _ask(url: str) -> ClusterInfo | str:
             return await client.cluster(timeout=RESPONSE_S)
     except CuteError as error:
         return str(error)
+
+
+async def examine(urls: list[str]) -> Survey:
+    """Query all nodes, and add the groups that the token may read if they are listed in time."""
+    survey = await ask_all(urls)
+    given = {without_password(url): url for url in urls}
+    for url, view in survey.views.items():
+        if view.leader == view.node:
+            with suppress(CuteError):
+                async with client_of(GroupCalls, given.get(url, url)) as client:
+                    return replace(survey, groups=await client.groups(timeout=RESPONSE_S))
+    return survey
 
 
 def trust() -> ssl.SSLContext:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, TypeAlias
 
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
+from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.removed_jobs import TRIMMED
 from cute_logger.common.units import about_duration, about_size
 
@@ -53,6 +54,8 @@ class Survey:
     """The errors of the nodes that did not respond, by address."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """Expiry of certificates, seconds since the epoch, by address."""
+    groups: Sequence[GroupInfo] = ()
+    """The consumer groups, if the leader has listed them."""
 
     def best(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
@@ -90,6 +93,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_archive(info),
         *_limits(info),
         *_removed_jobs(info),
+        *group_gaps(survey.groups),
         *_old_copies(survey),
         *_of_nodes(info),
     ]
@@ -137,6 +141,15 @@ def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
     for removed in info.removed_jobs:
         if removed.reason == TRIMMED:
             yield Finding("jobs_removed", str(removed), "group-lag")
+
+
+def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
+    for group in groups:
+        for name in group.gaps:
+            lost = f"group {group.name} has lost records of {name}"
+            yield Finding(
+                "group_gap", f"{lost}: they were removed before it read them", "group-lag"
+            )
 
 
 def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:

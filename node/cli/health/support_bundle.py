@@ -27,7 +27,7 @@ from ....client.transport.endpoints import without_password
 from ...config import SETTINGS
 from ..connect import connected, on_loop, server_option, urls_of
 from ..positions import LocalPath
-from .doctor_command import ask_all, report_of, trust
+from .doctor_command import examine, report_of, trust
 from .findings import Survey
 
 LOG_BYTES_MAX: Final = 16 << 20
@@ -62,7 +62,7 @@ async def support_bundle(
     they name are not read. It does contain stream names. Run it on each machine to collect that
     node's log.
     """
-    survey = await ask_all(urls_of(server))
+    survey = await examine(urls_of(server))
     found: dict[str, bytes] = {
         "about.txt": f"cute {build_version()}, Python {sys.version}\n".encode(),
         "doctor.json": _json(report_of(survey)),

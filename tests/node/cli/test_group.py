@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from cute_logger.client import AsyncClient, GroupInfo, Record
+from cute_logger.client import AsyncClient, GroupInfo, Record, partitions
 from cute_logger.client.api.groups import GroupCalls
 from support.command import cute_here
 
@@ -108,3 +108,58 @@ async def test_dead_letters_are_sent_again(url: str) -> None:
 async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
     for arguments in (("commit", "g", "s"), ("commit", "g", "s", "soon"), ("info",)):
         assert (await cute_here("group", *arguments)).code == 2
+
+
+async def test_show_describes_groups_without_workers(url: str, caplog) -> None:
+    async with AsyncClient([url]) as log:
+        await log.create_stream("shown-events", partitions=2)
+        await log.produce("shown-events@1", ["a", "b"])
+        for stream in ("shown-events", "shown-events@1", "@shown-*"):
+            await log.commit_offset("g", stream, 0)
+        partitions.told.discard("shown-events")
+        caplog.clear()
+        shown = await cute_here("group", "show", "g", "--server", url)
+        as_json = await cute_here("group", "show", "g", "--json", "--server", url)
+        await log.delete_stream("shown-events")
+    assert (shown.code, shown.stdout) == (0, b""), shown.stderr
+    assert "shown-events@1: at offset 0; 2 behind\n" in shown.stderr
+    assert "@shown-*: after index 0; lag " in shown.stderr
+    assert "partitions" not in shown.stderr + caplog.text
+    assert json.loads(as_json.stdout) == {"@shown-*": [], "shown-events": [], "shown-events@1": []}
+
+
+async def test_pattern_group_that_lost_records_is_reported(url: str) -> None:
+    async with AsyncClient([url]) as log:
+        await log.create_stream("cv-1")
+        await log.commit_offset("g", "@cv-*", (await log.produce("cv-1", "read")).index)
+        await log.produce("cv-1", "unread")
+        listed = await cute_here("group", "ls", "--server", url)
+        assert ("Raft entries" in listed.stderr, "removed" in listed.stderr) == (True, False)
+        await log.delete_stream("cv-1")
+        lost = "group g has lost records of @cv-*: they were removed before it read them"
+        for words in (["ls"], ["info", "g"], ["show", "g"]):
+            assert lost in (await cute_here("group", *words, "--server", url)).stderr
+        checked = await cute_here("doctor", "--server", url)
+        assert (checked.code, lost in checked.stdout.decode()) == (1, True)
+        await cute_here("group", "commit", "g", "@cv-*", "latest", "--server", url)
+        assert (await log.group("g")).gaps == []
+        assert (await cute_here("doctor", "--server", url)).code == 0
+
+
+async def test_pattern_group_has_a_gap_only_if_its_consumer_gets_one(url: str) -> None:
+    async with AsyncClient([url]) as log:
+        for name in ("cv-1", "cv-old", "other"):
+            await log.create_stream(name)
+        indexes = [(await log.produce("cv-1", value)).index for value in "abc"]
+        for name in ("cv-old", "other"):
+            await log.produce(name, "x")
+        await log.delete_stream("other")
+        await log.trim("cv-1", 2)  # in the middle of a segment
+        for group, index in {"new": 0, "late": indexes[0], "prompt": indexes[1]}.items():
+            await log.commit_offset(group, "@cv-*", index)
+        assert [each.name for each in await log.groups() if each.gaps] == ["late"]
+
+        await log.delete_stream("cv-old")
+        async with log.consume_log("cv-*", group="new") as records:  # starts after the deletion
+            await anext(records)
+        assert [each.name for each in await log.groups() if each.gaps] == ["late", "prompt"]

@@ -12,6 +12,7 @@ import pytest
 
 from cute_logger.node.kafka.groups.coordinator import Coordinator
 from cute_logger.node.kafka.handlers import membership
+from support.command import cute_here
 from support.kafka import KafkaEnd, kafka, of, one, raise_level
 
 ILLEGAL_GENERATION, UNKNOWN_MEMBER, REBALANCE_IN_PROGRESS = 22, 25, 27
@@ -99,6 +100,17 @@ async def test_members_continue_after_a_leader_change(node: Any, connect: Any) -
         assert await reader.sync() == reader.who["member"].encode()
     assert await first.commit(generation=1) == ILLEGAL_GENERATION
     assert await first.commit(member="", generation=-1) == UNKNOWN_MEMBER
+
+
+async def test_group_show_lists_the_members(node: Any, connect: Any) -> None:
+    await node.create("orders")
+    reader = await connect(node, "till-1")
+    await gather(reader)
+    await reader.commit(0)
+    shown = await cute_here("group", "show", "billing", "--server", node.config.http_url)
+    assert f"member {reader.who['member']}: client " in shown.stderr
+    (member,) = (await node.call("GET", "/v1/groups/billing", status=200))["members"]
+    assert (member["instance"], "127.0.0.1" in member["host"]) == ("till-1", True)
 
 
 async def test_kafkajs_under_a_new_id_does_not_wait_for_its_old_session(
