@@ -14,6 +14,8 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication.engine import batcher
+from cute_logger.replication.engine.batcher import BURST_COMMANDS
 from cute_logger.testing.sim.engine.cluster import Cluster
 from cute_logger.testing.sim.engine.modes import Mode
 from cute_logger.testing.sim.engine.patching import patched
@@ -72,6 +74,28 @@ def test_leader_waits_for_its_disk_only_with_one_entry_in_flight(
 
     run_on_leader(work, tmp_path)
     assert not any(waits)
+
+
+@pytest.mark.parametrize(
+    ("each_iteration", "burst_s", "is_one_entry"),
+    [(BURST_COMMANDS, 60, True), (BURST_COMMANDS - 1, 60, False), (BURST_COMMANDS, 0, False)],
+)
+def test_a_burst_shares_one_entry_while_it_lasts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, each_iteration, burst_s, is_one_entry
+) -> None:
+    monkeypatch.setattr(batcher, "BURST_S", burst_s)
+    receipts = []
+
+    async def work(leader: Process) -> None:
+        for _ in range(5):
+            for _ in range(each_iteration):
+                leader.writes.submit_append(append_of(b"x"), receipts.append, timeout_s=10)
+            await asyncio.sleep(0)
+        await append_to(leader)
+
+    run_on_leader(work, tmp_path)
+    assert len(receipts) == 5 * each_iteration
+    assert (len({each.index for each in receipts}) == 1) == is_one_entry
 
 
 async def append_to(leader: Process) -> None:
