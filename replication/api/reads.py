@@ -36,6 +36,7 @@ from .batch_reads import BatchReads, T, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 
 _GIVE_WAY_S = 0.001
+_GIVE_WAY_TIMES = 4
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
 batch, except among the newest, which are in memory.
@@ -66,13 +67,17 @@ class Reads(BatchReads):
         return await self.decoder.run(HEAVY, job)
 
     async def give_way(self) -> None:
-        """Pause a long scan between two of its steps: for `_GIVE_WAY_S` while a write is in flight.
+        """Pause a long scan between two steps, until the writes in flight are applied, at most 4 ms.
 
         A write takes several iterations of the event loop, and needs the GIL for its fsync. Merely
         yielding would add a step of the scan to each of them.
         """
-        is_writing = self._core.journal.last_index > self._core.applied_index()
-        await asyncio.sleep(_GIVE_WAY_S if is_writing else 0)
+        await asyncio.sleep(0)  # a write that has just arrived enters the log
+        index = self._core.journal.last_index
+        for _ in range(_GIVE_WAY_TIMES):
+            if self._core.applied_index() >= index:
+                return
+            await asyncio.sleep(_GIVE_WAY_S)
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine from now on; waiting readers keep waiting."""

@@ -128,7 +128,8 @@ async def test_search_pauses_only_while_a_write_is_in_flight(node, log, monkeypa
     for applied, search in product([0, 2**62], [log.read, log.read_log, log.query]):
         pauses.clear()
         await search("logs", contains="none")
-        assert {pause > 0 for pause in pauses} == {not applied}
+        assert pauses
+        assert any(pauses) == (not applied)
 
 
 async def test_invalid_text_is_refused(node, log) -> None:
