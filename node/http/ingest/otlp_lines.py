@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -25,6 +25,7 @@ _LEVELS: Final = {
 _SYNONYMS: Final = {"WARN": "WARNING", "FATAL": "CRITICAL"}
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
+_NANOS_END: Final = 2**63
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -54,9 +55,13 @@ def convert(raw: bytes, packer: Packer, *, is_json: bool) -> None:
 def _row(
     record: Any, logger: str, service: object, of_scope: dict[str, Any], of_resource: dict[str, Any]
 ) -> Row:
+    """Convert a log record. This runs for every line, so common cases avoid function calls."""
     line: dict[str, Any] = {}
     headers = {}
-    if nanos := _nanos(record.time_unix_nano) or _nanos(record.observed_time_unix_nano):
+    nanos = record.time_unix_nano
+    if type(nanos) is not int or not 0 < nanos < _NANOS_END:
+        nanos = _nanos(nanos) or _nanos(record.observed_time_unix_nano)
+    if nanos:
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
     named = level if severity == level else _level_named(_text(severity))
@@ -71,42 +76,45 @@ def _row(
     body = _value(record.body)
     if body is not None and type(body) is not dict:
         line["message"] = body
-    line |= _context(record)
+    _add_context(line, record)
     if type(body) is dict:
         add_fields(line, body, "body")
-    add_fields(line, _fields(record.attributes), "attribute")
-    if of_scope:
-        add_fields(line, of_scope, "scope")
-    add_fields(line, of_resource, "resource")
-    return None, _encode(line), headers, nanos // 1_000_000 if nanos else None
+    attributes = _fields(record.attributes)
+    whole = {**line, **attributes, **of_scope, **of_resource}
+    if len(whole) < len(line) + len(attributes) + len(of_scope) + len(of_resource):
+        whole = line  # a name occurs twice
+        add_fields(whole, attributes, "attribute")
+        add_fields(whole, of_scope, "scope")
+        add_fields(whole, of_resource, "resource")
+    return None, _encode(whole), headers, nanos // 1_000_000 if nanos else None
 
 
 def _nanos(time: float | None) -> int:
     """Return 0 for no time, and for one before 1970, which senders cast to a huge unsigned one."""
-    return int(time) if time and time < 2**63 else 0
+    return int(time) if time and time < _NANOS_END else 0
 
 
 def _level_named(severity: str) -> str:
     return _SYNONYMS.get(upper := severity.upper(), upper)
 
 
-def _context(record: Any) -> dict[str, str]:
-    """Return a record's event name and ids. An id of zeros or of the wrong length is no id."""
-    fields = {"event": _text(record.event_name)} if record.event_name else {}
-    for name, given, zeros in (
-        ("trace_id", record.trace_id, "0" * 32),
-        ("span_id", record.span_id, "0" * 16),
-    ):
-        if given:
-            text = given.hex() if type(given) is bytes else given.lower()
-            if len(text) == len(zeros) and text != zeros:
-                fields[name] = text
-    return fields
+def _add_context(line: dict[str, Any], record: Any) -> None:
+    """Add a record's event name and ids. An id of zeros or of the wrong length is no id."""
+    if event := record.event_name:
+        line["event"] = _text(event)
+    if given := record.trace_id:
+        text = given.hex() if type(given) is bytes else given.lower()
+        if len(text) == 32 and text != "0" * 32:
+            line["trace_id"] = text
+    if given := record.span_id:
+        text = given.hex() if type(given) is bytes else given.lower()
+        if len(text) == 16 and text != "0" * 16:
+            line["span_id"] = text
 
 
-def _fields(pairs: Iterable[Any] | None) -> dict[str, Any]:
+def _fields(pairs: Sequence[Any] | None) -> dict[str, Any]:
     fields = {}
-    for pair in pairs or ():
+    for pair in pairs[:] if pairs else ():  # a list iterates faster than protobuf's container
         key, value = pair.key, pair.value
         text = value and value.string_value  # most values are strings, which need no call
         fields[key if type(key) is str else _text(key)] = (

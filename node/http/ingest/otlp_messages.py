@@ -28,6 +28,7 @@ Resource: TypeAlias = tuple[Any, Iterable[Scope]]
 # ---- protobuf
 
 _VARINT, _DELIMITED = 0, 2
+_SECOND_FIELD: Final = 2 << 3 | _DELIMITED
 _FIXED_BYTES: Final = {1: 8, 5: 4}
 
 
@@ -67,22 +68,25 @@ def from_protobuf(raw: bytes, bytes_max: int) -> Iterator[Resource]:
     resource_type, scope_type, record_type = _messages()
     counter = itertools.count()
 
-    def parsed(kind: Any, data: bytes) -> Any:
+    def parsed(kind: Any, items: list[bytes]) -> Iterator[Any]:
+        parse = kind.FromString
         try:
-            return kind.FromString(data) if len(data) <= bytes_max else None
+            for data in items:
+                yield parse(data) if len(data) <= bytes_max else None
         except (DecodeError, UnicodeError) as error:  # the latter without protobuf's C extension
             detail = f"is not valid OTLP: a {kind.__name__} is malformed or nested too deeply"
             raise invalid("body", detail) from error
 
     def head(kind: Any, parts: list[bytes]) -> Any:
-        if (message := parsed(kind, b"".join(parts))) is None:
+        [message] = parsed(kind, [b"".join(parts)])
+        if message is None:
             raise invalid("body", f"a {kind.__name__} exceeds {bytes_max} bytes")
         return message
 
     def scopes(items: list[bytes]) -> Iterator[Scope]:
         for item in items:
             scope, records = _first_two_fields(item, counter)
-            yield head(scope_type, scope), (parsed(record_type, each) for each in records)
+            yield head(scope_type, scope), parsed(record_type, records)
 
     for item in _first_two_fields(raw, counter)[0]:
         resource, items = _first_two_fields(item, counter)
@@ -92,10 +96,18 @@ def from_protobuf(raw: bytes, bytes_max: int) -> Iterator[Resource]:
 def _first_two_fields(data: bytes, counter: Iterator[int]) -> tuple[list[bytes], list[bytes]]:
     """Return the encoded messages in the fields 1 and 2 of a message. Raises Problem."""
     found: tuple[list[bytes], list[bytes]] = ([], [])
-    at = 0
-    while at < len(data):
+    at, end = 0, len(data)
+    while at < end:
         if next(counter) > LINES_MAX:
             raise too_many("log records, scopes and resources", LINES_MAX)
+        if data[at] == _SECOND_FIELD and at + 2 < end and data[at + 2] < 0x80:
+            # Fast path for a log record whose size takes one or two bytes.
+            size, start = data[at + 1], at + 2
+            if size > 0x7F:
+                size, start = size & 0x7F | data[start] << 7, start + 1
+            at = start + size
+            found[1].append(data[start:at])
+            continue
         tag, at = _varint(data, at)
         number, wire_type = tag >> 3, tag & 7
         if not number or not (wire_type in (_DELIMITED, _VARINT) or wire_type in _FIXED_BYTES):
@@ -107,7 +119,7 @@ def _first_two_fields(data: bytes, counter: Iterator[int]) -> tuple[list[bytes],
                 found[number - 1].append(data[start:at])
         else:
             at = _varint(data, at)[1] if wire_type == _VARINT else at + _FIXED_BYTES[wire_type]
-    if at > len(data):
+    if at > end:
         raise invalid("body", "is not valid protobuf: a field is truncated")
     return found
 
