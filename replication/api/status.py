@@ -33,8 +33,8 @@ The interval grows if measuring is slow, so that it takes at most 1 % of the tim
 class Status:
     """A read-only view of this node and its cluster, for health checks, metrics and alarms.
 
-    Computed from memory, so it works without a leader and before the node has caught up. Only the
-    use of limits is cached (`LIMITS_S`).
+    Computed from memory, so it works without a leader and before the node has caught up. The stream
+    totals and the use of limits (see `LIMITS_S`) are cached until the state changes.
     """
 
     def __init__(self, config: ReplicaConfig, peers: Peers) -> None:
@@ -44,10 +44,17 @@ class Status:
         self._core: RaftCore
         self._limits: list[LimitUse] = []
         self._check_at = 0.0
+        self._totals = (0, 0)
 
     def attach(self, engine: Engine) -> None:
         self._engine = engine
         self._core = engine.core
+        self._limits_version = self._totals_version = (-1, 0)
+
+    def _state_version(self) -> tuple[int, int]:
+        """Return a value that changes with the state; staging streams go without an entry."""
+        machine = self._engine.machine
+        return machine.applied_index, len(machine.staging_streams)
 
     @property
     def cluster_id(self) -> str | None:
@@ -215,9 +222,9 @@ class Status:
 
     def limits(self) -> list[LimitUse]:
         """Return the use of every limit of the replicated state, cached for a few seconds."""
-        began = clock.now()
-        if began >= self._check_at:
-            self._limits = list(uses(self._engine.machine))
+        began, version = clock.now(), self._state_version()
+        if began >= self._check_at and version != self._limits_version:
+            self._limits, self._limits_version = list(uses(self._engine.machine)), version
             ended = clock.now()
             self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
         return self._limits
@@ -265,11 +272,21 @@ class Status:
             for node, reason in awaited.items()
         }
 
+    def _stream_totals(self) -> tuple[int, int]:
+        """Return the number of records ever appended to the streams, and their size in bytes."""
+        machine, version = self._engine.machine, self._state_version()
+        if version != self._totals_version:
+            self._totals_version = version
+            self._totals = (
+                sum(stream.next_offset for stream in machine.streams.values()),
+                sum(stream.segments.size_bytes for stream in machine.with_staging_streams()),
+            )
+        return self._totals
+
     def vitals(self) -> Vitals:
         """Return this node's metrics; works even before it has caught up."""
         engine, machine = self._engine, self._engine.machine
         background, capacity = engine.background, engine.background.capacity
-        streams = machine.streams.values()
         now = machine.groups.now(engine.clocks.log_ms())
         return Vitals(
             engine.measures,
@@ -279,9 +296,8 @@ class Status:
             capacity.is_short(),
             capacity.is_full(),
             capacity.full_in_ms(),
-            len(streams),
-            sum(stream.next_offset for stream in streams),
-            sum(stream.segments.size_bytes for stream in machine.with_staging_streams()),
+            len(machine.streams),
+            *self._stream_totals(),
             background.repairs.count,
             background.repairs.unrepaired_count,
             machine.cache.size_bytes,

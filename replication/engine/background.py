@@ -28,7 +28,7 @@ from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..state import retention
 from ..state.commands import DeleteStream, Tick
-from ..state.idle_streams import due_deletions
+from ..state.idle_streams import due_deletions, next_deletion
 from ..streams.compaction.compactor import Compactor
 from ..streams.disk.capacity import COPIES, Capacity
 from ..streams.disk.checkpoints import Persistence
@@ -41,6 +41,7 @@ from ..streams.snapshots.exchange import SnapshotExchange
 from ..streams.snapshots.neighbours import Neighbours
 from .clocks import Clocks
 from .follower_lag import FollowerLag
+from .idle_scan import IdleScan
 from .leftovers import Leftovers
 from .reports import Reports
 
@@ -98,6 +99,11 @@ class Background:
         self._leave_at = 0.0
         self._tick_at = clock.now() + KEEP_TIME_S
         self._retention_at = clock.now() + limits.retention_period_s
+        self._trims = IdleScan(
+            self._machine,
+            lambda now_ms: retention.next_expiry(self._machine.streams.values(), now_ms),
+        )
+        self._deletions = IdleScan(self._machine, lambda _: next_deletion(self._machine))
         self.capacity = Capacity(
             context.files,
             context.folder.path,
@@ -210,11 +216,14 @@ class Background:
             return
         self._retention_at = now + self._limits.retention_period_s
         streams, clocks = self._machine.streams.values(), self._clocks
-        for trim in retention.due_trims(streams, clocks.log_ms(), by_age=not clocks.is_off):
+        now_ms, by_age = clocks.log_ms(), not clocks.is_off
+        trims = retention.due_trims(streams, now_ms, by_age=by_age)
+        for trim in self._trims.run(trims, now_ms) if by_age else trims:
             start = self._machine.streams[trim.name].log_start_offset
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
-        if not clocks.is_off:
-            for name in islice(due_deletions(self._machine, clocks.log_ms()), DELETIONS_MAX):
+        if by_age:
+            names = islice(due_deletions(self._machine, now_ms), DELETIONS_MAX)
+            for name in self._deletions.run(names, now_ms):
                 deletion = DeleteStream(name, clocks.wall_ms(), if_idle=True)
                 self._propose(deletion, 0, partial(_deleted, name))
 

@@ -38,6 +38,17 @@ def due_deletions(machine: State, now_ms: int) -> Iterator[str]:
             yield name
 
 
+def next_deletion(machine: State) -> float:
+    """Return a log time before which no stream becomes idle by time alone; it may be past."""
+    times = (
+        stream.idle_since + idle_ms
+        for stream in machine.streams.values()
+        if stream.log_start_offset == stream.next_offset
+        and (idle_ms := stream.number(DELETE_IDLE)) >= 0
+    )
+    return min(times, default=float("inf"))
+
+
 def is_idle(machine: State, name: str, now_ms: int) -> bool:
     """Return whether the stream and its partitions can be deleted at log time `now_ms`."""
     first = machine.streams[name]

@@ -62,6 +62,17 @@ def kept_from(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
     return before
 
 
+def next_expiry(streams: Iterable[Stream], now_ms: int) -> float:
+    """Return the first log time after `now_ms` at which a segment exceeds its `retention.ms`."""
+    expiries = (
+        row.last_at + age_ms_max + 1
+        for stream in streams
+        if (age_ms_max := stream.number("retention.ms")) >= 0
+        for row in stream.segments
+    )
+    return min((at for at in expiries if at > now_ms), default=float("inf"))
+
+
 def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float, float]]:
     """Yield (seconds until retention stops its growth, bytes per second) for growing streams.
 

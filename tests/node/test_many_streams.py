@@ -11,10 +11,12 @@ import pytest
 
 from cute_logger.client import AsyncClient, LimitReached, TxAppend, UnknownStream
 from cute_logger.node.cli import streams_command
+from cute_logger.replication.api import status
 from cute_logger.replication.api.limits import uses
 from cute_logger.replication.errors import Refused
 from cute_logger.replication.model.patterns import Patterns, patterns_of
 from cute_logger.replication.state.segment_table import Segments
+from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order import selections
 from support.applied import lower
 from support.command import cute
@@ -121,6 +123,45 @@ async def test_idle_stream_is_deleted_without_a_gap_and_can_be_used_again(start_
         assert (record.value, record.offset) == (b"second", 0)
         await tail.aclose()
     assert "chat-kept" in machine.streams
+
+
+async def test_idle_node_visits_no_stream_until_one_is_due(node, log, monkeypatch):
+    day_ms, engine = 86_400_000, node.replica._engine
+    background, streams = engine.background, engine.machine.streams
+    await log.create_stream("empty", {"delete.idle.ms": 2 * day_ms})
+    await log.create_stream("full", {"retention.ms": day_ms})
+    await log.produce("full", "record")
+    monkeypatch.setattr(status, "LIMITS_S", 0.0)
+    now_ms, visits = engine.clocks.log_ms(), []
+
+    def check_at(log_ms: int) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(engine.clocks, "log_ms", lambda: log_ms)
+            background._retention_at = background.compactor._check_at = 0
+            node.replica.status._check_at = 0
+            background._propose_trims(1)
+            background.compactor._due_pass(1)
+            node.replica.status.limits()
+            node.replica.status.vitals()
+
+    def counted(stream: Stream, name: str) -> Any:
+        visits.append(name)
+        return object.__getattribute__(stream, name)
+
+    expires_at = next(iter(streams["full"].segments)).last_at + day_ms
+    idle_at = streams["empty"].idle_since + 2 * day_ms
+    check_at(now_ms)
+    check_at(now_ms)
+    with monkeypatch.context() as patch:
+        patch.setattr(Stream, "__getattribute__", counted)
+        check_at(expires_at)
+    assert visits == []
+    proposed = []
+    monkeypatch.setattr(background, "_propose", lambda command, *_: proposed.append(command.name))
+    # A proposal that is lost is repeated.
+    for log_ms in (expires_at + 1, idle_at - 1, idle_at):
+        check_at(log_ms)
+    assert proposed == ["full", "full", "full", "empty"]
 
 
 async def test_idle_deletion_is_refused_below_its_feature_level(node):

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -124,6 +124,8 @@ class Compactor:
         """Id of the stream whose staged segment this node most recently started to copy."""
         self._failed_at: dict[int, float] = {}
         """Time at which a compaction step last failed on the leader, by stream id."""
+        self._compacted: tuple[int, list[str]] = (-1, [])
+        """A Raft index, and the names of the compacted streams at that index."""
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
@@ -385,31 +387,39 @@ class Compactor:
         if now < self._check_at or self._capacity.is_critical():
             return None
         self._check_at = now + self._limits.compaction_period_s
-        streams = self._machine.streams.values()
+        streams = self._compacted_streams()
         if self._machine.feature_level >= levels.IDLE_COMPACTION:
             for end in due_ends(streams, self._log_ms()):
                 self._propose(end, 0, lambda outcome: None)  # if refused, an append seals it
-        plan = due_pass(self._workable(now), self._log_ms())
+        plan = due_pass(self._workable(streams, now), self._log_ms())
         if plan is None:
             return None
         plan = plan._replace(keeps_positions=self._machine.feature_level >= levels.GLOBAL_ORDER)
         return PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
 
+    def _compacted_streams(self) -> list[Stream]:
+        """Return the compacted streams; the others are visited only after an entry is applied."""
+        index, streams = self._machine.applied_index, self._machine.streams
+        if self._compacted[0] != index:
+            self._compacted = index, [name for name, each in streams.items() if each.is_compacted]
+        return [streams[name] for name in self._compacted[1]]
+
     def _due_reference(self, now: float) -> MaterializationWork | None:
         if not self._machine.staging_streams or now < self._materialize_at:
             return None
         self._materialize_at = now + AGAIN_S  # reset once this reference is materialized
-        plan = due_reference(self._workable(now), self._materialized_last)
+        streams = self._workable(self._machine.streams.values(), now)
+        plan = due_reference(streams, self._materialized_last)
         if plan is None or not self._has_room(plan.reference.size_bytes):
             return None
         self._materialized_last = plan.stream_id
         return MaterializationWork(self._stream_files, plan)
 
-    def _workable(self, now: float) -> Iterator[Stream]:
+    def _workable(self, streams: Iterable[Stream], now: float) -> Iterator[Stream]:
         """Return the streams for which no compaction step failed within `FAILED_PAUSE_S`."""
         failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
         self._failed_at = failed
-        return (each for each in self._machine.streams.values() if each.id not in failed)
+        return (each for each in streams if each.id not in failed)
 
     def _has_room(self, size: int) -> bool:
         capacity = self._capacity
