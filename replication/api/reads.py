@@ -67,7 +67,7 @@ class Reads(BatchReads):
         return await self.decoder.run(HEAVY, job)
 
     async def give_way(self) -> None:
-        """Pause a long scan between two steps, until the writes in flight are applied, at most 4 ms.
+        """Pause a scan between two steps until the writes in flight are applied, at most 4 ms.
 
         A write takes several iterations of the event loop, and needs the GIL for its fsync. Merely
         yielding would add a step of the scan to each of them.
