@@ -189,11 +189,11 @@ async def test_quiet_log_tail_advances_past_forgotten_deletions(
     async with aclosing(log.tail_log_pages("s")) as pages:
         await anext(pages)
         waiting = asyncio.ensure_future(anext(pages))
-        for name in "ab":
+        for name in ("s1", "s2", "s3"):  # only their common prefix is remembered
             await log.produce(name, "x", create=True)
             await log.delete_stream(name)
             await asyncio.wait([waiting], timeout=0.1)
-        cursor = (await waiting).cursor
+        cursor = (await asyncio.wait_for(waiting, 30)).cursor
     await log.produce("s", "later")
     assert values_of(await log.read_log("s", after=cursor)) == [b"later"]
 

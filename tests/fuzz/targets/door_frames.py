@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
+from msgspec.structs import astuple
+
 from cute_logger.client.protocol.frames import frames_in
 from cute_logger.node.frames.append_call import _sent
 from cute_logger.node.frames.codec import (
@@ -36,7 +38,7 @@ def target(data: bytes) -> None:
     assert _read(_pieces(sent, choices)) == whole
     frames, is_broken = whole
     if not is_broken:
-        assert [tuple(frame) for frame in frames_in(sent)[0]] == [tuple(each) for each in frames]
+        assert [astuple(frame) for frame in frames_in(sent)[0]] == frames
     for frame in frames:
         _offer_rows(frame)
     _skip(sent, choices)

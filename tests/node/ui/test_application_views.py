@@ -52,7 +52,8 @@ async def test_immutable_stream_is_marked_and_offers_no_removal(
         assert await tab.locator(".heading .tag").count() == (name != "plain")
     await tab.get_by_role("button", name="Alter").click()
     await tab.get_by_text("This stream is immutable").wait_for()
-    assert {*await tab.locator(".field:has(:disabled) .label").all_inner_texts()} == {*KEPT}
+    disabled = await tab.locator(".field:has(:disabled) .label").all_inner_texts()
+    assert {*disabled} == {*KEPT, "delete.idle.ms"}
 
 
 async def test_record_lists_show_headers(url: str, log: AsyncClient, visit) -> None:
