@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import tempfile
+import threading
 from dataclasses import dataclass
 from unittest import mock
 
@@ -67,6 +68,7 @@ async def cute_here(*arguments: str, stdin: bytes | None = None, **variables: st
     log messages go to pytest, not to `stderr`. Without `stdin` the command has `sys.stdin`.
     """
     printed, told = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True), io.StringIO()
+    threads_before = {*threading.enumerate()}
     with contextlib.ExitStack() as stack:
         # Commands set variables (`--token-file`) and the logger's level: no later test may see it.
         stack.enter_context(mock.patch.dict(os.environ, _environment(variables), clear=True))
@@ -80,4 +82,8 @@ async def cute_here(*arguments: str, stdin: bytes | None = None, **variables: st
         stack.enter_context(contextlib.redirect_stdout(printed))
         stack.enter_context(contextlib.redirect_stderr(told))
         code = await asyncio.to_thread(run, list(arguments))
+        # A reader that outlived its command would read the next file that gets this descriptor.
+        for reader in {*threading.enumerate()} - threads_before:
+            if stdin is not None and reader.name == "input":
+                await asyncio.to_thread(reader.join, 1)
     return Finished(code, printed.buffer.getvalue(), told.getvalue())  # type: ignore[attr-defined]

@@ -61,10 +61,8 @@ async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:
         command = ("produce", "s", *FIELDS, "--server", url)
         late = saved + b"c8;2026-01-31T12:00Z\r\n" * 20_000 + b"c9;soon\r\n"
         refused = await cute_here(*command, "--rows", stdin=late)
-        assert (refused.code, "row 20002: 'soon' is not a valid time" in refused.stderr) == (
-            1,
-            True,
-        )
+        assert "row 20002: 'soon' is not a valid time" in refused.stderr
+        assert refused.code == 1
         done = await cute(*command, "--rows", stdin=saved, TZ="CET-1")
         assert "2026-01-31 13:00 is 2026-01-31 13:00:00+01:00" in done.stderr
         line = b'{"id": 8, "at": %d}' % NOON
