@@ -11,7 +11,7 @@ from types import ModuleType
 from support.mutations import every  # noqa: F401
 from support.mutations.registry import MUTATIONS, SEEDS, Mutation, play
 
-TESTS = Path(__file__).parents[2] / "sim"
+TESTS = Path(__file__).parents[2] / "testing" / "sim" / "engine"
 RULE_TESTS = ("test_rules.py", "test_snapshot_rules.py")
 HEAD = """\
 # Deliberate bugs
