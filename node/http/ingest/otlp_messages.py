@@ -253,11 +253,11 @@ def _valid_unicode(raw: bytes) -> bytes:
         raw = raw.decode("utf-8-sig", "replace").encode()
     if not _SURROGATE.search(raw):
         return raw
-    mended = bytearray(raw)
+    repaired = bytearray(raw)
     for found in _UP_TO_LONE_SURROGATE.finditer(raw):
         if found[2]:
-            mended[found.start(2) : found.end(2)] = rb"\ufffd"
-    return bytes(mended)
+            repaired[found.start(2) : found.end(2)] = rb"\ufffd"
+    return bytes(repaired)
 
 
 def _decoded(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any:
