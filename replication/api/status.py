@@ -139,8 +139,12 @@ class Status:
 
     @property
     def ready(self) -> bool:
-        """True if there is a leader and this node has caught up since it started."""
-        return self._core.synced and self.leader_id is not None
+        """True if there is a leader and this node has caught up since it started.
+
+        A new cluster is not ready before it has its id, which comes with its feature level.
+        """
+        is_founded = self._engine.machine.cluster_id is not None
+        return self._core.synced and self.leader_id is not None and is_founded
 
     @property
     def is_standing_copy(self) -> bool:

@@ -2,6 +2,10 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.replication.engine.engine import Engine
+
+from .conftest import node_config, serving
+
 NAMES_REFUSED = [
     "a%20b",
     "a%2Fb",
@@ -206,3 +210,17 @@ async def test_a_node_that_leads_is_alive_and_ready(node) -> None:
     assert await node.call("GET", "/livez", status=200) == {"status": "alive"}
     assert await node.call("GET", "/readyz", status=200) == {"status": "ready"}
     await node.call("HEAD", "/readyz", status=200)
+
+
+async def test_a_new_cluster_is_ready_only_once_it_has_its_feature_level(
+    tmp_path, monkeypatch
+) -> None:
+    async with serving(node_config(tmp_path)) as node:
+        with monkeypatch.context() as slow_disk:  # the term's first entry commits alone
+            slow_disk.setattr(Engine, "_propose_id_and_level", lambda engine: None)
+            await node.recover()
+            await node.until(lambda: node.replica.reads.is_synced and node.replica.status.is_leader)
+            problem = await node.refused("GET", "/readyz", "not_ready")
+            assert problem["reason"] == "catching_up"
+        await node.lead()
+        await node.call("PUT", "/v1/streams/orders", status=201, json={"partitions": 2})
