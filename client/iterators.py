@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, NoReturn, TypeVar
 
@@ -48,6 +49,8 @@ class ResumablePages(_Generator[T]):
         self._resume = resume
         self._pages = resume()
         self._fetch: asyncio.Task[T | None] | None = None
+        self._waiters: list[asyncio.Future[None]] = []
+        self._on_fetched = partial(_wake, self._waiters)  # no method: the task must not hold `self`
         self._failure: tuple[BaseException, TracebackType | None] | None = None
         self._is_closed = False
 
@@ -57,9 +60,13 @@ class ResumablePages(_Generator[T]):
                 raise self._failure[0].with_traceback(self._failure[1])
             if self._fetch is None:
                 self._fetch = asyncio.create_task(_next_page(self._pages))
-                self._fetch.add_done_callback(mark_retrieved)
+                self._fetch.add_done_callback(self._on_fetched)
             if not self._fetch.done():
-                await asyncio.wait([self._fetch])
+                self._waiters.append(waiter := asyncio.get_running_loop().create_future())
+                try:
+                    await waiter  # `asyncio.wait` costs a tail a quarter of its time per page
+                finally:
+                    self._waiters.remove(waiter)
                 continue  # `aclose` or another caller may have come first
             fetch, self._fetch = self._fetch, None
             try:
@@ -96,6 +103,13 @@ class ResumablePages(_Generator[T]):
 
 async def _next_page(pages: AsyncGenerator[T, None]) -> T | None:
     return await anext(pages, None)
+
+
+def _wake(waiters: list[asyncio.Future[None]], fetch: asyncio.Future[Any]) -> None:
+    mark_retrieved(fetch)
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(None)
 
 
 def mark_retrieved(task: asyncio.Future[Any]) -> None:

@@ -232,6 +232,11 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
     return records, next_offset
 
 
+def first_offset_of(batches: bytes) -> int | None:
+    """Return the base offset in the first header, unchecked; None if there is no header."""
+    return _HEADER.unpack_from(batches)[7] if len(batches) >= HEADER_SIZE else None
+
+
 def _check(header: tuple[Any, ...], data: memoryview) -> None:
     crc, magic, version, _, size = header[:5]
     if (magic, version) != (_MAGIC, _VERSION) or not HEADER_SIZE <= size == len(data):

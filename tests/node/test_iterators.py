@@ -20,6 +20,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.global_order import calls
 from cute_logger.client.tail import tail
+from cute_logger.client.transport import framed
 
 VALUES = [b"%d" % number for number in range(6)]
 FINITE: dict[str, Callable[[Any], Any]] = {
@@ -118,6 +119,22 @@ async def test_tails_resume_after_a_timeout(log: AsyncClient) -> None:
         async with aclosing(records):
             assert (await anext(records)).value == b"later"
         assert await anext(records, None) is None
+
+
+async def test_tail_that_is_behind_joins_waiting_pages(node, log: AsyncClient, monkeypatch) -> None:
+    monkeypatch.setattr(framed, "JOINED_BYTES_MAX", 2500)
+    values = [b"%d" % number * 1000 for number in range(5)]
+    async with aclosing(log.tail_pages("s")) as pages:
+        assert values_of([await anext(pages)]) == VALUES
+        waiting = pages._pages.ag_frame.f_locals["self"]._source._subscription._pages
+        for number, value in enumerate(values, 1):
+            await log.produce("s", value)
+            await node.until(lambda: sum(len(each) > 1000 for each in waiting) == number)  # noqa: B023
+        found = [await anext(pages)]
+        while found[-1].next_offset < 11:
+            found.append(await anext(pages))
+    assert values_of(found) == values
+    assert max(len(page.records) for page in found) == 2
 
 
 async def test_dropped_tail_ends_its_pending_request(log: AsyncClient) -> None:
