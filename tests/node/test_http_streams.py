@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.engine.engine import Engine
 
 from .conftest import node_config, serving
@@ -224,3 +227,21 @@ async def test_a_new_cluster_is_ready_only_once_it_has_its_feature_level(
             assert problem["reason"] == "catching_up"
         await node.lead()
         await node.call("PUT", "/v1/streams/orders", status=201, json={"partitions": 2})
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status"),
+    [("PUT", "/v1/streams/orders", {"partitions": 2}, 201), ("GET", "/v1/log", None, 200)],
+)
+async def test_early_request_waits_for_the_feature_level_of_a_new_cluster(
+    tmp_path, monkeypatch, method, path, body, status
+) -> None:
+    monkeypatch.setattr(freshness, "_START_S", 60)
+    async with serving(node_config(tmp_path)) as node:
+        with monkeypatch.context() as slow_disk:
+            slow_disk.setattr(Engine, "_propose_id_and_level", lambda engine: None)
+            await node.recover()
+            await node.until(lambda: node.replica.reads.is_synced and node.replica.status.is_leader)
+            request = asyncio.create_task(node.call(method, path, status=status, json=body))
+            await asyncio.wait([request], timeout=0.1)
+        await request
