@@ -132,6 +132,18 @@ async def test_search_pauses_only_while_a_write_is_in_flight(node, log, monkeypa
         assert any(pauses) == (not applied)
 
 
+async def test_page_of_a_slow_search_ends_early(node, log, monkeypatch) -> None:
+    """Otherwise constant writes could delay every attempt beyond the client's timeout."""
+    for module in (pages, log_pages):
+        monkeypatch.setattr(module, "SEARCH_SLICE_US", 0)
+        monkeypatch.setattr(module, "SEARCH_S", 0)
+    for order, reached in [("asc", 8), ("desc", COUNT - 8)]:
+        page = await node.read("logs", contains="none", order=order)
+        assert (page["next_offset"], page["more"]) == (reached, True)
+        assert (await log.read_log_page("logs", contains="none", order=order)).more
+    await check_every_read(log)
+
+
 async def test_invalid_text_is_refused(node, log) -> None:
     for path, text in product([RECORDS, "/v1/log"], ["%FF", "x" * 4097]):
         problem = await node.refused("GET", f"{path}?contains={text}", "invalid_request")

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
+from time import perf_counter
 from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
@@ -38,7 +39,7 @@ from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX, text_filter
 from .log_query import LogQuery, time_of
-from .pages import SEARCH_SLICE_US
+from .pages import SEARCH_S, SEARCH_SLICE_US
 
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""
@@ -219,6 +220,7 @@ class _Filling:
         """The most recently decoded batch, by stream id."""
         self._decoded_bytes = 0
         self._share = Share()
+        self._began, self._is_late = perf_counter(), False
         self._worked_us = 0
 
     async def run(self, streams: Sequence[Stream], wanted: Range) -> None:
@@ -266,7 +268,7 @@ class _Filling:
         whole = 0, 0, 0
         """The page's piece count, record count and scanned bytes at the end of entry `done`."""
         while (coming := merge.next_index) is not None:
-            is_full = page.count >= limit or self._scanned_bytes >= bytes_max
+            is_full = page.count >= limit or self._scanned_bytes >= bytes_max or self._is_late
             if is_full and entry not in (None, coming):
                 return entry or 0
             part = await merge.take()
@@ -369,3 +371,4 @@ class _Filling:
             self._worked_us = 0
             if self._contains is not None:
                 await self._context.live_replica().reads.give_way()
+                self._is_late = perf_counter() - self._began > SEARCH_S
