@@ -93,7 +93,6 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_archive(info),
         *_limits(info),
         *_removed_jobs(info),
-        *group_gaps(survey.groups),
         *_old_copies(survey),
         *_of_nodes(info),
     ]
@@ -144,6 +143,7 @@ def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
 
 
 def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
+    """Yield notes, which do not affect the verdict: an unused group has such a gap forever."""
     for group in groups:
         for name in group.gaps:
             lost = f"group {group.name} has lost records of {name}"

@@ -140,10 +140,13 @@ async def test_pattern_group_that_lost_records_is_reported(url: str) -> None:
         for words in (["ls"], ["info", "g"], ["show", "g"]):
             assert lost in (await cute_here("group", *words, "--server", url)).stderr
         checked = await cute_here("doctor", "--server", url)
-        assert (checked.code, lost in checked.stdout.decode()) == (1, True)
+        assert (checked.code, lost in checked.stdout.decode()) == (0, True)  # as in 0.3.0
+        report = json.loads((await cute_here("doctor", "--json", "--server", url)).stdout)
+        assert report["findings"] == []
+        assert [each["code"] for each in report["notes"]] == ["group_gap"]
         await cute_here("group", "commit", "g", "@cv-*", "latest", "--server", url)
         assert (await log.group("g")).gaps == []
-        assert (await cute_here("doctor", "--server", url)).code == 0
+        assert b"lost records" not in (await cute_here("doctor", "--server", url)).stdout
 
 
 async def test_pattern_group_has_a_gap_only_if_its_consumer_gets_one(url: str) -> None:
