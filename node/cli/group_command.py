@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import sys
 import time
@@ -16,6 +15,7 @@ from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
+from .deletions import delete_all
 from .global_order.log import index_at
 from .health.findings import group_gaps
 from .output import can_ask, in_words, print_json, print_result, print_table
@@ -23,10 +23,6 @@ from .positions import Position, PositionType, span_ms
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts, JobInfo
-
-
-AT_A_TIME = 32
-"""Number of concurrent group deletions."""
 
 
 @click.group(epilog="Example: cute group ls")
@@ -207,21 +203,9 @@ async def _remove(
     if names and not is_sure and can_ask():
         some = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
         click.confirm(f"Remove {len(names):,} groups ({some})?", abort=True, err=True)
-    left, deleted, kept = iter(names), list[str](), list[str]()
-
-    async def remove() -> None:
-        for name in left:
-            try:
-                await client.delete_group(name)
-            except LeaseLost as error:
-                print(f"cute: {name} was not deleted: {error.detail}", file=sys.stderr)
-                kept.append(name)
-            except UnknownGroup:
-                pass  # already removed by another client
-            else:
-                deleted.append(name)
-
-    await asyncio.gather(*(remove() for _ in range(AT_A_TIME)))
+    deleted, _, kept = await delete_all(
+        client.delete_group, names, missing_on=UnknownGroup, kept_on=LeaseLost
+    )
     print_result({"deleted": sorted(deleted)}, f"{len(deleted):,} groups deleted", as_json=as_json)
     return 1 if kept else 0
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -16,6 +15,7 @@ from ...common.units import about_duration, counted
 from ...replication.model.partitions import whole_of
 from ...replication.model.patterns import Patterns
 from .connect import json_option, on_loop, reaching, server_option, stream_names
+from .deletions import delete_all
 from .output import (
     Size,
     Span,
@@ -29,9 +29,6 @@ from .output import (
 
 if TYPE_CHECKING:
     from ...client import StreamInfo
-
-AT_A_TIME = 32
-"""Number of deletions in flight."""
 
 
 @click.group(epilog="Example: cute stream create orders --config retention.ms=7d")
@@ -211,26 +208,10 @@ async def _remove_all(
     for name in sorted(recreated):
         print(f"cute: {name} was not deleted: it was recreated after the listing", file=sys.stderr)
     names = [name for name in found if name not in recreated]
-    return await _delete(client, names, [*recreated], as_json=as_json)
-
-
-async def _delete(client: StreamCalls, names: list[str], kept: list[str], *, as_json: bool) -> int:
-    """Delete the streams and print the count; add refused ones to `kept`, and return 1 if any."""
-    left, deleted = iter(names), list[str]()
-
-    async def remove() -> None:
-        for name in left:
-            try:
-                await client.delete_stream(name)
-            except Forbidden as error:
-                print(f"cute: {name} was not deleted: {error.detail}", file=sys.stderr)
-                kept.append(name)
-            except UnknownStream:
-                deleted.append(name)  # by another client, or by an attempt whose response was lost
-            else:
-                deleted.append(name)
-
-    await asyncio.gather(*(remove() for _ in range(AT_A_TIME)))
+    done = await delete_all(
+        client.delete_stream, names, missing_on=UnknownStream, kept_on=Forbidden
+    )
+    deleted, kept = [*done.deleted, *done.missing], [*done.kept, *recreated]
     result = {"deleted": sorted(deleted), "kept": sorted(kept)}
     print_result(result, f"{counted(len(deleted), 'stream')} deleted", as_json=as_json)
     return 1 if kept else 0
