@@ -1,6 +1,6 @@
 // The cluster's current status, polled twice a second while the tab is visible.
 
-import { get, isOfFence, knowNodes, locked } from "./api.js";
+import { authorization, get, isOfFence, knowNodes, locked } from "./api.js";
 import { rest, store, usePolled, useStore } from "./store.js";
 
 const PERIOD_MS = 500;
@@ -11,9 +11,24 @@ const KEPT_MS = 30 * 60_000;
 const KEPT_LINES = 200; // Of each node's log.
 
 /** `cluster`: the latest response; `problem`: why there is no newer one. */
-export const live = store({ cluster: null, problem: null });
+export const live = store({ cluster: null, problem: null, isAdmin: false });
 
 export const useCluster = () => useStore(live).cluster;
+
+/** Shows its children only to an admin. */
+export const ForAdmins = ({ children }) => (useStore(live).isAdmin ? children : null);
+
+let checked = { token: undefined, isAdmin: true }; // A cluster without tokens has only admins.
+
+/** No route reports a token's role, but only an admin may list the tokens. True if unknown. */
+async function checkIsAdmin(timeoutMs) {
+  const token = authorization().Authorization;
+  if (token === checked.token) return checked.isAdmin;
+  const problem = await get("v1/tokens", { timeoutMs }).then(() => null, (error) => error);
+  if (problem && problem.code !== "forbidden") return true;
+  checked = { token, isAdmin: !problem };
+  return checked.isAdmin;
+}
 
 export async function watch() {
   for (;;) {
@@ -21,8 +36,9 @@ export async function watch() {
       const timeoutMs = live.get().problem ? PATIENCE_AGAIN_MS : PATIENCE_MS;
       const cluster = await get("v1/cluster", { timeoutMs });
       knowNodes(cluster);
+      const isAdmin = await checkIsAdmin(timeoutMs);
       locked.set(false);
-      live.set({ cluster, problem: null });
+      live.set({ cluster, problem: null, isAdmin });
     } catch (problem) {
       if (isOfFence(problem)) locked.set(true);
       live.set({ ...live.get(), problem });

@@ -2,7 +2,7 @@
 
 import { send } from "../api.js";
 import { NOTHING, ago, plural, size, word } from "../format.js";
-import { useCluster } from "../live.js";
+import { ForAdmins, useCluster } from "../live.js";
 import { Dialog, Field } from "../parts.js";
 import { html, useState } from "../vendor/preact.js";
 import { isHeard, without } from "../verdict.js";
@@ -34,12 +34,14 @@ export function ManageNode({ id, onClose }) {
       <dt>Disk</dt>
       <dd>${size(node.disk_free_bytes)} free of ${size(node.disk_bytes)}</dd>
     </dl>
-    <div class="choices">
-      ${actions.map(
-        ([step, text, isPossible]) =>
-          isPossible && html`<button type="button" onClick=${() => setStep(() => step)}>${text}</button>`,
-      )}
-    </div>
+    <${ForAdmins}>
+      <div class="choices">
+        ${actions.map(
+          ([step, text, isPossible]) =>
+            isPossible && html`<button type="button" onClick=${() => setStep(() => step)}>${text}</button>`,
+        )}
+      </div>
+    <//>
   <//>`;
 }
 

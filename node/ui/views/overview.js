@@ -2,7 +2,7 @@
 
 import { Chart } from "../chart.js";
 import { ms, rate } from "../format.js";
-import { live, useMembers } from "../live.js";
+import { ForAdmins, live, useMembers } from "../live.js";
 import { Dot, Runbook } from "../parts.js";
 import { useStore } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
@@ -38,8 +38,7 @@ function Verdict({ state }) {
   return html`<section class="verdict">
     <div class="heading">
       <h1><${Dot} level=${level} /><span role="status">${title}</span></h1>
-      ${state.cluster &&
-      html`<button type="button" onClick=${() => setIsAdding(true)}>Add a node</button>`}
+      <${ForAdmins}><button type="button" onClick=${() => setIsAdding(true)}>Add a node</button><//>
     </div>
     ${detail && html`<p>${detail} ${runbook && html`<${Runbook} name=${runbook} />`}</p>`}
     ${troubles.length > 0 &&

@@ -2,6 +2,7 @@
 
 import { get } from "../api.js";
 import { count, plural, size } from "../format.js";
+import { ForAdmins } from "../live.js";
 import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
 import { partitionsOf, useStreams } from "../rates.js";
 import { link } from "../router.js";
@@ -40,8 +41,10 @@ function Whole({ stream, offset, query }) {
     html`<button type="button" class=${kind} onClick=${() => setOpen(() => dialog)}>${text}</button>`;
   return html`<div class="heading">
       <div class="title"><h1 class="data">${stream.name}</h1><${Immutable} stream=${stream} /></div>
-      ${button(AlterStream, "Alter")}
-      ${stream.config.immutable !== true && [button(TrimStream, "Trim"), button(DeleteStream, "Delete", "danger")]}
+      <${ForAdmins}>
+        ${button(AlterStream, "Alter")}
+        ${stream.config.immutable !== true && [button(TrimStream, "Trim"), button(DeleteStream, "Delete", "danger")]}
+      <//>
     </div>
     <dl class="strip">
       <${Fact} name="Records">${count(stream.count)}<//>
@@ -122,13 +125,13 @@ function Indexes({ stream }) {
         all.length
           ? html`<${IndexTable}
               indexes=${all.map((index) => ({ ...index, stream: stream.name }))}
-              action=${drop}
+              action=${(index) => html`<${ForAdmins}>${drop(index)}<//>`}
             />`
           : html`<${Empty} title="No index on this stream">
               An index finds records by key, by a header, or by a field in their value.
             <//>`}
     <//>
-    <p><button type="button" onClick=${create}>Create an index</button></p>
+    <${ForAdmins}><p><button type="button" onClick=${create}>Create an index</button></p><//>
     ${dialog}`;
 }
 

@@ -2,6 +2,7 @@
 
 import { get, send } from "../api.js";
 import { NOTHING, capital, time } from "../format.js";
+import { ForAdmins } from "../live.js";
 import { Copy, Dialog, Empty, Field, Find, Loaded, Long, Table } from "../parts.js";
 import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
@@ -24,7 +25,7 @@ export function Tokens() {
   return html`<div class="heading">
       <h1>Tokens</h1>
       <${Find} wanted=${wanted} onFind=${setWanted} />
-      <button type="button" class="main" onClick=${create}>Create a token</button>
+      <${ForAdmins}><button type="button" class="main" onClick=${create}>Create a token</button><//>
     </div>
     <${Loaded} from=${tokens}>
       ${({ tokens: all }) =>

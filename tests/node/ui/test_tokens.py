@@ -9,12 +9,15 @@ from pathlib import Path
 import aiohttp
 import pytest_asyncio
 
+from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.processes import http
 from support.replaced import ROOT, replaced
 
 pytestmark = ONE_LOOP
+
+ON_A_STREAM = ["Alter", "Trim", "Delete", "Drop", "Create an index"]
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -31,7 +34,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
     processes.stop()
 
 
-async def test_web_ui_prompts_for_a_token_and_creates_others(
+async def test_web_ui_prompts_for_a_token_creates_others_and_shows_admin_actions_only_to_admins(
     cluster: ProcessCluster, visit
 ) -> None:
     tab = await visit(cluster.url("n1"))
@@ -57,6 +60,21 @@ async def test_web_ui_prompts_for_a_token_and_creates_others(
     await other.get_by_role("dialog").get_by_label("Name").fill("orders")
     await other.get_by_role("button", name="Create", exact=True).click()
     await other.get_by_text("Permission denied").wait_for()
+
+    async with AsyncClient(cluster.urls, token=ROOT) as log:
+        await log.create_stream("orders")
+        await log.create_index("orders", "by-user", "value:/user")
+    for view, shown, actions in (
+        ("", "Busiest streams", ["Add a node"]),
+        ("streams/orders?show=indexes", "Coverage", ON_A_STREAM),
+        ("tokens", "Permission denied", ["Create a token"]),
+    ):
+        await tab.goto(f"{cluster.url('n1')}/#/{view}")
+        await other.goto(f"{cluster.url('n2')}/#/{view}")
+        await other.get_by_text(shown).wait_for()
+        for action in actions:
+            await tab.get_by_role("button", name=action, exact=True).wait_for()
+            assert await other.get_by_role("button", name=action, exact=True).count() == 0, action
 
     await tab.get_by_role("button", name="Revoke").click()
     await dialog.get_by_role("button", name="Revoke").click()
