@@ -178,12 +178,24 @@ class Partition:
         return kept
 
 
+class PatternGroup(NamedTuple):
+    """A group's committed position in the global order."""
+
+    prefix: str
+    """Its pattern is this, followed by `*`."""
+    after: int
+    """The committed Raft index."""
+    ends: dict[Partition, int]
+    """Each partition's end at that index."""
+
+
 class Model:
     def __init__(self) -> None:
         self.history: list[Partition] = []
         """All partitions that there ever were, oldest first."""
         self.documents: dict[bytes, Any] = {}
         """The members `id` and `tags` of the record values that have them."""
+        self.pattern_groups: dict[str, PatternGroup] = {}
         self._writes = itertools.count()
         self.step_began_at = 0.0
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from math import inf
 from typing import Any
 
 from cute_logger.client import AsyncClient, Record
 
 from ..compare import View, reader
-from ..model import Entry, Model, Partition, expect, require, rows_of
+from ..contents import EPOCH_MS, SPAN_MS
+from ..model import Entry, Model, Partition, PatternGroup, expect, require, rows_of
 from ..run import DEADLINE_S, Run, eventually, flattened, listed, observer, operation
 from .groups import ending_in_a_marker
 
@@ -60,6 +62,7 @@ async def all_streams(view: View) -> None:
     expect("global order backwards", _located(model, "backwards", backwards[::-1]), whole)
     if not whole:
         return
+    await _between_times(view, whole)
     after = view.random.choice(whole)[1].index - 1
     pages = await listed(view.log.read_log_pages("*", after, page_records=size, on_gap="skip"))
     what = f"global order after {after}"
@@ -68,6 +71,81 @@ async def all_streams(view: View) -> None:
     for partition in model.history:
         later = {entry for entry in partition.entries if (entry.index or 0) > after}
         _check_gaps(what, partition, later.difference(view.kept.get(partition, ())), pages)
+
+
+async def _between_times(view: View, whole: list[tuple[Partition, Entry]]) -> None:
+    """Read a pattern in a range of time, whose bounds are mostly the timestamps of its records."""
+    prefix = view.random.choice(["", view.random.choice(whole)[0].name[0]])
+    matching = [(each, entry) for each, entry in whole if each.name.startswith(prefix)]
+    times = [EPOCH_MS + view.random.randrange(SPAN_MS), *(e.row.timestamp for _, e in matching)]
+    since, until = sorted(view.random.choices(times, k=2))
+    since, until = view.random.choice([(since, until), (since, None), (None, until)])
+    order, step = view.random.choice([("asc", 1), ("desc", -1)])
+    options = {"from_time": since, "to_time": until, "order": order, "on_gap": "skip"}
+    size = view.random.choice([50, 20_000])
+    records = await view.log.read_log(f"{prefix}*", page_records=size, **options)
+    what = f"{prefix}* in the times [{since}, {until}) {order}"
+    found = _located(view.run.model, what, records[::step])
+    first, end = since or 0, inf if until is None else until
+    expect(
+        what,
+        [(each.name, entry.row) for each, entry in found],
+        [(each.name, entry.row) for each, entry in matching if first <= entry.row.timestamp < end],
+    )
+
+
+@operation()
+async def abandon_pattern_groups(run: Run) -> None:
+    """Commit two new groups between appends, and trim the records that only the first lacks."""
+    partition = await run.partition(lambda each: not (each.is_immutable or each.compacts))
+    prefix = run.random.choice(["", partition.name[0]])
+    for _ in range(2):
+        name = f"abandoned-{len(run.model.pattern_groups)}"
+        after, ends = await run.applied_index(), {each: each.end for each in run.model.history}
+        await run.log.commit_offset(name, f"@{prefix}*", after)
+        run.model.pattern_groups[name] = PatternGroup(prefix, after, ends)
+        await run.append(partition, run.some(partition))
+    await run.log.trim(partition.name, ends[partition])
+    partition.trim(ends[partition])
+
+
+@reader
+async def pattern_groups(view: View) -> None:
+    for name, group in view.run.model.pattern_groups.items():
+        await _check_pattern_group(view, name, group)
+
+
+async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> None:
+    """Check that the lag covers the unread records, and that a gap means that some were removed."""
+    stream, what = f"@{group.prefix}*", f"{name} on {group.prefix}* after {group.after}"
+    matching = [each for each in view.run.model.history if each.name.startswith(group.prefix)]
+    info = await view.log.group(name)
+    expect(what, [(each.stream, each.offset) for each in info.streams], [(stream, group.after)])
+
+    # Removed records may still count; `all_streams` has supplied the indexes of the others.
+    unread = {each: each.entries[group.ends.get(each, 0) :] for each in matching}
+    kept = [entry.index for each in matching for entry in view.kept.get(each, ())]
+    written = [e.index or inf for each in matching if not each.is_deleted for e in unread[each]]
+    least, most = (max([group.after, *indexes]) - group.after for indexes in (kept, written))
+    lag = info.streams[0].lag
+    require(least <= lag <= most, f"{what}: expected a lag of {least} to {most}, got {lag}")
+
+    removed = [
+        entry
+        for each in matching
+        for entry in unread[each]
+        if entry.row.offset < view.starts.get(each, each.end)
+    ]
+    if not removed:
+        expect(f"{what}: gaps", info.gaps, [])
+        view.run.counts["pattern groups without a gap"] += 1
+    elif not all(entry.may_be_compacted for entry in removed):
+
+        async def has_gap() -> None:  # a node keeps its last measurement if a new one times out
+            expect(f"{what}: gaps", info.gaps or (await view.log.group(name)).gaps, [stream])
+
+        await eventually(has_gap)
+        view.run.counts["pattern groups with a gap"] += 1
 
 
 @operation(is_retried=True)

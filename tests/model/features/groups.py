@@ -69,6 +69,7 @@ async def committed_offsets(view: View) -> None:
         for group in await view.log.groups()
         for position in group.streams
         if group.name not in ("workers", "projection")  # their operations check where they resume
+        if group.name not in view.run.model.pattern_groups
     }
     expected = {
         (group, partition.name): offset
