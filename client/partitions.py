@@ -13,6 +13,12 @@ _FACTOR = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
 
+def expect_partitions(stream: str) -> None:
+    """Suppress the warning for a stream whose partitions the application chooses itself."""
+    if len(told) < _WARNED_MAX:
+        told.add(stream)
+
+
 def warn_of_partitions(about: str, count: int) -> None:
     """Warn, once for each stream, that a call covered only the first of `count` partitions.
 

@@ -35,6 +35,14 @@ async def clicks(node):
     return node
 
 
+async def test_caller_that_chooses_partitions_by_key_is_not_warned(clicks, caplog) -> None:
+    async with AsyncClient(clicks.config.http_url) as log:
+        for key in "abcdef":
+            await log.produce(await log.partition("clicks", key), "x", key=key)
+        assert len(await log.read("clicks")) > 2
+    assert "uses only the first" not in caplog.text
+
+
 async def test_commands_read_all_partitions(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     read = await cute("read", "clicks", *server)
