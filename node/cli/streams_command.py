@@ -188,19 +188,27 @@ async def _remove_all(
     for each in await client.streams():
         if wanted.match(each.name) and not each.name.startswith("_"):
             found.setdefault(whole_of(each.name), []).append(each)
-    lines = [f"{name}: {counted(_offset_count(each), 'record')}" for name, each in found.items()]
+    sizes = {
+        name: _offset_count(partitions)
+        for name, partitions in found.items()
+        if not partitions[0].config.get("immutable")
+    }
+    lines = [
+        f"{name}: {counted(sizes[name], 'record') if name in sizes else 'immutable, will be kept'}"
+        for name in found
+    ]
     if is_dry:
-        summary = f"{counted(len(found), 'stream')} would be deleted"
+        summary = f"{counted(len(sizes), 'stream')} would be deleted"
         print_result({"matched": [*found]}, "\n".join([*lines, summary]), as_json=as_json)
         return 0
     if found:
         print("\n".join(lines), file=sys.stderr)
     recreated = set[str]()
     if found and not is_sure:
-        streams = counted(len(found), "stream")
+        streams = counted(len(sizes), "stream")
         if not can_ask():
             raise click.UsageError(f"pass --yes to delete {streams}")
-        records = counted(sum(map(_offset_count, found.values())), "record")
+        records = counted(sum(sizes.values()), "record")
         click.confirm(f"Permanently delete {streams} with {records}?", abort=True, err=True)
         # The answer may have taken long, and holds only for the streams that were listed.
         ids = {each.id for partitions in found.values() for each in partitions}

@@ -188,10 +188,10 @@ async def test_stream_rm_lists_the_matches_and_needs_consent(node, log, monkeypa
         return await streams_command._remove_all(log, pattern, **options)
 
     assert await remove(is_dry=True) == 0
-    assert capsys.readouterr().out.startswith(
-        "chat-1: 2 records\nchat-ledger: 0 records\n2 streams"
+    assert capsys.readouterr().out == (
+        "chat-1: 2 records\nchat-ledger: immutable, will be kept\n1 stream would be deleted\n"
     )
-    with pytest.raises(click.UsageError, match="pass --yes to delete 2 streams"):
+    with pytest.raises(click.UsageError, match="pass --yes to delete 1 stream"):
         await remove()
     with pytest.raises(click.UsageError, match="names partitions"):
         await remove("*@1", is_sure=True)
@@ -199,7 +199,7 @@ async def test_stream_rm_lists_the_matches_and_needs_consent(node, log, monkeypa
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
     with pytest.raises(click.Abort):
         await remove()
-    assert "delete 2 streams with 2 records?" in capsys.readouterr().err
+    assert "delete 1 stream with 2 records?" in capsys.readouterr().err
     assert "chat-1" in streams
     done = await cute("stream", "rm", "chat-*,_*", "--yes", CUTE_SERVER=node.config.http_url)
     assert (done.code, done.stdout) == (1, b"1 stream deleted\n")
