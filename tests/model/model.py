@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from cute_logger.client import Record
+from cute_logger.replication.engine.engine import TICK_S
 
 Pairs = tuple[tuple[str, str | bytes | None], ...]
 _short = reprlib.Repr()
@@ -142,7 +143,7 @@ class Partition:
         """Note what retention and compaction may have removed by now, under today's settings."""
         bounds = [self.may_start]
         if (age_ms := self.retention("ms")) >= 0:
-            old = time.monotonic() - age_ms / 1000
+            old = time.monotonic() - age_ms / 1000 + TICK_S  # an append has the last tick's time
             bounds.append(sum(entry.began_at <= old for entry in self.entries))
         if (records := self.retention("records")) >= 0:
             bounds.append(self.end - records)
