@@ -136,7 +136,15 @@ async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> No
         for entry in unread[each]
         if entry.row.offset < view.starts.get(each, each.end)
     ]
-    if not removed:
+    # If compaction removed the last trimmed record, the trim may extend to the next retained one.
+    is_inexact = any(
+        each.entries[start - 1].may_be_compacted
+        for each in matching
+        if (start := view.starts.get(each, 0))
+    )
+    if not removed and is_inexact:
+        view.run.counts["pattern groups with a false gap after compaction"] += len(info.gaps)
+    elif not removed:
         expect(f"{what}: gaps", info.gaps, [])
         view.run.counts["pattern groups without a gap"] += 1
     elif not all(entry.may_be_compacted for entry in removed):
