@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 from aiokafka import AIOKafkaProducer, TopicPartition
+from aiokafka.errors import KafkaConnectionError, KafkaError
 from aiokafka.record.memory_records import MemoryRecords
 
 from support.kafka import kafka, one
@@ -22,13 +25,27 @@ LARGE_BYTES = 4_400_000
 """More than a transaction keeps in memory."""
 
 
-def _producer(run: Run, **options: Any) -> AIOKafkaProducer:
-    return AIOKafkaProducer(
-        bootstrap_servers=[url.removeprefix("http://") for url in run.cluster.urls],
-        enable_idempotence=True,
-        retry_backoff_ms=20,
-        **options,
-    )
+@asynccontextmanager
+async def _producer(run: Run, **options: Any) -> AsyncIterator[AIOKafkaProducer]:
+    """Start a producer; again if a node is killed meanwhile, which aiokafka does not retry."""
+    for is_last in (False, True):
+        producer = AIOKafkaProducer(
+            bootstrap_servers=[url.removeprefix("http://") for url in run.cluster.urls],
+            enable_idempotence=True,
+            retry_backoff_ms=20,
+            **options,
+        )
+        try:
+            await producer.start()
+            break
+        except KafkaError as error:
+            await producer.stop()
+            if is_last or not isinstance(error.__cause__, KafkaConnectionError):
+                raise
+    try:
+        yield producer
+    finally:
+        await producer.stop()
 
 
 def _compression(run: Run) -> str | None:
