@@ -125,11 +125,6 @@ class Reads(BatchReads):
         """True once this node has caught up since it started."""
         return self._core.synced
 
-    @property
-    def is_started(self) -> bool:
-        """Like `is_synced`, but a new cluster must also have its id, and so its feature level."""
-        return self._core.synced and self._machine.cluster_id is not None
-
     def check_synced(self) -> None:
         """Raise NotReady until this node has caught up."""
         if not self.is_synced:

@@ -138,13 +138,17 @@ class Status:
         return self._http_of(leader) if leader is not None else None
 
     @property
-    def ready(self) -> bool:
-        """True if there is a leader and this node has caught up since it started.
+    def is_started(self) -> bool:
+        """True once this node has caught up since it started.
 
-        A new cluster is not ready before it has its id, which comes with its feature level.
+        A new cluster must also have its id, which comes with its feature level.
         """
-        is_founded = self._engine.machine.cluster_id is not None
-        return self._core.synced and self.leader_id is not None and is_founded
+        return self._core.synced and self._engine.machine.cluster_id is not None
+
+    @property
+    def ready(self) -> bool:
+        """True if there is a leader and this node `is_started`."""
+        return self.is_started and self.leader_id is not None
 
     @property
     def is_standing_copy(self) -> bool:
