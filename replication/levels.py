@@ -78,8 +78,6 @@ FENCING: Final = 6
 
 IDLE_DELETION: Final = 7
 """The setting `delete.idle.ms` deletes a stream; old deletions are remembered by name prefix."""
-STREAMS_LIMIT: Final = 7
-"""The limit on the number of streams is enforced."""
 
 KAFKA_CONSUMER_PROTOCOL: Final = 7
 """Kafka groups can use the consumer protocol (KIP-848), whose members have their own epochs."""

@@ -93,7 +93,7 @@ def alerts(status: ClusterStatus) -> Iterator[Alert]:
         yield from _node_alerts(status, me, leader)
     for limit in status.limits if status.leader == status.node else ():
         facts = {"limit": limit.name, "used": limit.used, "reason": limit.detail}
-        yield Alert(f"approaching a limit: {limit.name}", "limits", facts)
+        yield Alert(f"near or above a limit: {limit.name}", "limits", facts)
 
 
 def _disk_alerts(node: str, no_room: NoRoom | None) -> Iterator[Alert]:

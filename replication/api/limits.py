@@ -31,7 +31,10 @@ def uses(machine: StateMachine) -> Iterator[LimitUse]:
         detail = ""
         if use.used >= NEAR * most:
             things = limit.things.format_map(use.owner)
-            detail = f"{use.used:,} of {most:,} {things}: {limit.remedy}"
+            if use.used > most:
+                detail = f"{use.used:,} {things}, above the limit of {most:,}: {limit.remedy}"
+            else:
+                detail = f"{use.used:,} of {most:,} {things}: {limit.remedy}"
         yield LimitUse(name, use.used, most, dict(use.owner), detail)
 
 

@@ -4,7 +4,8 @@ Error messages, `cute doctor`, the metrics, the log and `docs/reference/limits.m
 text from `LIMITS`, so that operators are warned before a limit is reached.
 
 Some tables refuse nothing: when full, they evict the oldest entries earlier than promised. Their
-use counts the last ten minutes, so at the limit entries are evicted after ten minutes.
+use counts the last ten minutes, so at the limit entries are evicted after ten minutes. The limit on
+streams is only a warning.
 """
 
 from __future__ import annotations
@@ -69,8 +70,8 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "streams": Limit(
         50_000,
         "streams and partitions",
-        "No stream or partition can be created; existing ones are not affected. Below feature"
-        " level 7 nothing is refused.",
+        "Nothing is refused. Each node's memory, restart time and checkpoint time keep growing with"
+        " the number of streams; see [Figures](../figures.md#what-limits-a-cluster).",
         "delete unused streams: `cute stream rm 'PATTERN'`, or set `delete.idle.ms`",
     ),
     "positions": Limit(

@@ -7,14 +7,12 @@ import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from cute_logger.client import AsyncClient, Gap, LimitReached, SessionLost, TxAppend, TxCommit
+from cute_logger.client import AsyncClient, Gap, SessionLost, TxAppend, TxCommit
 from cute_logger.replication.engine import forced_recovery
-from cute_logger.replication.model.limits import LIMITS
 from cute_logger.replication.state.commands import Tick
 from support.command import cute_here
 
@@ -159,27 +157,6 @@ async def test_cursor_is_refused_if_the_restore_lacks_records_before_it(old: Sit
         assert await values_after(new, shared) == [b"2"]
         with pytest.raises(SessionLost):
             await values_after(new, later)
-
-
-# ---- the limit on streams
-
-
-async def test_restore_between_backups_is_not_bound_by_the_limit_on_streams(
-    old: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It keeps the streams that were deleted in between, so it has more than the cluster had."""
-    await old.client.produce("first", "1", create=True)
-    await old.cute("create")
-    count = len(old.node.replica.reads.streams())
-    monkeypatch.setitem(LIMITS, "streams", replace(LIMITS["streams"], most=count))
-    await old.client.delete_stream("first")
-    await old.client.produce("second", "2", create=True)
-    until = f"--until={await moment()}"
-    await old.cute("create")
-    async with old.restored(until) as new:
-        assert [each.value for each in await new.client.read_log("first,second")] == [b"1", b"2"]
-        with pytest.raises(LimitReached):
-            await new.client.create_stream("third")
 
 
 # ---- warnings of --until without an archive

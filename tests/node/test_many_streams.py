@@ -9,11 +9,11 @@ from typing import Any
 import click
 import pytest
 
-from cute_logger.client import AsyncClient, LimitReached, TxAppend, UnknownStream
+from cute_logger.client import AsyncClient, TxAppend, UnknownStream
 from cute_logger.node.cli import streams_command
+from cute_logger.replication import levels
 from cute_logger.replication.api import status
 from cute_logger.replication.api.limits import uses
-from cute_logger.replication.errors import Refused
 from cute_logger.replication.model.patterns import Patterns, patterns_of
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
@@ -87,21 +87,20 @@ async def test_selection_agrees_with_a_scan_of_all_streams(node, log, monkeypatc
         assert selection.last_index == max([0, *(each.segments.last_index for each in matching)])
 
 
-async def test_limit_on_streams_is_announced_and_then_refuses(node, log, monkeypatch):
+async def test_limit_on_streams_is_announced_and_refuses_nothing(node, log, monkeypatch):
+    def warning() -> str:
+        return next(each.detail for each in uses(machine) if each.name == "streams")
+
     machine = node.replica._engine.machine
-    lower(monkeypatch, "streams", len(machine.streams) + 10)
+    await node.until(lambda: machine.feature_level == levels.NEWEST_LEVEL)
+    assert not machine.streams
+    lower(monkeypatch, "streams", 10)
     await log.create_stream("a", partitions=9)
-    (use,) = (each for each in uses(machine) if each.name == "streams")
-    assert "delete.idle.ms" in use.detail
-    with pytest.raises(LimitReached, match="streams and partitions"):
-        await log.create_stream("b", partitions=2)
-    with pytest.raises(Refused, match="streams and partitions"):
-        await node.replica.writes.add_partitions("a", 11, timeout_s=30)
-    await log.produce("b", "fits", create=True)
-    with pytest.raises(LimitReached):
-        await log.produce("c", "does not", create=True)
-    await log.create_stream("b")
-    await node.replica.backups.note(b"system streams are exempt", timeout_s=30)
+    assert warning().startswith("9 of 10 streams and partitions: delete unused")
+    await log.create_stream("b", partitions=2)
+    await node.replica.writes.add_partitions("a", 11, timeout_s=30)
+    await log.produce("c", "x", create=True)
+    assert warning().startswith("14 streams and partitions, above the limit of 10: delete unused")
 
 
 async def test_idle_stream_is_deleted_without_a_gap_and_can_be_used_again(start_node):

@@ -66,7 +66,7 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
             "settings differ from the leader's",
             "settings",
         ),
-        (replace(WELL, limits=[FULL]), "approaching a limit: tokens", "limits"),
+        (replace(WELL, limits=[FULL]), "near or above a limit: tokens", "limits"),
     ],
 )
 def test_alarm_logs_its_start_a_reminder_each_minute_and_its_end(

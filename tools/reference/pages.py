@@ -120,7 +120,7 @@ def limits() -> str:
         " by disk space.\n\nAt 80% of a limit, `cute doctor`, the web UI, the leader's log and the"
         " alert `CuteLimitNear` report it, with the stream or group that uses the most. The"
         " [metrics](metrics.md) `cute_limit_used` and `cute_limit` cover all limits. A request"
-        " that exceeds one gets `limit_reached`, which clients do not retry; Kafka clients get"
+        " that a limit refuses gets `limit_reached`, which clients do not retry; Kafka clients get"
         " `POLICY_VIOLATION`.",
         _table(("limit", "maximum", "counts", "at the limit", "what to do"), rows),
     )

@@ -212,7 +212,6 @@ class PointInTimeRestore:
         machine, end = recovered.machine, self._end()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
-        machine.limits_streams = False  # streams that were deleted meanwhile are kept, too
         keys = {
             (stream.id, appended.first_offset): key
             for stream in self._then.streams.values()
