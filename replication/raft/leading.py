@@ -78,6 +78,11 @@ class Leading(Following):
         """Return whether every other member has replied to a message newer than `sequence`."""
         return all(progress.sequence > sequence for progress in self._progress.values())
 
+    def all_caught_up(self) -> bool:
+        """Return whether this node leads, and every other member has all committed entries."""
+        progress = self._progress.values()
+        return self.is_leader and all(each.acked >= self._commit for each in progress)
+
     @property
     def has_followers(self) -> bool:
         """True on a leader that has other members."""

@@ -14,7 +14,7 @@ from cute_logger.replication.config import Limits
 from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
 from cute_logger.replication.streams.disk import checkpoints
-from cute_logger.replication.streams.snapshots import catchup
+from cute_logger.replication.streams.snapshots import catchup, source
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
 
 SHORT_LOG = Limits(
@@ -208,3 +208,23 @@ async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     await until(lambda: cluster.running[away]._engine is not engine, "the snapshot")
     assert cluster.running[away]._engine.recovered.stream_files.detected_damage == []
     await all_equal(cluster)
+
+
+async def test_compaction_resumes_as_soon_as_the_follower_has_caught_up(
+    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "IDLE_S", float("inf"))
+    cluster = await make_cluster(limits=replace(SHORT_LOG, compaction_period_s=0.02))
+    leader = await cluster.leader()
+    away = next(name for name in cluster.running if name != leader.id)
+    known = await stop(cluster, away)
+    await fill(cluster, 0, 100)
+    await log_is_given_up(cluster, known)
+    await cluster.start(away)
+    await all_equal(cluster)
+    assert fetched_bytes(caplog)
+
+    leader = await cluster.leader()
+    config = {"cleanup.policy": "compact", "max.compaction.lag.ms": 1}
+    await leader.writes.alter_stream("s", config, timeout_s=60)
+    await until(lambda: leader._engine.machine.streams["s"].cleaned_until, "a compaction")

@@ -77,6 +77,8 @@ class SnapshotExchange:
             core.needs_snapshot = False
             source.want()
         source.poll()
+        if source.pinned is not None and core.all_caught_up():
+            source.release()  # a pinned snapshot pauses compaction
         pinned = source.pinned
         core.snapshot = None
         if pinned is not None:
