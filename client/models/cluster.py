@@ -69,6 +69,10 @@ class NodeInfo:
     """Number of files and sockets that the node's process has open."""
     rack: str | None = None
     """The node's rack; None until it is heard from, or if its version reports none."""
+    becomes_voter: bool = False
+    """True for a learner that gets a vote once it has caught up; reported from 0.4.0 on."""
+    never_connected: bool = False
+    """True for a member that has not connected to a leader yet; reported from 0.4.0 on."""
 
 
 @dataclass(frozen=True, slots=True)

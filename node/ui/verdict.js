@@ -119,6 +119,10 @@ function troublesOf(cluster) {
       say(`No contact with ${node.id}${since}.`, advice, facts);
       continue;
     }
+    if (node.becomes_voter && spare(cluster.nodes, cluster) <= 0) {
+      const advice = "It gets a vote once it has caught up; until then any failure causes an outage.";
+      say(`${node.id} has no vote yet.`, advice, { runbook: "peer-down" });
+    }
     if (isShort(node)) {
       const soon = node.disk_is_short ? "" : `, and will be full in ${about(node.disk_full_in_ms)}`;
       const rests = node.disk_is_short ? "" : "It has filled steadily for hours. ";

@@ -25,7 +25,6 @@ from ..engine.matching import Excluded
 from ..errors import (
     ConditionFailed,
     InvalidRequest,
-    NotReady,
     Refused,
     ReplicationError,
     unknown_stream,
@@ -34,6 +33,7 @@ from ..model.partitions import partition_name, partitions_of, whole_of
 from ..model.types import AskedItems, AskedTerm, NoRecord
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.index_definitions import BTREE
+from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 from ..streams.search.query import Query, Term
@@ -281,8 +281,4 @@ def _is_passed(machine: StateMachine, append: AppendBatch) -> bool:
 
 def check_query_level(machine: StateMachine) -> None:
     """Raise NotReady until all members support queries and indexes on arrays (feature level 6)."""
-    if machine.feature_level < levels.QUERIES:
-        raise NotReady(
-            "a cluster member runs an older build that does not support queries or indexes"
-            " on arrays"
-        )
+    check_level(machine, levels.QUERIES, "queries or indexes on arrays")

@@ -12,6 +12,7 @@ from ..engine.engine import Engine
 from ..model.group_metadata import GroupMetadata
 from ..model.partitions import partitions_of, whole_of
 from ..state.commands import PutGroup
+from ..state.level_checks import absent_member
 from ..state.machine import StateMachine
 from .writes import Writes
 
@@ -34,6 +35,11 @@ class GroupMetadataStore:
     @property
     def has_consumer_protocol(self) -> bool:
         return self._machine.feature_level >= levels.KAFKA_CONSUMER_PROTOCOL
+
+    @property
+    def level_remedy(self) -> str:
+        """Advice on how to raise the feature level."""
+        return absent_member(self._machine) or "upgrade all nodes"
 
     @property
     def lifted_fences(self) -> int:

@@ -17,7 +17,7 @@ from .. import levels
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
-from ..errors import BatchTooLarge, InvalidRequest, NotReady
+from ..errors import BatchTooLarge, InvalidRequest
 from ..model.group_metadata import Committer
 from ..model.patterns import is_order
 from ..model.types import (
@@ -42,6 +42,7 @@ from ..state.commands import (
 )
 from ..state.global_order.positions import with_lag
 from ..state.groups import describe, unknown_group
+from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.positions import Position, rows_of
 from ..state.stream import Stream, stream_number
@@ -267,8 +268,7 @@ class Groups:
 
 def check_jobs_level(machine: StateMachine) -> None:
     """Raise NotReady until all members support jobs (feature level 4)."""
-    if machine.feature_level < levels.JOBS:
-        raise NotReady("a cluster member runs an older build that does not support workers")
+    check_level(machine, levels.JOBS, "workers")
 
 
 def transaction_digest(

@@ -18,6 +18,7 @@ from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown,
 from ..model.cluster_status import NodeStatus
 from ..raft.core import RaftCore
 from ..raft.members import VOTER, Config, added, drained, how_to_cancel, removed
+from ..state.level_checks import absent_member
 from .status import Status
 from .writes import Writes
 
@@ -153,9 +154,9 @@ class Members:
         began = loop.time()
         while self._engine.machine.feature_level < levels.DRAINING:
             if loop.time() > began + LEVEL_S:
-                raise MembershipConflict(
-                    "a member is unreachable or runs an older build that does not support draining"
-                )
+                absent = absent_member(self._engine.machine)
+                cause = absent or "a member is unreachable or runs an older build"
+                raise MembershipConflict(f"the cluster does not support draining yet: {cause}")
             await asyncio.sleep(POLL_S)
 
         def is_done(config: Config) -> bool:

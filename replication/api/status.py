@@ -355,6 +355,8 @@ class Status:
             clock_offset_ms=offsets_ms.get(node),
             version=self._version_of(node),
             drained=member.is_drained,
+            becomes_voter=member.becomes_voter,
+            never_connected=member.disk_id is None and not is_heard,
             round_trip_ms=reports.round_trip_ms(node),
             behind_ms=None if behind is None else behind.ms,
             behind_bytes=None if behind is None else behind.bytes,

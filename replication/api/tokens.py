@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from .. import levels
 from ..engine.engine import Engine
-from ..errors import NotReady, UnknownToken
+from ..errors import UnknownToken
 from ..state.commands import CreateToken, DeleteToken
+from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.tokens import Token
 from .reads import Reads
@@ -41,8 +42,7 @@ class Tokens:
     async def create(self, token: Token, *, timeout_s: float) -> None:
         """Create a token. Raises InvalidRequest and the errors of `Writes`."""
         self._writes.check_intake()
-        if self._machine.feature_level < levels.TOKENS:
-            raise NotReady("a cluster member runs an older build that does not support tokens")
+        check_level(self._machine, levels.TOKENS, "tokens")
         await self._writes.call(CreateToken(token, self._writes.wall_ms()), timeout_s)
 
     async def revoke(self, name: str, *, timeout_s: float) -> None:

@@ -20,7 +20,6 @@ from ..errors import (
     DiskFull,
     NoLeader,
     NotLeader,
-    NotReady,
     OutcomeUnknown,
     Refused,
     ReplicationError,
@@ -48,6 +47,7 @@ from ..state.commands import (
 )
 from ..state.dedupe import body_digest
 from ..state.duplicates import FirstReceipt, may_be_duplicate
+from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.settings import APPEND_BYTES, DELETE_IDLE
 from .batch_reads import resolve
@@ -257,8 +257,7 @@ class Writes:
         """
         if config.get(DELETE_IDLE, -1) == -1:
             return {name: value for name, value in config.items() if name != DELETE_IDLE}
-        if self._engine.machine.feature_level < levels.IDLE_DELETION:
-            raise NotReady(f"{DELETE_IDLE} requires that all members run version 0.4.0 or later")
+        check_level(self._engine.machine, levels.IDLE_DELETION, DELETE_IDLE)
         return dict(config)
 
     async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
@@ -455,8 +454,7 @@ class Writes:
 
 def check_kafka_level(machine: StateMachine) -> None:
     """Raise NotReady until all members support the commands for Kafka (feature level 5)."""
-    if machine.feature_level < levels.KAFKA:
-        raise NotReady("a cluster member runs an older build that does not support Kafka")
+    check_level(machine, levels.KAFKA, "Kafka")
 
 
 def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> AppendBatch:

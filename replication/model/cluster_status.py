@@ -102,6 +102,10 @@ class NodeStatus:
     """Number of files and sockets that the node's process has open."""
     rack: str | None = None
     """The node's rack; null until it is heard from, or if its build reports none."""
+    becomes_voter: bool = False
+    """True for a learner that gets a vote once it has caught up."""
+    never_connected: bool = False
+    """True for a member that has not connected to a leader of this cluster yet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from cute_logger.client.transport.trust import system_trust, trust_in
 
 from ..connect import client_of, json_option, on_loop, server_option, urls_of
 from ..output import print_json
-from .findings import Finding, Survey, diagnose, group_gaps
+from .findings import Finding, Survey, diagnose, notes
 from .quorum import spare_count, voters_of
 
 T = TypeVar("T")
@@ -52,7 +52,7 @@ async def doctor(server: str | None, as_json: bool) -> int:
     info = survey.best() if survey.views else None
     print(f"{VERDICTS[code]}: {_summary(info, findings)}")
     site = f"{min(survey.views).rstrip('/')}/" if survey.views else ""  # nodes serve the runbooks
-    for finding in [*findings, *group_gaps(survey.groups)]:
+    for finding in [*findings, *notes(survey)]:
         where = f" [{finding.address}]" if finding.address is not None else ""
         print(f"- {finding.reason}{where}\n  see {site}docs/runbooks/{finding.runbook}.md")
     return code
@@ -71,7 +71,7 @@ def report_of(survey: Survey) -> dict[str, object]:
         "leader": info.leader if info is not None else None,
         "may_fail": max(0, spare_count(info)) if info is not None else 0,
         "findings": [asdict(finding) for finding in findings],
-        "notes": [asdict(note) for note in group_gaps(survey.groups)],
+        "notes": [asdict(note) for note in notes(survey)],
     }
 
 

@@ -12,6 +12,7 @@ from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.removed_jobs import TRIMMED
 from cute_logger.common.units import about_duration, about_size
+from cute_logger.replication.levels import NEWEST_LEVEL
 
 from .quorum import majority_of, spare_count, voters_of
 
@@ -86,6 +87,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *clusters,
         *_disks(info),
         *_silent(survey, info),
+        *(_joining(info) if spare_count(info) <= 0 else ()),
         *_links(survey, info),
         *_unusable_files(survey),
         *_certificates(survey),
@@ -142,8 +144,15 @@ def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
             yield Finding("jobs_removed", str(removed), "group-lag")
 
 
+def notes(survey: Survey) -> Iterator[Finding]:
+    """Yield the findings that do not affect the verdict."""
+    if survey.views and spare_count(info := survey.best()) > 0:
+        yield from _joining(info)
+    yield from group_gaps(survey.groups)
+
+
 def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
-    """Yield notes, which do not affect the verdict: an unused group has such a gap forever."""
+    """Yield a note for each gap: an unused group has such a gap forever."""
     for group in groups:
         for name in group.gaps:
             lost = f"group {group.name} has lost records of {name}"
@@ -213,7 +222,23 @@ def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
             page = _page(survey.failures.get(node.http or "", ""))
             why = ": its certificate is rejected" if page == "certificates" else ""
             effect = more if node.role == "voter" else "it has no vote"
-            yield _of(node, "node_down", f"{node.id} is unreachable{since}{why}; {effect}", page)
+            state = "has never connected" if node.never_connected else f"is unreachable{since}"
+            reason = f"{node.id} {state}{why}; {effect}"
+            if node.never_connected and (level := info.feature_level or 1) < NEWEST_LEVEL:
+                reason += (
+                    f". Features above level {level} are disabled until you start it, or run"
+                    f" `cute cluster remove {node.id}`"
+                )
+            yield _of(node, "node_down", reason, page)
+
+
+def _joining(info: ClusterInfo) -> Iterator[Finding]:
+    """Yield a finding for each future voter that is catching up, as after a restore."""
+    effect = "; no failure can be tolerated until then" if spare_count(info) <= 0 else ""
+    for node in info.nodes:
+        if node.connected and node.becomes_voter:
+            reason = f"{node.id} is catching up, and has no vote yet{effect}"
+            yield _of(node, "joining", reason, "peer-down")
 
 
 def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:

@@ -72,10 +72,11 @@ async def _check_level(call: Call) -> None:
         if call.broker.context.live_replica().group_metadata.has_consumer_protocol:
             return
         await asyncio.sleep(_LEVEL_CHECK_S)
+    remedy = call.broker.context.live_replica().group_metadata.level_remedy
     raise Refusal(
         UNSUPPORTED_VERSION,
         f"group.protocol=consumer needs feature level {KAFKA_CONSUMER_PROTOCOL}:"
-        " upgrade all nodes, or set group.protocol=classic",
+        f" {remedy}, or set group.protocol=classic",
     )
 
 

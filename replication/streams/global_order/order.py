@@ -14,9 +14,10 @@ from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 
 from ... import levels
-from ...errors import NotReady, OffsetTrimmed
+from ...errors import OffsetTrimmed
 from ...model.patterns import Patterns
 from ...state.global_order.removals import Removal
+from ...state.level_checks import check_level
 from ...state.machine import StateMachine
 from ...state.stream import Stream, identity_of
 from ..disk.stream_files import StreamFiles
@@ -352,10 +353,7 @@ class Order:
 
 def check_order_level(machine: StateMachine) -> None:
     """Raise NotReady until all members support the global order (feature level 6)."""
-    if machine.feature_level < levels.GLOBAL_ORDER:
-        raise NotReady(
-            "a member of the cluster runs an older build, which does not support the global order"
-        )
+    check_level(machine, levels.GLOBAL_ORDER, "the global order")
 
 
 def _remember(table: OrderedDict[K, T], key: K, value: T) -> None:

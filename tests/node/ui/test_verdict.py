@@ -61,6 +61,9 @@ async def test_verdict_shows_fault_tolerance_and_current_problems(say) -> None:
     assert await say(2) == ["Both nodes are healthy; any failure causes an outage."]
     assert await say(3) == ["All three nodes are healthy; one can fail without an outage."]
     assert await say(5) == ["All five nodes are healthy; two can fail without an outage."]
+    joining = {"role": "learner", "becomes_voter": True}
+    assert (await say(3, joining))[1:] == ["n3 has no vote yet."]
+    assert len(await say(4, joining)) == 1
     silent = {"connected": False, "last_seen_ms": 61_000}
     assert await say(3, silent) == [
         "n3 is down; the cluster works, and cannot tolerate another failure.",

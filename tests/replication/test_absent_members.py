@@ -1,0 +1,105 @@
+"""What errors and `cute doctor` say of members that have not joined yet."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+
+import msgspec
+import pytest
+
+from cute_logger.client.models.cluster import cluster_from
+from cute_logger.node.cli.health.doctor_command import report_of
+from cute_logger.node.cli.health.findings import Survey
+from cute_logger.replication import levels
+from cute_logger.replication.api.groups import check_jobs_level
+from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.errors import MembershipConflict, NotReady, OutcomeUnknown
+from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.replica import Replica
+from support.replicas import FAST, Cluster, MakeCluster, until
+
+
+def doctor(node: Replica) -> tuple[str, list[str]]:
+    """Return the verdict, and the reasons of the findings and notes."""
+    info = cluster_from(msgspec.to_builtins(asdict(node.status.cluster())))
+    # The machine that runs the tests may be slow, or allow few open files.
+    unknown = dict.fromkeys(("fsync_p99_ms", "round_trip_ms", "clock_offset_ms", "file_limit"))
+    info = replace(info, nodes=[replace(each, **unknown) for each in info.nodes])
+    report = report_of(Survey({"n1": info}, {}))
+    return report["verdict"], [each["reason"] for each in report["findings"] + report["notes"]]
+
+
+async def empty(cluster: Cluster, *names: str) -> None:
+    await cluster.stop()
+    for name in names:
+        cluster.folder_of(name).rename(cluster.folder_of(f"{name}.lost"))
+
+
+@pytest.mark.parametrize("remedy", ["start", "remove"])
+async def test_member_that_never_connected_is_named_as_the_cause_of_a_low_feature_level(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, remedy: str
+) -> None:
+    monkeypatch.setattr("cute_logger.replication.api.members.LEVEL_S", 0)
+    cluster = await make_cluster(timing=FAST)
+    await empty(cluster, "n1", "n2", "n3")
+    await cluster.start("n1", "n2")
+    first = cluster.running["n1"]
+    await until(lambda: first.status.waits_for().keys() == {"n3"}, "n2 to be present")
+    await first.members.bootstrap(["n3"], timeout_s=60)
+    leader = await cluster.leader()
+    machine = leader._engine.machine
+    cause = "n3 has never connected.* start it, or run `cute cluster remove n3`"
+    with pytest.raises(NotReady, match=f"workers.*{cause}"):
+        check_jobs_level(machine)
+    with pytest.raises(NotReady, match=f"delete.idle.ms.*{cause}"):
+        await leader.writes.create_stream("s", {"delete.idle.ms": 1}, timeout_s=60)
+    with pytest.raises(MembershipConflict, match=cause):
+        await leader.members.drain("n2", is_drained=True, timeout_s=60)
+    assert doctor(leader) == (
+        "attention",
+        [
+            "n3 has never connected; no further failure can be tolerated. Features above level 1"
+            " are disabled until you start it, or run `cute cluster remove n3`"
+        ],
+    )
+
+    if remedy == "start":
+        await cluster.start("n3")
+    else:
+        await leader.members.remove("n3", timeout_s=60)
+    await until(lambda: machine.feature_level == levels.NEWEST_LEVEL, "the level to rise")
+
+
+async def test_doctor_is_not_satisfied_until_a_recovered_cluster_has_its_voters(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster()
+    await cluster.append(b"a")
+    leader = await cluster.leader()
+    await until(lambda: leader._engine.machine.feature_level == levels.NEWEST_LEVEL, "the level")
+    cluster_id, others = leader.status.cluster_id, sorted(cluster.running.keys() - {leader.id})
+    await empty(cluster, *others)
+    force(str(cluster.folder_of(leader.id)), leader.id, cluster.addresses, cluster_id)
+    with monkeypatch.context() as patch:
+        patch.setattr(RaftCore, "_may_be_promoted", lambda self, peer: False)
+        await cluster.start()
+        leader = await cluster.leader()
+        await until(lambda: all(each.connected for each in leader.status.cluster().nodes), "all")
+        joining = "is catching up, and has no vote yet; no failure can be tolerated until then"
+        assert doctor(leader) == ("attention", [f"{name} {joining}" for name in others])
+    await until(lambda: doctor(leader) == ("fine", []), "the others to vote")
+
+
+async def test_doctor_only_notes_a_node_that_joins_a_cluster_with_a_spare_voter(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster()
+    leader = await cluster.leader()
+    monkeypatch.setattr(RaftCore, "_may_be_promoted", lambda self, peer: False)
+    await cluster.start_new("n4")
+    with pytest.raises(OutcomeUnknown):
+        await leader.members.add("n4", cluster.addresses["n4"], None, timeout_s=0.3)
+    expected = ("fine", ["n4 is catching up, and has no vote yet"])
+    await until(lambda: doctor(leader) == expected, "the note")
+    await leader.members.add("n4", cluster.addresses["n4"], "learner", timeout_s=60)
+    assert doctor(leader) == ("fine", [])
