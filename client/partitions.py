@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Container
 
 _log = logging.getLogger(__name__)
 _WARNED_MAX = 100
+EXPECTED_MAX = 10_000
+"""Maximum number of streams for which one client remembers that it chose a partition."""
 told: set[str] = set()
 """Streams for which the warning about partitions has been logged, or is not needed."""
 _SEED = 0x9747B28C
@@ -13,22 +16,17 @@ _FACTOR = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
 
-def expect_partitions(stream: str) -> None:
-    """Suppress the warning for a stream whose partitions the application chooses itself."""
-    if len(told) < _WARNED_MAX:
-        told.add(stream)
-
-
-def warn_of_partitions(about: str, count: int) -> None:
+def warn_of_partitions(about: str, count: int, expected: Container[str] = ()) -> None:
     """Warn, once for each stream, that a call covered only the first of `count` partitions.
 
     `about` is the stream's name or the request's path. A path that ends with the stream's name
-    addresses all partitions, so it causes no warning.
+    addresses all partitions, so it causes no warning. Nor does a stream in `expected`.
     """
     if count == 1:
         return
     stream, _, rest = about.rpartition("/streams/")[2].partition("/")
-    if (rest or stream == about) and stream not in told and len(told) < _WARNED_MAX:
+    is_first_only = (rest or stream == about) and stream not in expected
+    if is_first_only and stream not in told and len(told) < _WARNED_MAX:
         told.add(stream)
         last = "" if count == 2 else f" to {stream}@{count - 1}"
         _log.warning(

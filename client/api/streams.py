@@ -8,7 +8,7 @@ from contextlib import suppress
 from ..arguments import checked_config, checked_count, checked_stream
 from ..errors import StreamExists, UnknownStream
 from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
-from ..partitions import expect_partitions, partition_of
+from ..partitions import EXPECTED_MAX, partition_of
 from ..protocol import wire
 from ..record import utf8
 from ..transport.call import Call
@@ -73,8 +73,8 @@ class StreamCalls(Calls):
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
         names = (await self.stream(stream, timeout=timeout)).partitions or [stream]
-        if len(names) > 1:
-            expect_partitions(stream)
+        if len(names) > 1 and len(self._caller.partitioned) < EXPECTED_MAX:
+            self._caller.partitioned.add(stream)
         return names[partition_of(utf8("key", key) if isinstance(key, str) else key, len(names))]
 
     async def alter_stream(

@@ -90,7 +90,7 @@ class PushedPages:
                 if self._subscription is None:
                     return None
             head, batches = self._rest or await self._caller.next_page(self._subscription)
-            warn_of_partitions(self.stream, head.partitions)
+            warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
             page = _page_of(self.stream, head, batches)
             self._rest = None
             if page.next_offset < head.next_offset:

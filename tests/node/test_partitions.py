@@ -41,6 +41,10 @@ async def test_caller_that_chooses_partitions_by_key_is_not_warned(clicks, caplo
             await log.produce(await log.partition("clicks", key), "x", key=key)
         assert len(await log.read("clicks")) > 2
     assert "uses only the first" not in caplog.text
+    assert not told
+    async with AsyncClient(clicks.config.http_url) as other:
+        await other.read("clicks")
+    assert "clicks has 3 partitions, but this call uses only the first" in caplog.text
 
 
 async def test_commands_read_all_partitions(clicks) -> None:
