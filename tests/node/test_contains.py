@@ -136,7 +136,7 @@ async def test_page_of_a_slow_search_ends_early(node, log, monkeypatch) -> None:
     """Otherwise constant writes could delay every attempt beyond the client's timeout."""
     for module in (pages, log_pages):
         monkeypatch.setattr(module, "SEARCH_SLICE_US", 0)
-        monkeypatch.setattr(module, "SEARCH_S", 0)
+    monkeypatch.setattr(pages, "SEARCH_S", 0)
     for order, reached in [("asc", 8), ("desc", COUNT - 8)]:
         page = await node.read("logs", contains="none", order=order)
         assert (page["next_offset"], page["more"]) == (reached, True)

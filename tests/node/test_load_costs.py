@@ -90,6 +90,7 @@ def test_known_matches_are_bounded(monkeypatch) -> None:
 
 async def test_known_matches_do_not_keep_the_texts_of_searches(node, log) -> None:
     await fill(node, log)
+    contains_of.cache_clear()  # the nodes of earlier tests may refer to a cached one
     assert len(await by_tag(log, contains="x")) == EVENTS
     text = weakref.ref(contains_of("x", False))
     contains_of.cache_clear()

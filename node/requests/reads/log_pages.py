@@ -39,7 +39,7 @@ from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX, text_filter
 from .log_query import LogQuery, time_of
-from .pages import SEARCH_S, SEARCH_SLICE_US
+from .pages import SEARCH_SLICE_US, is_search_late
 
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""
@@ -371,4 +371,4 @@ class _Filling:
             self._worked_us = 0
             if self._contains is not None:
                 await self._context.live_replica().reads.give_way()
-                self._is_late = perf_counter() - self._began > SEARCH_S
+                self._is_late = is_search_late(self._began)
