@@ -136,16 +136,9 @@ async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> No
         for entry in unread[each]
         if entry.row.offset < view.starts.get(each, each.end)
     ]
-    # If compaction removed the last trimmed record, the trim may extend to the next retained one.
-    is_inexact = any(
-        each.entries[start - 1].may_be_compacted
-        for each in matching
-        if (start := view.starts.get(each, 0))
-    )
-    if not removed and is_inexact:
-        view.run.counts["pattern groups with a false gap after compaction"] += len(info.gaps)
+    if not removed and info.gaps:
+        await _check_false_gap(view, what, group, matching)
     elif not removed:
-        expect(f"{what}: gaps", info.gaps, [])
         view.run.counts["pattern groups without a gap"] += 1
     elif not all(entry.may_be_compacted for entry in removed):
 
@@ -154,6 +147,26 @@ async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> No
 
         await eventually(has_gap)
         view.run.counts["pattern groups with a gap"] += 1
+
+
+async def _check_false_gap(
+    view: View, what: str, group: PatternGroup, matching: list[Partition]
+) -> None:
+    """Check that each gap of a group that has lost nothing is the documented exception.
+
+    If compaction removed the last trimmed record, the trim may extend to the next retained one.
+    """
+    inexact = {
+        each.name: each.created_after
+        for each in matching
+        if (start := view.starts.get(each, 0)) and each.entries[start - 1].may_be_compacted
+    }
+    pages = view.log.read_log_pages(f"{group.prefix}*", group.after, on_gap="skip")
+    gaps = [gap for page in await listed(pages) for gap in page.gaps]
+    require(bool(gaps), f"{what}: the group has a gap, but its reader gets none")
+    false = [gap for gap in gaps if gap.through <= inexact.get(gap.stream, inf)]
+    expect(f"{what}: gaps", false, [])
+    view.run.counts["pattern groups with a false gap after compaction"] += 1
 
 
 @operation(is_retried=True)
