@@ -104,12 +104,6 @@ class Reads(BatchReads):
         """Return a stream's settings without a copy, for frequent callers. Raises UnknownStream."""
         return self.find(name).config
 
-    def name_of(self, stream_id: int) -> str | None:
-        """Return the name of the stream with this number, by a scan of all streams."""
-        self.check_synced()
-        streams = self._machine.streams.values()
-        return next((each.name for each in streams if each.id == stream_id), None)
-
     def partition_count(self, name: str) -> int:
         """Return a stream's number of partitions as far as known here; 1 for `orders@2`."""
         streams = self._machine.streams

@@ -90,6 +90,33 @@ async def test_topic_is_addressed_by_id(node: Any) -> None:
             assert (deleted["topics"][0]["name"], deleted["topics"][0]["error"]) == ("orders", 0)
 
 
+async def test_topic_ids_are_resolved_with_one_scan(node: Any, monkeypatch: Any) -> None:
+    """A consumer with a pattern names thousands of topics by id, including deleted ones."""
+
+    class Counted(dict[str, Any]):
+        scans = 0
+
+        def items(self) -> Any:
+            self.scans += 1
+            return super().items()
+
+        def values(self) -> Any:
+            self.scans += 1
+            return super().values()
+
+    names = [f"chat-{n}" for n in range(10)]
+    await asyncio.gather(*map(node.create, names))
+    ids = [{"name": None, "id": node.server.broker.topics.id_of(name)} for name in names]
+    for name in names[5:]:
+        await node.replica.writes.delete_stream(name, timeout_s=60)
+    machine = node.replica.reads._machine
+    async with kafka(node.config.http) as end:
+        monkeypatch.setattr(machine, "streams", streams := Counted(machine.streams))
+        found = await end.ask("Metadata", topics=ids, may_create=False, wants_operations=False)
+    assert [each["name"] for each in found["topics"]] == names[:5] + [None] * 5
+    assert streams.scans < 5  # background work may scan too
+
+
 async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any]) -> list[int]:
     """Return what is wrong with the topic when it is described, and read."""
     (described,) = (await end.ask("Metadata", topics=[topic], **asked))["topics"]
