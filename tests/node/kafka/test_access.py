@@ -19,7 +19,8 @@ from kafka import KafkaProducer
 
 from cute_logger import AsyncClient
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
-from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of
+from support.consumer_protocol import Member
+from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
 ROOT = "the-root-token"
 ROLES = {
@@ -208,6 +209,40 @@ async def test_revoking_a_token_ends_its_open_connections(
         async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
             await log.revoke_token("write")
         await end.until_closed()
+
+
+async def test_byte_quota_does_not_delay_group_requests_behind_records(guarded: Any) -> None:
+    """Otherwise a consumer that reads a backlog is evicted, and cannot commit its progress."""
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        await log.create_stream("orders")
+        await log.produce("orders", b"x" * 900_000)
+        token = await log.create_token("slow", "write", bytes_per_s=2000)
+    caller = guarded.context.access.caller(token)
+    async with known(guarded, token) as reader, known(guarded, token) as end:
+        assert len(await fetched(reader)) > 900_000
+        member = Member(end.ask, "billing", "a", topics=["orders"])
+        assert (await member.heartbeat(), await member.commit("orders", 0, 1)) == (0, 0)
+        assert caller.delay_s() > 300
+        # Such requests have a limit of their own.
+        await end.ask("DescribeGroups", groups=["g" * 200] * 4000, wants_operations=False)
+        assert caller.delay_s(is_control=True) > 300
+
+
+async def test_fetch_returns_one_second_of_the_byte_quota(guarded: Any) -> None:
+    """A larger response would delay the next Fetch beyond the client's timeout."""
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        await log.create_stream("orders")
+        for _ in range(5):
+            await log.produce("orders", b"x" * 10_000)
+        token = await log.create_token("slow", "read", bytes_per_s=25_000)
+    async with known(guarded, token) as end:
+        assert 20_000 < len(await fetched(end)) <= 25_000
+
+
+async def fetched(end: KafkaEnd) -> bytes:
+    topics = of("orders", offset=0, fetched_epoch=-1, log_start_offset=-1, bytes_max=1 << 20)
+    fields = some(BY_NAME["Fetch"].request) | {"topics": topics, "bytes_max": 1 << 20}
+    return bytes(one((await end.ask("Fetch", 12, **fields))["topics"])["records"])
 
 
 async def test_administrative_requests_are_audited(guarded: Any, tokens: dict[str, str]) -> None:
