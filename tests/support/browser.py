@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+PROGRAM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+"""The headless shell is the same engine without the browser's UI, at a third of the CPU time."""
 ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
 """The mark of a file whose tests share a browser, which lives on one event loop."""
 
@@ -19,7 +21,7 @@ def missing() -> str | None:
         import playwright  # noqa: F401
     except ImportError:
         return "playwright is not installed"
-    return None if shutil.which("chromium") else "chromium is not installed"
+    return None if PROGRAM else "chromium is not installed"
 
 
 @asynccontextmanager
@@ -29,7 +31,7 @@ async def chromium(*options: str) -> AsyncIterator[Any]:
 
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
-            executable_path=shutil.which("chromium"),
+            executable_path=PROGRAM,
             args=["--no-sandbox", *options],  # root has no other way
         )
         yield browser
