@@ -22,7 +22,8 @@ test-fast: $(STAMP)  ## the tests whose nodes run in the test's own process; two
 	$(PYTEST) $(addprefix tests/,common storage replication client node) \
 		$(addprefix --ignore=tests/node/,ui cli test_backups_in_object_storage.py)
 
-test-all:  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
+test-all: $(STAMP)  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
+	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[pyright]'
 	TEST_ALL=1 $(MAKE) test
 
 lint: $(STAMP)  ## style, types, which package may import which, how docstrings begin
@@ -105,9 +106,11 @@ fuzz: $(STAMP)  ## every parser of foreign bytes, coverage-guided; FUZZ_SECONDS 
 	$(BIN)/python tests/fuzz/run.py $(FUZZ_TARGETS)
 
 # Nodes need a small part of what tests do, which takes a minute longer to install.
+# A recent pip resolves the dependencies of the tests in half the time.
 # The editable install links file by file: a module that was added or removed needs it again.
 $(BIN)/cute $(STAMP): pyproject.toml $(shell find client common node replication storage testing -type d ! -name __pycache__)
 	$(PYTHON) -m venv $(VENV)
+	$(if $(filter $(STAMP),$@),$(BIN)/pip install --quiet --disable-pip-version-check 'pip>=25')
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
 	touch $@ $(BIN)/cute
 

@@ -116,6 +116,7 @@ def test_examples_pass_mypy(project: Path) -> None:
 
 @pytest.mark.beyond_sample
 def test_examples_pass_pyright(project: Path) -> None:
+    pytest.importorskip("pyright", reason="needs the extra pyright, which `make test-all` installs")
     settings = {
         "useLibraryCodeForTypes": False,  # its guesses about untyped libraries are often wrong
         "reportIncompatibleVariableOverride": False,  # the idiom of the library `eventsourcing`
