@@ -11,7 +11,6 @@ import os
 import signal
 import socket
 import ssl
-import subprocess
 import sys
 import time
 import weakref
@@ -21,6 +20,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
+from subprocess import DEVNULL, Popen, TimeoutExpired
 from typing import Final, Self
 
 from ..client import Client, LeaseLost
@@ -269,7 +269,7 @@ class ProcessCluster:
         names = [f"n{i}" for i in range(1, count + 1)]
         self.http = dict(zip(names, ports[:count], strict=True))
         self.raft = dict(zip(names, ports[count:], strict=True))
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Popen[bytes]] = {}
         self.folder = folder
         self.initial_members = names
         """The nodes that `--cluster` lists; the others start with `--join`."""
@@ -335,9 +335,9 @@ class ProcessCluster:
         """Start the named nodes (default: all) without waiting for them."""
         for name in names or self.http:
             with (self.folder / f"{name}.log").open("ab") as log:
-                self.processes[name] = subprocess.Popen(  # noqa: S603  # the product's own command
+                self.processes[name] = Popen(  # noqa: S603  # the product's own command
                     [*self.sites[name].prefix, *CUTE, "node", *self._arguments_of(name)],
-                    stdin=subprocess.DEVNULL,
+                    stdin=DEVNULL,
                     stdout=log,
                     stderr=log,
                     env=os.environ | NO_SYSTEM_CAS,
@@ -362,7 +362,7 @@ class ProcessCluster:
         for process in self.processes.values():
             try:
                 process.wait(SETTLE_S)
-            except subprocess.TimeoutExpired:
+            except TimeoutExpired:
                 process.kill()
                 process.wait()
 

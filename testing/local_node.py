@@ -6,9 +6,9 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from subprocess import PIPE, Popen, TimeoutExpired
 from typing import Final
 
 from ..node.cli.local_cluster import NodePlace, node_command, open_log
@@ -27,7 +27,7 @@ class LocalNode:
         self.cut_off_from: frozenset[str] = frozenset()
         self._clock_shift_ns = 0
         self._command = node_command("cute_logger.testing.faulty_node", place, places)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Popen[bytes] | None = None
         self._unconfirmed = 0
         """Number of fault updates that the node's process has not acknowledged yet."""
 
@@ -40,11 +40,11 @@ class LocalNode:
         if self.is_running:
             return
         with open_log(self.place) as log:
-            self._process = subprocess.Popen(  # noqa: S603  # the product's own command
+            self._process = Popen(  # noqa: S603  # the product's own command
                 self._command,
                 bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
+                stdin=PIPE,
+                stdout=PIPE,
                 stderr=log,
                 env={name: text for name, text in os.environ.items() if name[:5] != "CUTE_"},
                 process_group=0,  # a terminal's Ctrl-C is for the tests alone
@@ -63,7 +63,7 @@ class LocalNode:
         """Stop the process gracefully, or kill it if that fails."""
         if self._process is not None and self.is_running and not self.is_paused:
             self._process.terminate()
-            with suppress(subprocess.TimeoutExpired):
+            with suppress(TimeoutExpired):
                 self._process.wait(STOP_S)
         self.kill()
 

@@ -14,7 +14,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     processes = ProcessCluster(tmp_path)
     processes.start()
     yield processes
-    processes.stop()
+    processes.kill(*processes.processes)
 
 
 @pytest.fixture(scope="module")
@@ -23,4 +23,4 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process
     processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
     processes.start()
     yield processes
-    processes.stop()
+    processes.kill(*processes.processes)

@@ -26,7 +26,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     processes.initial_members = ["n1", "n2", "n3"]
     processes.start(*processes.initial_members)
     yield processes
-    processes.stop()
+    processes.kill(*processes.processes)
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process
     processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
     processes.start()
     yield processes
-    processes.stop()
+    processes.kill(*processes.processes)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
