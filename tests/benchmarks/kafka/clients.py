@@ -10,6 +10,7 @@ Beside their copier an ordinary consumer says `read N` of the first topic.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
@@ -47,8 +48,8 @@ MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
 NODE_MODULES: Final = report.BUILD / "node_modules"
 PAUSE_S: Final = 0.01
 """Between two numbers."""
-PATIENCE_S: Final = 20.0
-"""With a client that sees nothing more."""
+PATIENCE_S: Final = 60.0
+"""The longest wait for a client that starts, or that sees nothing more."""
 SELDOM_S: Final = 10.0
 """Between two kills, from which on librdkafka's pause before it connects again does not grow."""
 
@@ -158,9 +159,18 @@ def available() -> list[str]:
     if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
         names = [name for name in names if not name.startswith("Java")]
     if "kafkajs" in names:
-        command = ["npm", "install", "--silent", "--prefix", str(report.BUILD), "kafkajs@2"]
-        subprocess.run(command, check=True)
+        _install_kafkajs()
     return names
+
+
+def _install_kafkajs() -> None:
+    """Install it once: a second run of npm could replace files that another test is using."""
+    report.BUILD.mkdir(exist_ok=True)
+    with (report.BUILD / "npm.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (NODE_MODULES / "kafkajs").exists():
+            options = ["--silent", "--no-audit", "--no-fund", "--prefix", str(report.BUILD)]
+            subprocess.run(["npm", "install", *options, "kafkajs@2"], check=True)
 
 
 def survive(
