@@ -87,7 +87,7 @@ async def test_archiver_skips_nodes_of_an_older_release_whose_pruning_keeps_the_
     tmp_path: Path,
 ) -> None:
     location, log = tmp_path / "backups", tmp_path / "follow.log"
-    earlier = command_of(LEVEL_6, tmp_path / "build")
+    earlier = command_of(LEVEL_6)
     sites = {name: Site("127.0.0.1", tmp_path, earlier) for name in ("n1", "n2", "n3")}
     cluster = ProcessCluster(tmp_path, 3, sites=sites)
     cluster.start()

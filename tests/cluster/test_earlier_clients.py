@@ -20,7 +20,7 @@ def test_earlier_clients_are_served(tmp_path: Path) -> None:
         asyncio.run(node.leader())
         for build in (LEVEL_1, LEVEL_5, LEVEL_6):
             name = build.name.partition(".")[0]
-            command = [*command_of(build, tmp_path / name), sys.executable, "-P", str(PROGRAM)]
+            command = [*command_of(build), sys.executable, "-P", str(PROGRAM)]
             done = subprocess.run([*command, node.urls[0], name], capture_output=True, check=False)
             assert done.returncode == 0, done.stderr.decode()
     finally:

@@ -15,7 +15,7 @@ from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 
 @pytest.fixture
 def log(build: Path, tmp_path: Path) -> Iterator[Client]:
-    site = Site("127.0.0.1", tmp_path, command_of(build, tmp_path / "build"))
+    site = Site("127.0.0.1", tmp_path, command_of(build))
     cluster = ProcessCluster(tmp_path, 1, sites={"n1": site})
     cluster.start()
     try:

@@ -141,7 +141,7 @@ async def test_consumer_reads_from_a_follower_with_tls_and_a_token(tmp_path: Pat
 @pytest.mark.beyond_sample
 async def test_no_consumer_is_sent_to_or_by_a_node_of_0_3_0(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
-    cluster.sites["n3"] = replace(cluster.sites["n3"], prefix=command_of(LEVEL_6, tmp_path / "old"))
+    cluster.sites["n3"] = replace(cluster.sites["n3"], prefix=command_of(LEVEL_6))
 
     def read() -> None:
         with Client(cluster.urls, timeout=DEADLINE_S) as log:

@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -50,22 +50,13 @@ class MixedCluster(ProcessCluster):
         await self.leader()
 
 
-@pytest.fixture(scope="module")
-def commands(tmp_path_factory: pytest.TempPathFactory) -> Mapping[Path, tuple[str, ...]]:
-    """Command prefixes by earlier build. Each is unpacked, and so compiled, only once."""
-    builds = LEVEL_1, LEVEL_5, LEVEL_6
-    return {each: command_of(each, tmp_path_factory.mktemp("build")) for each in builds}
-
-
 @pytest.fixture
-def make(
-    tmp_path: Path, commands: Mapping[Path, tuple[str, ...]]
-) -> Iterator[Callable[..., MixedCluster]]:
+def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
     made: list[MixedCluster] = []
 
     def of(*earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = ()) -> MixedCluster:
         """Three nodes that start; those named run the earlier build."""
-        made.append(MixedCluster(tmp_path, commands[build], settings))
+        made.append(MixedCluster(tmp_path, command_of(build), settings))
         made[-1].downgrade(*earlier)
         made[-1].start()
         return made[-1]

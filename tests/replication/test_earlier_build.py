@@ -221,11 +221,11 @@ class Life:
 
 
 @pytest.mark.parametrize(("build", "level"), [(LEVEL_1, FIRST_LEVEL), (LEVEL_5, 5), (LEVEL_6, 6)])
-def test_the_same_entries_make_the_same_state(tmp_path: Path, build: Path, level: int) -> None:
+def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:
     lives = [Life(seed, level) for seed in range(60)]
     packed = msgpack.packb([(life.entries, life.checkpoint()) for life in lives])
     done = subprocess.run(
-        [*command_of(build, tmp_path), sys.executable, "-P", str(APPLY)],
+        [*command_of(build), sys.executable, "-P", str(APPLY)],
         input=packed,
         capture_output=True,
         check=False,

@@ -461,17 +461,14 @@ else:
 
 
 @KINDS
-def test_files_of_a_released_build_are_rebuilt_once(
-    node: Indexed, kind: str, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    build = tmp_path_factory.mktemp("build")
-    released = [*command_of(LEVEL_6, build), sys.executable, "-c", RELEASED_INDEXER]
+def test_files_of_a_released_build_are_rebuilt_once(node: Indexed, kind: str) -> None:
+    released = [*command_of(LEVEL_6), sys.executable, "-P", "-c", RELEASED_INDEXER]
     node.append(Record(b'{"v": "a7", "score": NaN}'), record("b"))
     node.seal()
     node.define("i", kind, "value:/v")
     for _ in ("upgrade", "roll back and upgrade again"):
         node.crash()
-        found = subprocess.check_output([*released, node.folder, kind, "2"], cwd=build)
+        found = subprocess.check_output([*released, node.folder, kind, "2"])
         assert int(found) == 0, "it must not trust this build's files either"
         node.open()
         for _ in range(10):

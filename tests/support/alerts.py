@@ -15,7 +15,6 @@ from typing import Final, TypeAlias
 
 import aiohttp
 import pytest
-import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.testing.cluster import ProcessCluster
@@ -117,7 +116,7 @@ def check_history(folder: Path, alerts: set[str], *phases: Phase, look_minutes: 
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [case]}
     rules = {"rule_files": [str(RULES)], "evaluation_interval": f"{look_minutes}m"}
     file = folder / "alerts-test.yaml"
-    file.write_text(yaml.safe_dump({**rules, "tests": [test]}, width=10_000))
+    file.write_text(json.dumps({**rules, "tests": [test]}))  # JSON is YAML, and faster to write
     done = subprocess.run(
         ["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False
     )

@@ -13,9 +13,13 @@ which has level 5, and `e6792969` for 0.3.0, which has level 6. From 0.2.0 on th
 from __future__ import annotations
 
 import tarfile
+import tempfile
+import zlib
+from contextlib import suppress
 from pathlib import Path
 
 _BUILDS = Path(__file__).parents[1] / "builds"
+_UNPACKED = Path(__file__).parents[2] / "build" / "releases"
 LEVEL_1 = _BUILDS / "level-1.tar.xz"
 LEVEL_5 = _BUILDS / "level-5.tar.xz"
 LEVEL_6 = _BUILDS / "level-6.tar.xz"
@@ -23,8 +27,24 @@ _CLAIMED_VERSIONS = {LEVEL_1: "0.1.0", LEVEL_5: "0.1.0", LEVEL_6: "0.3.0"}
 """The version in each build's package metadata."""
 
 
-def command_of(build: Path, folder: Path) -> tuple[str, ...]:
-    """Unpack `build` into `folder`; return what runs a command with it in this build's place."""
+def command_of(build: Path, folder: Path | None = None) -> tuple[str, ...]:
+    """Return the prefix that runs a command with `build` in place of this build.
+
+    All tests share one copy, which is compiled only once. Pass `folder` for a private copy.
+    """
+    if folder is not None:
+        _unpack(build, folder)
+    elif not (folder := _UNPACKED / f"{zlib.crc32(build.read_bytes()):08x}").exists():
+        _UNPACKED.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=_UNPACKED) as scratch:
+            _unpack(build, Path(scratch, "build"))
+            with suppress(OSError):  # another process was first
+                Path(scratch, "build").rename(folder)
+        assert folder.exists()
+    return "env", f"PYTHONPATH={folder}"
+
+
+def _unpack(build: Path, folder: Path) -> None:
     with tarfile.open(build) as archive:
         archive.extractall(folder, filter="data")
     # Without it Python takes the installed package instead.
@@ -33,4 +53,3 @@ def command_of(build: Path, folder: Path) -> tuple[str, ...]:
     about = folder / f"cute_logger_cluster-{version}.dist-info"
     about.mkdir()
     (about / "METADATA").write_text(f"Name: cute-logger-cluster\nVersion: {version}\n")
-    return "env", f"PYTHONPATH={folder}"
