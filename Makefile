@@ -6,6 +6,7 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
+INSTALL = $(BIN)/pip install --quiet --quiet --disable-pip-version-check
 LOADS  := memory catchup backup archive disaster compaction millions streams order indexes contains conditions aggregates jobs otlp sends restarts tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications
 
 .PHONY: up test test-fast test-all lint docs site dist contract screenshots $(LOADS) figures bench bench-peers bench-small many kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
@@ -23,7 +24,7 @@ test-fast: $(STAMP)  ## the tests whose nodes run in the test's own process; two
 		$(addprefix --ignore=tests/node/,ui cli test_backups_in_object_storage.py)
 
 test-all: $(STAMP)  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[pyright]'
+	$(INSTALL) --editable '.[pyright]'
 	TEST_ALL=1 $(MAKE) test
 
 lint: $(STAMP)  ## style, types, which package may import which, how docstrings begin
@@ -82,7 +83,7 @@ growth: $(STAMP)  ## 1 to 1,000 streams and readers, 3 to 7 nodes, 1 to 64 produ
 	$(MODULE) benchmarks.growth.growth $(BENCH)
 
 profile: $(STAMP)  ## processor time of a produce and a read, layer by layer; some minutes
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[profile]'
+	$(INSTALL) --editable '.[profile]'
 	$(MODULE) benchmarks.profile.layers $(BENCH)
 
 hours: $(STAMP)  ## two hours of mixed load: memory, open files, threads and checkpoint time of each node
@@ -98,11 +99,11 @@ mutations: $(STAMP)  ## every deliberate bug, and how soon the simulator notices
 	$(MODULE) support.mutations.table
 
 contract: $(STAMP)  ## requests made from docs/openapi.json, right and wrong ones, to a real cluster; EXAMPLES (300) of each operation
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[contract]'
+	$(INSTALL) --editable '.[contract]'
 	$(MODULE) campaigns.contract --examples $(or $(EXAMPLES),300) $(BENCH)
 
 fuzz: $(STAMP)  ## every parser of foreign bytes, coverage-guided; FUZZ_SECONDS (600) for each
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
+	$(INSTALL) --editable '.[fuzz]'
 	$(BIN)/python tests/fuzz/run.py $(FUZZ_TARGETS)
 
 # Nodes need a small part of what tests do, which takes a minute longer to install.
@@ -110,8 +111,8 @@ fuzz: $(STAMP)  ## every parser of foreign bytes, coverage-guided; FUZZ_SECONDS 
 # The editable install links file by file: a module that was added or removed needs it again.
 $(BIN)/cute $(STAMP): pyproject.toml $(shell find client common node replication storage testing -type d ! -name __pycache__)
 	$(PYTHON) -m venv $(VENV)
-	$(if $(filter $(STAMP),$@),$(BIN)/pip install --quiet --disable-pip-version-check 'pip>=25')
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
+	$(if $(filter $(STAMP),$@),$(INSTALL) 'pip>=25')
+	$(INSTALL) --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
 	touch $@ $(BIN)/cute
 
 clean:
