@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from cute_logger.replication.model.partitions import partition_name
@@ -27,6 +28,8 @@ from .relay import ask_leader
 
 _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
 """Topics reported as internal, which clients omit from listings and pattern subscriptions."""
+_TOPICS_PER_STEP: Final = 1000
+"""Topics described per iteration of the event loop, so that Raft runs in between."""
 
 
 async def api_versions(call: Call) -> Values:
@@ -73,12 +76,17 @@ async def metadata(call: Call) -> Values | None:
             config = complete_stream_config({})
             await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
         await note_creation(call, missing)
-    cluster = broker.cluster
+    cluster, topics = broker.cluster, list[Values]()
+    for topic in wanted:
+        if topics and not len(topics) % _TOPICS_PER_STEP:
+            await asyncio.sleep(0)
+            cluster = broker.cluster  # a partition's leader must match its epoch
+        topics.append(_described(call, cluster, topic))
     return {
         "brokers": [node._asdict() for node in cluster.nodes],
         "cluster": broker.context.live_replica().status.cluster_id,
         "controller": cluster.leader,
-        "topics": [_described(call, cluster, topic) for topic in wanted],
+        "topics": topics,
     }
 
 

@@ -9,6 +9,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
+from cute_logger.node.kafka.handlers import cluster
 from cute_logger.node.kafka.handlers.settings import config_of
 from cute_logger.node.kafka.partitions import NO_ID
 from cute_logger.node.kafka.protocol.errors import Refusal, controller_refusal_of
@@ -115,6 +116,27 @@ async def test_topic_ids_are_resolved_with_one_scan(node: Any, monkeypatch: Any)
         found = await end.ask("Metadata", topics=ids, may_create=False, wants_operations=False)
     assert [each["name"] for each in found["topics"]] == names[:5] + [None] * 5
     assert streams.scans < 5  # background work may scan too
+
+
+async def test_metadata_of_many_topics_yields_to_the_event_loop(
+    node: Any, monkeypatch: Any
+) -> None:
+    """Describing 50,000 topics in one step takes longer than an election timeout."""
+    names = [f"chat-{n}" for n in range(5)]
+    await asyncio.gather(*map(node.create, names))
+    described, steps, ends = cluster._described, [], []
+
+    def counted(*arguments: Any) -> Any:
+        steps.append(len(ends))
+        asyncio.get_running_loop().call_soon(ends.append, None)
+        return described(*arguments)
+
+    monkeypatch.setattr(cluster, "_described", counted)
+    monkeypatch.setattr(cluster, "_TOPICS_PER_STEP", 2)
+    async with kafka(node.config.http) as end:
+        found = await end.ask("Metadata", topics=None, may_create=False, wants_operations=False)
+    assert [each["name"] for each in found["topics"]] == names
+    assert steps == [0, 0, 2, 2, 4]
 
 
 async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any]) -> list[int]:
