@@ -27,6 +27,7 @@ from pathlib import Path
 
 import pytest
 
+from support import browser
 from support.extent import extent
 
 ROOT = Path(__file__).parents[1]
@@ -109,6 +110,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
             source = relaxed(source, numbers)
         for old, new in TABLES["renamed"].items():
             source = re.sub(rf"\b{old}\b", new, source)
+        source = source.replace('shutil.which("chromium")', repr(browser.PROGRAM))
         path.write_text(sampled(source, counter) if path.name.startswith("test_") else source)
     for name in ("deploy", "docs", "node", "pyproject.toml", "tests/data_folders", "tools"):
         (folder / name).symlink_to(ROOT / name)
