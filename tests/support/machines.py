@@ -13,11 +13,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final
+
+from packaging.requirements import Requirement
 
 ROOT: Final = Path(__file__).parents[2]
 PACKAGES: Final = ("client", "common", "node", "replication", "storage", "testing")
@@ -54,17 +56,33 @@ def installed(layer: Path) -> Iterator[Path]:
 def _install(home: Path) -> None:
     _run(PYTHON, "-m", "venv", "--without-pip", str(home))
     (libraries,) = home.glob("lib/python*/site-packages")
-    _run("cp", "-a", "--no-target-directory", sysconfig.get_path("purelib"), str(libraries))
-    for link in libraries.glob("__editable__*"):
-        link.unlink()
-    (libraries / "cute_logger").mkdir()
+    unfinished = shutil.ignore_patterns("*.pyc.*")  # other processes are writing bytecode
+    for source in {*_installed_paths("cute-logger-cluster", "node")}:
+        if source.is_dir():
+            shutil.copytree(source, libraries / source.name, ignore=unfinished)
+        else:
+            shutil.copy2(source, libraries)
     for package in PACKAGES:
-        _run("cp", "-aL", str(ROOT / package), str(libraries / "cute_logger"))
+        shutil.copytree(ROOT / package, libraries / "cute_logger" / package, ignore=unfinished)
+    # As pip does: a service cannot write bytecode, and would compile at every start.
+    _run(PYTHON, "-m", "compileall", "-q", str(libraries / "cute_logger"))
     command = home / "bin/cute"
     command.write_text(
         "#!/opt/cute/bin/python\nfrom cute_logger.node.cli.main import main\n\nmain()\n"
     )
     command.chmod(0o755)
+
+
+def _installed_paths(name: str, extra: str = "") -> Iterator[Path]:
+    """Yield the top-level files and folders of a distribution and of all that it requires."""
+    installed = [each for each in sys.path if each.endswith("site-packages")]  # not the checkout
+    (found,) = distributions(name=name, path=installed)
+    for top in {file.parts[0] for file in found.files or ()}:
+        if not top.startswith(("..", "__pycache__", "__editable__")):
+            yield Path(found.locate_file(top))
+    for each in map(Requirement, found.requires or ()):
+        if each.marker is None or each.marker.evaluate({"extra": extra}):
+            yield from _installed_paths(each.name)
 
 
 class Machine:
