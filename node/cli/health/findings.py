@@ -12,7 +12,6 @@ from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.removed_jobs import TRIMMED
 from cute_logger.common.units import about_duration, about_size
-from cute_logger.replication.levels import NEWEST_LEVEL
 
 from .quorum import majority_of, spare_count, voters_of
 
@@ -224,9 +223,9 @@ def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
             effect = more if node.role == "voter" else "it has no vote"
             state = "has never connected" if node.never_connected else f"is unreachable{since}"
             reason = f"{node.id} {state}{why}; {effect}"
-            if node.never_connected and (level := info.feature_level or 1) < NEWEST_LEVEL:
+            if node.never_connected and info.feature_level in (None, 1):
                 reason += (
-                    f". Features above level {level} are disabled until you start it, or run"
+                    ". Features above level 1 are disabled until you start it, or run"
                     f" `cute cluster remove {node.id}`"
                 )
             yield _of(node, "node_down", reason, page)
