@@ -7,9 +7,11 @@ from __future__ import annotations
 import asyncio
 import json
 import uuid
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,7 +20,9 @@ from aiokafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFai
 from kafka import KafkaProducer
 
 from cute_logger import AsyncClient
+from cute_logger.node.kafka.calls import Call
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
+from cute_logger.node.requests.admission import access
 from support.consumer_protocol import Member
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
@@ -239,9 +243,40 @@ async def test_fetch_returns_one_second_of_the_byte_quota(guarded: Any) -> None:
         assert 20_000 < len(await fetched(end)) <= 25_000
 
 
-async def fetched(end: KafkaEnd) -> bytes:
+@pytest.mark.parametrize("bytes_min", [24_000, 100_000])
+async def test_fetch_that_the_byte_quota_shortens_does_not_wait_for_more(
+    guarded: Any, monkeypatch: pytest.MonkeyPatch, bytes_min: int
+) -> None:
+    """Otherwise a consumer with a large `fetch.min.bytes` gets only a part of its quota."""
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        await log.create_stream("orders")
+        for _ in range(12):
+            await log.produce("orders", b"x" * 10_000)
+        token = await log.create_token("slow", "read", bytes_per_s=25_000)
+    monkeypatch.delattr(Call, "pause")
+    async with known(guarded, token) as end:
+        assert len(await fetched(end, bytes_min=bytes_min, wait_ms=60_000)) > 20_000
+
+
+def test_control_requests_do_not_starve_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0.0
+    monkeypatch.setattr(access, "time", SimpleNamespace(monotonic=lambda: now_s))
+    token = SimpleNamespace(streams=(), groups=(), bytes_per_s=1000, requests_per_s=None)
+    caller = access.Caller("slow", "write", token)
+    counts: Counter[bool] = Counter()
+    for step in range(10_000):
+        now_s = step / 100
+        for is_control, size in ((False, 1000), (True, 50)):
+            while not caller.delay_s(is_control=is_control):
+                caller.count(size, is_control=is_control)
+                counts[is_control] += size
+    assert min(counts.values()) > 45_000
+    assert counts.total() < 105_000
+
+
+async def fetched(end: KafkaEnd, **more: int) -> bytes:
     topics = of("orders", offset=0, fetched_epoch=-1, log_start_offset=-1, bytes_max=1 << 20)
-    fields = some(BY_NAME["Fetch"].request) | {"topics": topics, "bytes_max": 1 << 20}
+    fields = some(BY_NAME["Fetch"].request) | {"topics": topics, "bytes_max": 1 << 20} | more
     return bytes(one((await end.ask("Fetch", 12, **fields))["topics"])["records"])
 
 
