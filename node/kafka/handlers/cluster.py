@@ -64,7 +64,8 @@ async def metadata(call: Call) -> Values | None:
         # consumers would never learn of the leader, and would forget the other brokers.
         call.close("this follower knows no leader for its consumer")
         return None
-    if wanted is None or (not wanted and call.version == 0):
+    is_listing = wanted is None or (not wanted and call.version == 0)
+    if is_listing:
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]
     else:
@@ -82,6 +83,8 @@ async def metadata(call: Call) -> Values | None:
             await asyncio.sleep(0)
             cluster = broker.cluster  # a partition's leader must match its epoch
         topics.append(_described(call, cluster, topic))
+    if is_listing:  # omit the topics that were deleted between two steps
+        topics = [each for each in topics if each.get("error") != UNKNOWN_TOPIC_OR_PARTITION]
     return {
         "brokers": [node._asdict() for node in cluster.nodes],
         "cluster": broker.context.live_replica().status.cluster_id,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -105,17 +106,17 @@ async def test_topic_ids_are_resolved_with_one_scan(node: Any, monkeypatch: Any)
             self.scans += 1
             return super().values()
 
-    names = [f"chat-{n}" for n in range(10)]
+    names = [f"chat-{n}" for n in range(60)]
     await asyncio.gather(*map(node.create, names))
     ids = [{"name": None, "id": node.server.broker.topics.id_of(name)} for name in names]
-    for name in names[5:]:
-        await node.replica.writes.delete_stream(name, timeout_s=60)
+    writes = node.replica.writes
+    await asyncio.gather(*(writes.delete_stream(name, timeout_s=60) for name in names[30:]))
     machine = node.replica.reads._machine
     async with kafka(node.config.http) as end:
         monkeypatch.setattr(machine, "streams", streams := Counted(machine.streams))
         found = await end.ask("Metadata", topics=ids, may_create=False, wants_operations=False)
-    assert [each["name"] for each in found["topics"]] == names[:5] + [None] * 5
-    assert streams.scans < 5  # background work may scan too
+    assert [each["name"] for each in found["topics"]] == names[:30] + [None] * 30
+    assert streams.scans < 30  # background work may scan too
 
 
 async def test_metadata_of_many_topics_yields_to_the_event_loop(
@@ -137,6 +138,26 @@ async def test_metadata_of_many_topics_yields_to_the_event_loop(
         found = await end.ask("Metadata", topics=None, may_create=False, wants_operations=False)
     assert [each["name"] for each in found["topics"]] == names
     assert steps == [0, 0, 2, 2, 4]
+
+
+async def test_listing_omits_a_topic_that_is_deleted_between_its_steps(
+    node: Any, monkeypatch: Any
+) -> None:
+    """Some clients fail the whole listing if one of its topics has an error."""
+    await asyncio.gather(*map(node.create, "abcd"))
+    topics, writes = node.server.broker.topics, node.replica.writes
+
+    async def between_steps(_: float) -> None:
+        monkeypatch.setattr(cluster, "_TOPICS_PER_STEP", 1000)
+        await asyncio.gather(*(writes.delete_stream(name, timeout_s=60) for name in "cd"))
+        await node.create("d")
+
+    monkeypatch.setattr(cluster, "asyncio", SimpleNamespace(sleep=between_steps))
+    monkeypatch.setattr(cluster, "_TOPICS_PER_STEP", 2)
+    async with kafka(node.config.http) as end:
+        found = await end.ask("Metadata", topics=None, may_create=False, wants_operations=False)
+    listed = [(each["name"], each["error"], each["id"]) for each in found["topics"]]
+    assert listed == [(name, 0, topics.id_of(name)) for name in "abd"]
 
 
 async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any]) -> list[int]:
