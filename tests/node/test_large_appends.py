@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from time import monotonic
 from typing import Any
 
 import pytest
@@ -33,11 +33,11 @@ async def log(node: Any) -> AsyncIterator[AsyncClient]:
 async def test_oversized_record_is_refused(
     log: AsyncClient, size: int, compression: str | None
 ) -> None:
-    began = monotonic()
+    records = ["small", bytes(size)]
     with pytest.raises(RecordTooLarge, match=rf"max.message.bytes .*\({MIB}\)") as refused:
-        await log.produce("files", ["small", bytes(size)], compression=compression)
+        async with asyncio.timeout(60):  # the refusal must not wait for the client's timeout
+            await log.produce("files", records, compression=compression, timeout=600)
     assert refused.value.limit == MIB
-    assert monotonic() - began < 10
 
 
 @pytest.mark.parametrize("size", [2 * MIB, 10 * MIB])

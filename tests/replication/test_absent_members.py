@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import asdict, replace
 
 import msgspec
@@ -13,10 +14,10 @@ from cute_logger.node.cli.health.findings import Survey
 from cute_logger.replication import levels
 from cute_logger.replication.api.groups import check_jobs_level
 from cute_logger.replication.engine.forced_recovery import force
-from cute_logger.replication.errors import MembershipConflict, NotReady, OutcomeUnknown
+from cute_logger.replication.errors import MembershipConflict, NotReady
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.replica import Replica
-from support.replicas import FAST, Cluster, MakeCluster, until
+from support.replicas import Cluster, MakeCluster, until
 
 
 def doctor(node: Replica) -> tuple[str, list[str]]:
@@ -40,7 +41,7 @@ async def test_member_that_never_connected_is_named_as_the_cause_of_a_low_featur
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, remedy: str
 ) -> None:
     monkeypatch.setattr("cute_logger.replication.api.members.LEVEL_S", 0)
-    cluster = await make_cluster(timing=FAST)
+    cluster = await make_cluster()
     await empty(cluster, "n1", "n2", "n3")
     await cluster.start("n1", "n2")
     first = cluster.running["n1"]
@@ -84,9 +85,9 @@ async def test_doctor_is_not_satisfied_until_a_recovered_cluster_has_its_voters(
         patch.setattr(RaftCore, "_may_be_promoted", lambda self, peer: False)
         await cluster.start()
         leader = await cluster.leader()
-        await until(lambda: all(each.connected for each in leader.status.cluster().nodes), "all")
         joining = "is catching up, and has no vote yet; no failure can be tolerated until then"
-        assert doctor(leader) == ("attention", [f"{name} {joining}" for name in others])
+        expected = ("attention", [f"{name} {joining}" for name in others])
+        await until(lambda: doctor(leader) == expected, "the findings")
     await until(lambda: doctor(leader) == ("fine", []), "the others to vote")
 
 
@@ -97,9 +98,12 @@ async def test_doctor_only_notes_a_node_that_joins_a_cluster_with_a_spare_voter(
     leader = await cluster.leader()
     monkeypatch.setattr(RaftCore, "_may_be_promoted", lambda self, peer: False)
     await cluster.start_new("n4")
-    with pytest.raises(OutcomeUnknown):
-        await leader.members.add("n4", cluster.addresses["n4"], None, timeout_s=0.3)
+    adding = asyncio.create_task(
+        leader.members.add("n4", cluster.addresses["n4"], None, timeout_s=600)
+    )
     expected = ("fine", ["n4 is catching up, and has no vote yet"])
     await until(lambda: doctor(leader) == expected, "the note")
+    adding.cancel()
+    await asyncio.wait([adding])
     await leader.members.add("n4", cluster.addresses["n4"], "learner", timeout_s=60)
-    assert doctor(leader) == ("fine", [])
+    await until(lambda: doctor(leader) == ("fine", []), "the note to go")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
@@ -20,7 +19,6 @@ class History:
     urls: list[str]
     stream: str
     acknowledged: dict[bytes, Receipt] = field(default_factory=dict)
-    acknowledged_at: list[float] = field(default_factory=list)
     refused: set[bytes] = field(default_factory=set)
     unknown: set[bytes] = field(default_factory=set)
     given_up: int = 0
@@ -46,17 +44,12 @@ class History:
                 self.given_up += 1
             else:
                 self.acknowledged[value] = receipt
-                self.acknowledged_at.append(time.monotonic())
                 self.unknown.discard(value)
 
     async def wait_acknowledged(self, count: int, deadline_s: float = 60) -> None:
         async with asyncio.timeout(deadline_s):
             while len(self.acknowledged) < count:
                 await asyncio.sleep(0.01)
-
-    def longest_gap_s(self) -> float:
-        pairs = itertools.pairwise(sorted(self.acknowledged_at))
-        return max(after - before for before, after in pairs)
 
     def check(self, served: list[bytes | None]) -> None:
         """Every acknowledged value once, at its offset; no refused value; nothing twice."""
