@@ -48,7 +48,7 @@ async def test_member_that_never_connected_is_named_as_the_cause_of_a_low_featur
     await until(lambda: first.status.waits_for().keys() == {"n3"}, "n2 to be present")
     await first.members.bootstrap(["n3"], timeout_s=60)
     leader = await cluster.leader()
-    machine = leader._engine.machine
+    machine, address = leader._engine.machine, cluster.addresses["n3"]
     cause = "n3 has never connected.* start it, or run `cute cluster remove n3`"
     with pytest.raises(NotReady, match=f"workers.*{cause}"):
         check_jobs_level(machine)
@@ -69,6 +69,16 @@ async def test_member_that_never_connected_is_named_as_the_cause_of_a_low_featur
     else:
         await leader.members.remove("n3", timeout_s=60)
     await until(lambda: machine.feature_level == levels.NEWEST_LEVEL, "the level to rise")
+
+    if remedy == "remove":  # it arrives after all
+        await cluster.start("n3")
+        add = f"cute cluster add n3 127.0.0.1:{address[1]}"
+        expected = (
+            "down",
+            [f"n3 is not a member of a cluster; to add it, run `{add}` at a member"],
+        )
+        await until(lambda: doctor(cluster.running["n3"]) == expected, "the advice")
+        await leader.members.add("n3", address, None, timeout_s=60)
 
 
 async def test_doctor_is_not_satisfied_until_a_recovered_cluster_has_its_voters(

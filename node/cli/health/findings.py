@@ -171,8 +171,7 @@ def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     )
     there = ", ".join(sorted(_responding(survey)))
     if info.cluster_id is None:
-        reason = f"the cluster cannot bootstrap until all nodes are present: {missing}"
-        yield Finding("not_founded", reason, "first-start", is_down=True)
+        yield Finding("not_founded", _why_no_cluster(info, missing), "first-start", is_down=True)
         return
     needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
     reason = f"no leader: {needed}. Reachable: {there}; {missing or 'no other node is missing'}"
@@ -181,6 +180,17 @@ def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     if learners and not _responding(survey) & {node.id for node in voters_of(info)}:
         reason = f"no voter responds; if all are lost, {' or '.join(learners)} can take over"
         yield Finding("voters_gone", reason, "site-lost")
+
+
+def _why_no_cluster(info: ClusterInfo, missing: str) -> str:
+    if missing:
+        return f"the cluster cannot bootstrap until all nodes are present: {missing}"
+    if all(node.connected for node in info.nodes):
+        return "all nodes are present, but have not elected a leader yet"
+    # A member would wait for the nodes that it is not connected to.
+    address = next((node.raft for node in info.nodes if node.id == info.node), "RAFT_ADDRESS")
+    add = f"cute cluster add {info.node} {address}"
+    return f"{info.node} is not a member of a cluster; to add it, run `{add}` at a member"
 
 
 def _responding(survey: Survey) -> set[str]:
