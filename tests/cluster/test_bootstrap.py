@@ -73,6 +73,7 @@ async def test_command_and_its_alias_bootstrap_without_a_lost_node(
     done = await cute("cluster", command, "--without", "n3", "--server", waiting.url("n1"))
     assert done.code == 0, done.stderr
     assert re.fullmatch(output, done.stdout.decode())
+    assert ("`cute cluster remove n3`" in done.stderr) == (command == "bootstrap")
 
 
 @pytest.mark.parametrize("method", ["bootstrap_cluster", "found_cluster"])
