@@ -7,6 +7,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from cute_logger.client import AsyncClient, Gap, SessionLost, TxAppend, TxCommit
 from cute_logger.replication.engine import forced_recovery
 from cute_logger.replication.state.commands import Tick
 from support.command import cute_here
+from support.data_folders import copy_running
 
 from .conftest import leading, node_config
 from .test_archive import Site, moment, open_site, site  # noqa: F401
@@ -33,7 +35,7 @@ async def old(site: Site) -> Site:  # noqa: F811
 async def taken_over(old: Site) -> AsyncIterator[Site]:
     """Force a recovery on a copy of the running node's folder, which is as after a crash."""
     config = node_config(old.folder / f"copy-{time.monotonic_ns()}")
-    shutil.copytree(old.node.config.data, config.data)
+    copy_running(Path(old.node.config.data), Path(config.data))
     forced_recovery.force(config.data, "n1", config.cluster, old.node.replica.status.cluster_id)
     async with leading(config) as node, AsyncClient(config.http_url) as client:
         yield Site(node, client, old.folder)

@@ -1,4 +1,4 @@
-"""The data folders of earlier versions that are committed, to be copied and opened."""
+"""Copies of data folders: those committed from earlier versions, and those of running nodes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import shutil
 import tarfile
 from pathlib import Path
 from typing import Any, Final
+
+from .waiting import until
 
 COMMITTED: Final = Path(__file__).parents[1] / "data_folders"
 
@@ -18,6 +20,23 @@ def copied(name: str, folder: Path) -> Path:
             archive.extractall(folder, filter="data")
         return folder / name
     return Path(shutil.copytree(COMMITTED / name, folder / name))
+
+
+def copy_running(folder: Path, copy: Path) -> None:
+    """Copy the folder of a running node as a crash would leave it.
+
+    A copy during which the node changed a file is not such a state, and is repeated.
+    """
+
+    def is_copied() -> bool:
+        shutil.rmtree(copy, ignore_errors=True)
+        try:
+            shutil.copytree(folder, copy)
+            return contents(copy) == contents(folder)
+        except (shutil.Error, FileNotFoundError):  # a file was renamed or removed
+            return False
+
+    until(is_copied)
 
 
 def commit(name: str, folder: Path, facts: object) -> None:
