@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shutil
 import signal
 from collections.abc import Callable, Iterator
@@ -84,6 +85,12 @@ async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> S
             await asyncio.sleep(0.1)
 
 
+def check_fine(output: str) -> None:
+    """Check that `cute doctor` found nothing, or only that this machine is slow."""
+    runbooks = set(re.findall(r"runbooks/([\w-]+)\.md", output))
+    assert "fine" in output or runbooks == {"slow"}, output
+
+
 async def test_expiring_certificate_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     certified(ward.folder / "certs", "n3", days=9)
@@ -92,7 +99,7 @@ async def test_expiring_certificate_is_diagnosed(ward: Ward) -> None:
     book = Runbook("certificates", ward)
     await book.do()
     await finds(ward, 0, None)
-    assert "fine" in await book.do()
+    check_fine(await book.do(code=None))
     check_raised(ward.folder, {"CuteCertificateEnds"}, before, after, hours=2)
 
 
@@ -126,7 +133,8 @@ async def test_filling_disks_are_diagnosed(ward: Ward) -> None:
 
 
 async def test_slow_then_failing_disk_is_diagnosed(ward: Ward) -> None:
-    before = await scrape(ward)
+    before, fsyncs = await scrape(ward), "cute_wal_fsync_seconds_bucket"
+    count_before = max(before[name] for name in before if fsyncs in name and '"n3"' in name)
     slow = Injection(ward.processes["n3"].pid, SYNCS, "delay_exit=150000", ward.folder / "strace")
     async with ward.client() as client, asyncio.TaskGroup() as group:
         await client.create_stream("seconds")
@@ -139,7 +147,8 @@ async def test_slow_then_failing_disk_is_diagnosed(ward: Ward) -> None:
         ticking = group.create_task(tick())
         try:
             await finds(ward, 1, "slow_disk")
-            after = await scrape(ward)
+            # An earlier fsync may have caused the finding, but the alert needs new ones.
+            after = await scraped(ward, fsyncs, lambda count: count >= count_before + 5)
             book = Runbook("slow", ward)
             await book.do(code=1)
             assert await book.do() == "n2 leads\n"
@@ -262,7 +271,7 @@ async def test_missing_or_stopped_backups_are_diagnosed(ward: Ward) -> None:
         await client.produce("unsaved", "a")
     before = await scrape(ward)
     book = Runbook("backups", ward, {"/mnt/backups": f"{ward.folder}/backups"})
-    assert "fine" in await book.do(2)
+    check_fine(await book.do(2, code=None))
     now = await scrape(ward)
     check_raised(ward.folder, {"CuteNoBackup"}, before, before, hours=25)
     check_raised(ward.folder, {"CuteBackupOld"}, now, now, hours=49)

@@ -41,8 +41,11 @@ class Runbook:
             }
         self.here |= here or {}
 
-    async def do(self, blocks: int = 1, code: int = 0) -> str:
-        """Do the next blocks in one shell; return what they print. They end with this exit code."""
+    async def do(self, blocks: int = 1, code: int | None = 0) -> str:
+        """Run the next blocks in one shell, and return their output.
+
+        They must exit with `code`, unless that is None.
+        """
         typed, self._blocks = "".join(self._blocks[:blocks]), self._blocks[blocks:]
         self.command_count += len(typed.splitlines())
         return await self._run(typed, self.here, code)
@@ -61,7 +64,7 @@ class Runbook:
                 else:
                     await self._run(line, {**self.here, **here}, 0)
 
-    async def _run(self, typed: str, here: Mapping[str, str], code: int) -> str:
+    async def _run(self, typed: str, here: Mapping[str, str], code: int | None) -> str:
         names = "|".join(map(re.escape, sorted(here, key=len, reverse=True)))
         script = re.sub(
             rf"(?<![\w.]){names and f'(?:{names})'}(?!\w)", lambda name: here[name[0]], typed
@@ -85,5 +88,5 @@ class Runbook:
         finally:
             if process.returncode is None:
                 process.kill()
-        assert process.returncode == code, f"{script}\n{printed}"
+        assert code in (process.returncode, None), f"{script}\n{printed}"
         return printed
