@@ -54,7 +54,8 @@ async def test_restore_drill_and_recovery_of_a_deleted_stream(
             "invoices": [b"old", b"older", b"new"],
         }
         for name, values in wanted.items():
-            assert [record.value for record in await client.read(name)] == values
+            records = await client.read(name, consistency="linearizable")
+            assert [record.value for record in records] == values
 
 
 async def test_recovery_of_a_deleted_stream_from_the_archive_alone(
@@ -81,4 +82,5 @@ async def test_recovery_of_a_deleted_stream_from_the_archive_alone(
             "invoices": [b"one", b"two", b"new"],
         }
         for name, values in wanted.items():
-            assert [record.value for record in await client.read(name)] == values
+            records = await client.read(name, consistency="linearizable")
+            assert [record.value for record in records] == values

@@ -106,7 +106,8 @@ async def test_all_traffic_is_encrypted_and_renewal_interrupts_nothing(
                 await load.goes_on()
                 for task in running:
                     task.cancel()
-            served = {record.offset: record.value async for record in client.read_iter("orders")}
+            records = client.read_iter("orders", consistency="linearizable")
+            served = {record.offset: record.value async for record in records}
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as clear:
             clear.sendto(CONTROL, (network.hosts["n1"], 9))
         await until(lambda: CONTROL in sniffer.found, "the sniffer to see what is in the clear")

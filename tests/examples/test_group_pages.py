@@ -50,4 +50,4 @@ def test_consumer_and_worker_examples_process_all_records(
         finally:
             running.terminate()
     assert running.returncode == (0 if "SIGTERM" in program else -signal.SIGTERM)
-    assert sorted(each.value for each in log.read(made_in)) == made
+    assert sorted(each.value for each in log.read(made_in, consistency="linearizable")) == made

@@ -204,7 +204,7 @@ def test_a_trace_continues_in_the_consumer(log: Client, page: Programs) -> None:
     with page.started(program, variables) as process:
         assert process.stdout is not None
         printed = process.stdout.readline()
-    (order,) = log.read("orders")
+    (order,) = log.read("orders", consistency="linearizable")
     _, trace, _, _ = order.headers["traceparent"].split("-")
     assert printed == f"a mail about b'two apples', in trace {trace}\n"
 
