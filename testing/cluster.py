@@ -91,6 +91,7 @@ class CuteCluster:
         if self.is_harmed or len(self._working()) < len(NAMES):
             return False
         with Client(self.urls) as log, suppress(LeaseLost):  # a consumer may still be running
+            _catch_up(log)
             _delete_streams(log)
             for group in log.groups():
                 for each in group.streams:  # a lease on the global order outlives its streams
@@ -103,7 +104,12 @@ class CuteCluster:
             for token in log.tokens():
                 log.revoke_token(token.name)
             nodes = log.cluster().nodes
-            return [node.role for node in nodes if not node.drained] == ["voter"] * len(NAMES)
+            if [node.role for node in nodes if not node.drained] != ["voter"] * len(NAMES):
+                return False
+            for url in self.urls:
+                with Client(url) as node:
+                    _catch_up(node)
+            return True
         return False
 
     @property
@@ -427,6 +433,11 @@ def _certify(folder: Path, count: int) -> Path:
     for number in range(1, count + 1):
         write(folder, authority.certify(f"n{number}", {HOST}, 365))
     return folder
+
+
+def _catch_up(log: Client) -> None:
+    """Wait until the node that `log` reads from has applied every acknowledged write."""
+    log.read_log_page("*", limit=1, order="desc", consistency="linearizable")
 
 
 def _delete_streams(log: Client) -> None:

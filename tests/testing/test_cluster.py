@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from threading import Timer
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -145,3 +146,33 @@ def test_clear_removes_a_lease_on_the_global_order(tmp_path: Path) -> None:
         cluster.client().lease("billing", "@orders-*", ttl_ms=60_000)
         assert cluster.clear()
         assert cluster.client().groups() == []
+
+
+@pytest.mark.parametrize("missed", ["creation", "deletion"])
+def test_clear_empties_every_node_although_one_lags(shared: CuteCluster, missed: str) -> None:
+    log, lagging = shared.client(), "n1" if missed == "creation" else "n3"
+    log.transfer_leadership("n2")
+    if missed == "deletion":
+        log.create_stream("orders")
+        ask(shared, lagging, "?consistency=linearizable")
+    shared.partition(lagging)
+    if missed == "creation":
+        log.create_stream("orders")
+    shared.is_harmed = False  # the partition stands for a slow disk
+    healing = Timer(0.5, shared.heal)
+    healing.start()
+    try:
+        assert shared.clear()
+        for node in (lagging, "n2"):
+            with pytest.raises(HTTPError, match="404"):
+                ask(shared, node)
+    finally:
+        healing.join()
+
+
+def test_clear_reports_removed_members(tmp_path: Path) -> None:
+    with CuteCluster(tmp_path) as cluster:
+        log = cluster.client()
+        log.transfer_leadership("n3")
+        log.remove_member("n1")
+        assert not cluster.clear()
