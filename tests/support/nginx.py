@@ -54,4 +54,4 @@ def nginx(folder: Path, settings: str, nodes: Sequence[str]) -> Iterator[str]:
                 time.sleep(0.01)
             yield f"http://127.0.0.1:{port}/cute"
         finally:
-            process.terminate()
+            process.kill()  # it can miss a SIGTERM that arrives just before it waits for events
