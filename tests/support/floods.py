@@ -128,7 +128,7 @@ FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "nesting": lambda: Flood(50, more=_post(b'{"records":' + b"[" * MIB), pause_s=0),
     "gzip": lambda: Flood(50, more=_gzipped(bytes(64 * MIB), "text/plain"), pause_s=0),
     "tiny elements": lambda: Flood(
-        50, more=_gzipped(b"[" + b"0," * 600_000, "application/json"), pause_s=0
+        50, more=_gzipped(b"[" + b"0," * 600_000 + b"0]", "application/json"), pause_s=0
     ),
     "empty log records": lambda: Flood(50, more=_empty_log_records(), pause_s=0),
     "unfinished frames": lambda: Flood(

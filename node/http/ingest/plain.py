@@ -149,6 +149,7 @@ def _elements(text: bytes, limit: int) -> Iterable[bytes]:
     if not elements:
         raise invalid("body", "expected at least one element, got an empty array")
     if len(elements) > LINES_MAX:
+        del elements  # the traceback would keep them while the next body is decoded
         raise too_many("elements", LINES_MAX)
     return map(bytes, elements)
 
