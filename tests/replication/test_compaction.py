@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from pathlib import Path
 from typing import Any
@@ -412,3 +413,27 @@ async def test_a_follower_whose_merge_fails_fetches_the_segment(
         await append(cluster, 0, bytes(1500))
     await until_compacted(cluster, tmp_path)
     assert sum(compaction_errors(node) > 0 for node in cluster.running.values()) >= 2
+
+
+async def test_idle_node_removes_segments_that_it_replaced_after_its_last_checkpoint(
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await make_cluster(3, FAST)
+    leader = await cluster.leader()
+    slow = next(node for node in cluster.running.values() if node is not leader)
+    machine, leaders = slow._engine.machine, leader._engine.machine
+    do_run = compactor.Compactor._do_run
+    with monkeypatch.context() as delayed:
+        delayed.setattr(
+            compactor.Compactor, "_do_run", lambda self: self._machine is machine or do_run(self)
+        )
+        await leader.writes.create_stream("t", COMPACT, timeout_s=60)
+        for number in range(20):
+            await append(cluster, number % 4, b"%d " % number * 60)
+        await until(lambda: pass_over(leaders.streams["t"], 0) is None, "the leader to compact")
+        await until(lambda: machine.applied_index == leaders.applied_index, "the last entry")
+        assert machine.backlog.compactions
+        saved = asyncio.Event()
+        slow._engine.background.persistence.checkpoint(saved.set)
+        await asyncio.wait_for(saved.wait(), 60)
+    await until_compacted(cluster, tmp_path)

@@ -80,6 +80,8 @@ class Persistence:
         """Time at which the applied batches are due to be written."""
         self.is_fetching = False
         """True while this node fetches a snapshot, which may need files that are obsolete here."""
+        self._has_obsolete_files = False
+        """True if files have become obsolete since the last checkpoint began."""
         self._checkpointing = False
         self._requested: list[Callable[[], None]] = []
         """Callbacks of the checkpoints that were requested during the current one."""
@@ -202,18 +204,17 @@ class Persistence:
     # ---- checkpoints
 
     def _maybe_checkpoint(self) -> None:
-        # A staging stream is deleted when its last reference is materialized, without a new entry.
-        has_changed = (
-            self._machine.applied_index != self._checkpoint_index or self._machine.backlog.deleted
-        )
-        if self._checkpointing or not has_changed:
+        if self._checkpointing or clock.now() < self._no_checkpoint_until:
             return
-        if clock.now() < self._no_checkpoint_until:
-            return
-        if self._machine.backlog.dropped:
-            self._machine.backlog.dropped = False
+        backlog = self._machine.backlog
+        if backlog.dropped:
+            backlog.dropped, self._has_obsolete_files = False, True
             soon = clock.now() + self._limits.checkpoint_after_trim_s
             self._checkpoint_at = min(self._checkpoint_at, soon)
+        # Files also become obsolete without a new entry, when a compaction run is swapped in.
+        is_unchanged = self._machine.applied_index == self._checkpoint_index
+        if is_unchanged and not (self._has_obsolete_files or backlog.deleted):
+            return
         if (former := self._former_members()) != self._former:
             # After a crash only a checkpoint proves that a removal was committed; without it, a
             # node with no leader would admit the removed node (`Members.may_be_member`).
@@ -327,7 +328,7 @@ class Persistence:
     def _saved(self, index: int) -> None:
         self._measures.checkpoints += 1
         self._measures.checkpoint_s = clock.now() - self._checkpoint_began
-        self._checkpoint_index = index
+        self._checkpoint_index, self._has_obsolete_files = index, False
         self._checkpoint_at = clock.now() + self._limits.checkpoint_s
         self._forget_log()
 
