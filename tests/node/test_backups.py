@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
@@ -276,6 +277,25 @@ async def test_a_backup_is_restored_into_an_empty_folder_only(
     assert done.old_cluster_id == backup.cluster_id != done.new_cluster_id
     with pytest.raises(WrongFormat, match="requires an empty folder"):
         build(place, backup, str(target), "n1", CLUSTER, BAR)
+
+
+@as_root
+def test_concurrent_writes_to_a_new_folder_preserve_ownership(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place, chown = Folder(str(give_away(tmp_path))), os.chown
+    other = threading.Thread(target=place.write, args=("new/second", b"2"))
+
+    def chown_late(path: str, *owner: int, **options: Any) -> None:
+        if other.ident is None:
+            other.start()
+            other.join(0.2)  # it must wait until the folder has its owner
+        chown(path, *owner, **options)
+
+    monkeypatch.setattr(os, "chown", chown_late)
+    place.write("new/first", b"1")
+    other.join()
+    assert (place.read("new/second"), of_others(tmp_path)) == (b"2", [])
 
 
 @as_root

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -33,6 +34,8 @@ _NOISE = re.compile(
 SYNC_BYTES = 1 << 20
 """Bytes per fsync: the fsync of a node on the same disk waits behind all unsynced writes."""
 READS_AHEAD = 3
+_MAKING_FOLDER = threading.Lock()
+"""Keeps other threads out of a new folder until it has its owner, which their files inherit."""
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -135,9 +138,10 @@ class Folder:
     def write(self, name: str, data: bytes) -> None:
         path = str(self._root / name)
         folder, partial = os.path.dirname(path), f"{path}.{os.getpid()}{PARTIAL_SUFFIX}"
-        if not os.path.isdir(folder):
-            OS_FILES.make_folder(folder)
-            OS_FILES.sync_folder(os.path.dirname(os.path.abspath(folder)))
+        with _MAKING_FOLDER:
+            if not os.path.isdir(folder):
+                OS_FILES.make_folder(folder)
+                OS_FILES.sync_folder(os.path.dirname(os.path.abspath(folder)))
         try:
             with open(partial, "wb") as file:
                 for start in range(0, len(data), SYNC_BYTES):
