@@ -16,18 +16,17 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.cli.backup import taking
-from cute_logger.node.cli.backup.catalog import load, names_in
-from cute_logger.node.cli.backup.location import Folder
-from cute_logger.node.cli.backup.restoring import check
-from cute_logger.node.cli.output import ByteBar
+from cute_logger.node.backup import create
+from cute_logger.node.backup.catalog import load, names_in
+from cute_logger.node.backup.contents import check
+from cute_logger.node.backup.location import Folder
+from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.processes import http
 
 from .test_crashes import load_on
 
-BAR = ByteBar(None, "")
 BATCHES = {"Accept": "application/vnd.cute.batch"}
 
 
@@ -159,14 +158,14 @@ async def test_compaction_retention_and_deletion_continue_during_a_backup(
             while not (await client.stream("events")).log_start_offset:
                 await asyncio.sleep(0.1)
             while begun == backups:  # until files went under it
-                await taking.take(BackupCalls(client), place, BAR)
+                await create.take(BackupCalls(client), place, NO_PROGRESS)
                 backups += 1
             is_over.set()
             await working
-        await taking.take(BackupCalls(client), place, BAR)
+        await create.take(BackupCalls(client), place, NO_PROGRESS)
     known: dict[str, Any] = {}
     for name in reversed(names_in(place)):
-        check(place, load(place, name), BAR, known)
+        check(place, load(place, name), NO_PROGRESS, known)
     before = await newest(cleaning.urls[0], configs)
     assert len(before) == 40
     await lose_all_and_restore(cleaning, Path(place.url))

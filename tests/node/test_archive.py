@@ -7,9 +7,11 @@ import errno
 import json
 import os
 import shutil
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +23,13 @@ from data_folders.backups import facts
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.cli.backup import catalog, following, stream_return_command
-from cute_logger.node.cli.backup.archive import Archive, write_piece
-from cute_logger.node.cli.backup.following import Archiver, Diverged
-from cute_logger.node.cli.backup.location import Folder, UnreachableLocation
+from cute_logger.node.backup import archiver, catalog
+from cute_logger.node.backup.archive import Archive, write_piece
+from cute_logger.node.backup.archiver import Archiver, Diverged
+from cute_logger.node.backup.location import Folder, UnreachableLocation
+from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.node.cli.backup import restore_stream_command
 from cute_logger.node.cli.health.findings import Survey, diagnose
-from cute_logger.node.cli.output import ByteBar
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.raft.upstream import COMMAND
@@ -58,10 +61,11 @@ class Site:
         url = self.node.config.http_url
         async with AsyncClient(url) as reads, AsyncClient(url) as reports:
             calls = BackupCalls(reads), BackupCalls(reports)
-            archiver = Archiver(*calls, self.location, every_s=0.01, keep_s=keep_s)
-            task = asyncio.create_task(archiver.run())
+            say = partial(print, file=sys.stderr)
+            running = Archiver(*calls, self.location, every_s=0.01, keep_s=keep_s, say=say)
+            task = asyncio.create_task(running.run())
             try:
-                await until(lambda: task.done() or archiver._report_at > 0)
+                await until(lambda: task.done() or running._report_at > 0)
                 yield task
                 if not task.done():
                     await self.archived()
@@ -128,8 +132,8 @@ class Site:
 
 @pytest.fixture
 async def open_site(start_node: Any, tmp_path: Path, monkeypatch) -> AsyncIterator[Callable]:
-    monkeypatch.setattr(following, "POLL_S", 0.01)
-    monkeypatch.setattr(following, "RETRY_S", 0.01)
+    monkeypatch.setattr(archiver, "POLL_S", 0.01)
+    monkeypatch.setattr(archiver, "RETRY_S", 0.01)
     clients = []
 
     async def start(**changes: Any) -> Site:
@@ -369,14 +373,14 @@ async def test_gap_is_reported_once_while_its_backup_fails(
     async with site.following():
         await site.produce("a")
     await site.drop_log()
-    take, failures = following.take, [OSError("the disk is full") for _ in range(5)]
+    take, failures = archiver.take, [OSError("the disk is full") for _ in range(5)]
 
     async def take_at_last(*arguments: Any) -> Any:
         if failures:
             raise failures.pop()
         return await take(*arguments)
 
-    monkeypatch.setattr(following, "take", take_at_last)
+    monkeypatch.setattr(archiver, "take", take_at_last)
     async with site.following():
         pass
     assert capsys.readouterr().err.count("gap in the archive") == 1
@@ -386,7 +390,7 @@ async def test_gap_is_reported_once_while_its_backup_fails(
 async def test_running_archiver_reports_a_lost_piece_and_takes_a_backup(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "EXPIRY_S", 0.02)
+    monkeypatch.setattr(archiver, "EXPIRY_S", 0.02)
     async with site.following():
         lost = await site.produce("a")
         await site.produce("b")
@@ -434,7 +438,7 @@ async def test_two_archivers_overlap_and_stand_in_for_a_damaged_piece(site: Site
     assert await site.count() == 4
     archive = site.archive()
     whole = archive.read(archive.pieces[0])
-    entries = archive.entries(whole.last, whole.entries[-1][0], ByteBar(None, ""))
+    entries = archive.entries(whole.last, whole.entries[-1][0], NO_PROGRESS)
     whole.entries += [(each.term, each.payload) for each in entries]
     write_piece(site.location, whole)
     flip(site.path / archive.pieces[0].name, 40)
@@ -518,7 +522,7 @@ async def test_archiver_stops_if_the_cluster_was_rolled_back(site: Site) -> None
 async def test_archiver_waits_for_the_location_with_bounded_memory(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "PIECE_BYTES", 100_000)
+    monkeypatch.setattr(archiver, "PIECE_BYTES", 100_000)
     sizes = []
 
     def fail(_name: str, data: bytes) -> None:
@@ -733,16 +737,16 @@ async def test_restore_of_a_stream_waits_for_its_deletion_to_be_archived_or_warn
         await site.produce("a")
     await site.client.produce("orders", "b")
     await site.client.delete_stream("orders")
-    wait, url = stream_return_command._await_archive, site.node.config.http_url
+    wait, url = restore_stream_command._await_archive, site.node.config.http_url
 
     async def archive_meanwhile(*arguments: Any) -> Any:
         async with AsyncClient(url) as client, Site(site.node, client, site.folder).following():
             return await wait(*arguments)
 
     if arrives:
-        monkeypatch.setattr(stream_return_command, "_await_archive", archive_meanwhile)
+        monkeypatch.setattr(restore_stream_command, "_await_archive", archive_meanwhile)
     else:
-        monkeypatch.setattr(stream_return_command, "ARCHIVE_WAIT_S", 0)
+        monkeypatch.setattr(restore_stream_command, "ARCHIVE_WAIT_S", 0)
     printed = await site.cute("restore-stream", "orders")
     assert ("may be missing" in printed) != arrives
     assert await values_of(site, "orders") == ["a", "b"][: 1 + arrives]
@@ -772,7 +776,7 @@ async def test_cluster_is_restored_to_just_before_a_streams_last_deletion(
 async def test_deletion_in_a_gap_is_not_taken_for_an_exact_one(
     open_site: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream_return_command, "ARCHIVE_WAIT_S", 0)
+    monkeypatch.setattr(restore_stream_command, "ARCHIVE_WAIT_S", 0)
     site = await open_site(**SHORT_LOG)
     async with site.following():
         await site.produce("a")

@@ -11,9 +11,9 @@ import pytest
 
 from cute_logger.client import AsyncClient, Forbidden
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.cli.backup import taking
-from cute_logger.node.cli.backup.location import Folder
-from cute_logger.node.cli.output import ByteBar
+from cute_logger.node.backup import create
+from cute_logger.node.backup.location import Folder
+from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.http.origin import ORIGIN
 from cute_logger.node.requests.admission import audit
 from cute_logger.node.requests.admission.access import Access
@@ -125,7 +125,7 @@ async def test_full_data_copy_is_audited_once_on_any_node(
     before = len(await notes(leader))
     for node in followers:
         async with AsyncClient([node.config.http_url], token=ROOT) as client:
-            await taking.take(BackupCalls(client), Folder(str(tmp_path / "b")), ByteBar(None, ""))
+            await create.take(BackupCalls(client), Folder(str(tmp_path / "b")), NO_PROGRESS)
     told = [(note["who"], note["request"]) for note in (await notes(leader))[before:]]
     assert told == [("root", "GET /v1/backup/checkpoint")] * 2
     monkeypatch.setattr(audit, "COPY_S", 0.0)

@@ -17,12 +17,13 @@ import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.cli.backup import catalog, taking
-from cute_logger.node.cli.backup.catalog import Backup, BadBackup
-from cute_logger.node.cli.backup.location import Folder, InvalidLocation, ObjectStorage, location_at
-from cute_logger.node.cli.backup.point_in_time import PointInTimeRestore, RestorePoint, around
-from cute_logger.node.cli.backup.restoring import build, check
-from cute_logger.node.cli.output import ByteBar
+from cute_logger.node.backup import catalog, create
+from cute_logger.node.backup.catalog import Backup, BadBackup
+from cute_logger.node.backup.contents import check
+from cute_logger.node.backup.location import Folder, InvalidLocation, ObjectStorage, location_at
+from cute_logger.node.backup.point_in_time import PointInTimeRestore, RestorePoint, around
+from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.node.backup.restoring import build
 from cute_logger.storage.errors import WrongFormat
 from support.command import cute_here
 from support.data_folders import flip
@@ -30,7 +31,6 @@ from support.owners import as_root, give_away, of_others
 
 from .conftest import Node, leading, node_config, until
 
-BAR = ByteBar(None, "")
 CLUSTER = {"n1": ("127.0.0.1", 1), "n2": ("127.0.0.1", 2)}
 DAY_MS = 86_400_000
 
@@ -86,7 +86,7 @@ def checked(place: Folder) -> list[str]:
     reasons = []
     for name in catalog.names_in(place):
         try:
-            check(place, catalog.load(place, name), BAR, {})
+            check(place, catalog.load(place, name), NO_PROGRESS, {})
         except BadBackup as error:
             reasons.append(str(error))
     return reasons
@@ -105,12 +105,12 @@ def harmed(path: Path, harm: str) -> None:
 async def test_incremental_backup_sends_only_new_data(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
-    first = await taking.take(calls, place, BAR)
-    again = await taking.take(calls, place, BAR)
+    first = await create.take(calls, place, NO_PROGRESS)
+    again = await create.take(calls, place, NO_PROGRESS)
     assert again.backup.pieces == first.backup.pieces
     await node.append("orders", "new" * 100)
     await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 7})
-    third = await taking.take(calls, place, BAR)
+    third = await create.take(calls, place, NO_PROGRESS)
     assert len(set(third.backup.pieces) - set(first.backup.pieces)) == 1
     assert len(third.backup.pieces) < len(first.backup.pieces)
     assert third.backup.streams == {"orders": 6}
@@ -127,14 +127,14 @@ async def test_backup_with_an_empty_newest_segment_verifies_and_restores(
         await client.produce("vault", "secret", key="c7")
         async with asyncio.timeout(60):
             while True:
-                backup = (await taking.take(BackupCalls(client), place, BAR)).backup
+                backup = (await create.take(BackupCalls(client), place, NO_PROGRESS)).backup
                 (log,) = catalog.state_of(place, backup).logs.values()
                 if log.segments[-1] == (1, 0):
                     break
                 await asyncio.sleep(0.1)
     assert checked(place) == []
     config = node_config(tmp_path / "restored")
-    build(place, backup, config.data, "n1", config.cluster, BAR)
+    build(place, backup, config.data, "n1", config.cluster, NO_PROGRESS)
     async with leading(config) as restored:
         async with AsyncClient([config.http_url]) as client:
             assert (await client.produce("vault", "next", key="c8")).first_offset == 1
@@ -155,7 +155,7 @@ async def test_backup_restarts_when_a_segment_disappears(
         return await segment(self, *args)
 
     monkeypatch.setattr(BackupCalls, "segment", trimmed_before)
-    taken = await taking.take(calls, place, BAR)
+    taken = await create.take(calls, place, NO_PROGRESS)
     assert taken.backup.streams == {"orders": 3}
     assert checked(place) == []
 
@@ -180,8 +180,8 @@ async def test_backup_copies_remaining_segments_before_restarting(
         return states[-1]
 
     monkeypatch.setattr(BackupCalls, "checkpoint", trimmed_behind)
-    monkeypatch.setattr(taking, "COPIERS", 1)
-    await taking.take(calls, place, BAR)
+    monkeypatch.setattr(create, "COPIERS", 1)
+    await create.take(calls, place, NO_PROGRESS)
     assert len(states) == 2
     assert checked(place) == []
 
@@ -189,7 +189,7 @@ async def test_backup_copies_remaining_segments_before_restarting(
 async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     for number in range(12):
         await node.append("orders", f"{number:04d}" * 2000)
     write, left = Folder.write, 0
@@ -206,7 +206,7 @@ async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
         left = count
         known = set(place.sizes())
         try:
-            taken = await taking.take(calls, place, BAR)
+            taken = await create.take(calls, place, NO_PROGRESS)
             break
         except OSError:
             assert len(catalog.names_in(place)) == 1
@@ -219,7 +219,7 @@ async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
 async def test_every_damage_is_found_and_named(
     calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
-    owner = (await taking.take(calls, place, BAR)).backup.cluster_id
+    owner = (await create.take(calls, place, NO_PROGRESS)).backup.cluster_id
     whole = tmp_path / "whole"
     os.rename(place.url, whole)
     names = [str(path.relative_to(whole)) for path in whole.rglob("*") if path.is_file()]
@@ -235,7 +235,9 @@ async def test_every_damage_is_found_and_named(
                 assert name in reason
                 target = tmp_path / "data"
                 with pytest.raises(BadBackup, match=name.replace("+", ".")):
-                    build(place, catalog.newest(place, owner), str(target), "n1", CLUSTER, BAR)
+                    build(
+                        place, catalog.newest(place, owner), str(target), "n1", CLUSTER, NO_PROGRESS
+                    )
                 assert not (target / "format").exists()
             shutil.rmtree(place.url)
 
@@ -247,7 +249,7 @@ async def test_segments_from_a_divergent_history_are_refused(
     await node.create("other", **{"segment.bytes": "16KiB"})
     for number in range(12):
         await node.append("other", f"{number:04d}" * 2000)
-    taken = (await taking.take(calls, place, BAR)).backup
+    taken = (await create.take(calls, place, NO_PROGRESS)).backup
     pieces = {name.split("segments/")[1].split("/")[0]: name for name in taken.pieces}
     first, second = (
         sorted(name for name in taken.pieces if f"/{stream}/" in name)[1]
@@ -266,17 +268,17 @@ async def test_segments_from_a_divergent_history_are_refused(
 async def test_a_backup_is_restored_into_an_empty_folder_only(
     calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
-    backup = (await taking.take(calls, place, BAR)).backup
+    backup = (await create.take(calls, place, NO_PROGRESS)).backup
     target = tmp_path / "data"
     target.mkdir()
     (target / "notes").write_text("mine")
     with pytest.raises(WrongFormat, match="notes"):
-        build(place, backup, str(target), "n1", CLUSTER, BAR)
+        build(place, backup, str(target), "n1", CLUSTER, NO_PROGRESS)
     (target / "notes").unlink()
-    done = build(place, backup, str(target), "n1", CLUSTER, BAR)
+    done = build(place, backup, str(target), "n1", CLUSTER, NO_PROGRESS)
     assert done.old_cluster_id == backup.cluster_id != done.new_cluster_id
     with pytest.raises(WrongFormat, match="requires an empty folder"):
-        build(place, backup, str(target), "n1", CLUSTER, BAR)
+        build(place, backup, str(target), "n1", CLUSTER, NO_PROGRESS)
 
 
 @as_root
@@ -305,8 +307,8 @@ async def test_backup_and_restore_as_root_preserve_ownership(
     for folder in (tmp_path / "backups", tmp_path / "data"):
         folder.mkdir()
         give_away(folder)
-    backup = (await taking.take(calls, place, BAR)).backup
-    build(place, backup, str(tmp_path / "data"), "n1", CLUSTER, BAR)
+    backup = (await create.take(calls, place, NO_PROGRESS)).backup
+    build(place, backup, str(tmp_path / "data"), "n1", CLUSTER, NO_PROGRESS)
     assert len(list((tmp_path / "data").iterdir())) > 3
     assert of_others(tmp_path / "backups") == of_others(tmp_path / "data") == []
 
@@ -316,7 +318,7 @@ async def test_old_backups_are_pruned_once_a_later_one_is_old_enough(
 ) -> None:
     taken = []
     for number in range(3):
-        taken.append((await taking.take(calls, place, BAR)).backup)
+        taken.append((await create.take(calls, place, NO_PROGRESS)).backup)
         await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 4 * number})
         await asyncio.sleep(0.002)
     now_ms, owner = taken[1].timestamp + DAY_MS, taken[0].cluster_id
@@ -341,13 +343,15 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     """The second one was restored from the first."""
-    first = (await taking.take(calls, place, BAR)).backup
+    first = (await create.take(calls, place, NO_PROGRESS)).backup
     leads, _ = await restored(place, RestorePoint(first.timestamp), tmp_path / "second")
     async with leads as second, AsyncClient([second.config.http_url]) as client:
-        made = [(await taking.take(BackupCalls(client), place, BAR)).backup for _ in range(2)]
+        made = [
+            (await create.take(BackupCalls(client), place, NO_PROGRESS)).backup for _ in range(2)
+        ]
         await node.append("orders", "of the first")
         await asyncio.sleep(0.002)
-        latest = (await taking.take(calls, place, BAR)).backup
+        latest = (await create.take(calls, place, NO_PROGRESS)).backup
         moment = RestorePoint(stream="orders", offset=12)
         assert around(place, first.cluster_id, moment) == (first, latest)
         assert catalog.newest(place, made[0].cluster_id) == made[1]
@@ -389,7 +393,7 @@ async def restored(
     owner = catalog.owner_of(catalog.names_in(place)[0]) or ""
     backup, later = around(place, owner, moment)
     roll_forward = PointInTimeRestore(place, backup, later, moment) if later is not None else None
-    build(place, backup, config.data, "n1", config.cluster, BAR, roll_forward)
+    build(place, backup, config.data, "n1", config.cluster, NO_PROGRESS, roll_forward)
     return leading(config), roll_forward.lacking if roll_forward is not None else set()
 
 
@@ -400,7 +404,7 @@ async def values(node: Node, stream: str) -> list[str]:
 async def test_restore_to_a_time_between_two_backups(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     before = await values(node, "orders")
     once = {"headers": {"Idempotency-Key": "once"}}
     await node.append("orders", "wanted", **once)
@@ -411,7 +415,7 @@ async def test_restore_to_a_time_between_two_backups(
     await node.append("orders", "not wanted")
     await node.append("new", "not wanted")
     await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 9})
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
 
     moments = RestorePoint(last["timestamp"]), RestorePoint(stream="orders", offset=13)
     for number, moment in enumerate(moments):
@@ -434,7 +438,7 @@ async def test_restore_names_streams_that_lack_records_before_the_target_time(
 ) -> None:
     await node.create("gone")
     await node.append("gone", "kept")
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     before = await values(node, "orders")
     await node.append("gone", "lost")
     await node.call("DELETE", "/v1/streams/gone", status=204)
@@ -442,7 +446,7 @@ async def test_restore_names_streams_that_lack_records_before_the_target_time(
     await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 13})
     last = await node.append("orders", "behind that")
     await until(lambda: time.time() * 1000 > last["timestamp"] + 1)
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     leads, lacking = await restored(place, RestorePoint(last["timestamp"]), tmp_path / "new")
     assert lacking == {"gone", "orders"}
     async with leads as new:
@@ -454,7 +458,7 @@ async def test_restore_names_a_stream_whose_earlier_records_are_all_gone(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     await node.create("new", **{"segment.bytes": "16KiB"})
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     before = await values(node, "orders")
     for stream in ("orders", "new"):
         for _ in range(2):
@@ -463,7 +467,7 @@ async def test_restore_names_a_stream_whose_earlier_records_are_all_gone(
     for stream, end in (("orders", 14), ("new", 2)):
         await node.append(stream, "not wanted" * 1000)
         await node.call("POST", f"/v1/streams/{stream}/trim", status=200, json={"before": end})
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     leads, lacking = await restored(place, RestorePoint(last["timestamp"]), tmp_path / "new")
     assert lacking == {"new", "orders"}
     async with leads as new:
@@ -473,9 +477,9 @@ async def test_restore_names_a_stream_whose_earlier_records_are_all_gone(
 async def test_restore_picks_the_newest_backup_before_a_time(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
-    first = (await taking.take(calls, place, BAR)).backup
+    first = (await create.take(calls, place, NO_PROGRESS)).backup
     await node.append("orders", "new")
-    second = (await taking.take(calls, place, BAR)).backup
+    second = (await create.take(calls, place, NO_PROGRESS)).backup
     owner = first.cluster_id
     assert catalog.newest(place, owner) == second
     assert around(place, owner, RestorePoint(second.timestamp)) == (second, None)
@@ -492,8 +496,8 @@ async def test_a_backup_gives_up_without_a_leader(
     cluster: list[Node], place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node that is left still believes that it leads when the command begins."""
-    monkeypatch.setattr(taking, "LEADERLESS_S", 0.3)
-    monkeypatch.setattr(taking, "LOOK_S", 0.05)
+    monkeypatch.setattr(create, "LEADERLESS_S", 0.3)
+    monkeypatch.setattr(create, "LOOK_S", 0.05)
     for node in cluster[1:]:
         await node.replica.stop()
         node.context.replica = None

@@ -14,9 +14,9 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, Gap, Record, SessionLost, TxAppend
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.cli.backup import taking
-from cute_logger.node.cli.backup.location import Folder
-from cute_logger.node.cli.backup.point_in_time import RestorePoint
+from cute_logger.node.backup import create
+from cute_logger.node.backup.location import Folder
+from cute_logger.node.backup.point_in_time import RestorePoint
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.model.patterns import patterns_of
@@ -366,11 +366,11 @@ async def test_invalid_log_request_error_names_the_problem(node, query, field):
 async def test_point_in_time_restore_keeps_the_global_order(node, log, tmp_path):
     place, calls = Folder(str(tmp_path / "backups")), BackupCalls(log)
     await log.produce("o-a", "in the first backup")
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, BAR)
     await log.transact([TxAppend(name, name) for name in NAMES * 2])
     before = await log.read_log_page("o-*")
     await log.produce("o-a", "not wanted")
-    await taking.take(calls, place, BAR)
+    await create.take(calls, place, BAR)
     leads, lacking = await restored(place, RestorePoint(stream="o-a", offset=3), tmp_path / "new")
     assert lacking == set()
     async with leads as new, AsyncClient([new.config.http_url]) as other:

@@ -18,10 +18,10 @@ from cute_logger import AsyncClient, BatchTooLarge, RecordTooLarge, TxAppend
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.protocol import wire
 from cute_logger.client.protocol.batches import pack_rows
-from cute_logger.node.cli.backup import catalog, taking
-from cute_logger.node.cli.backup.location import Folder
-from cute_logger.node.cli.backup.restoring import check
-from cute_logger.node.cli.output import ByteBar
+from cute_logger.node.backup import catalog, create
+from cute_logger.node.backup.contents import check
+from cute_logger.node.backup.location import Folder
+from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import Append
@@ -135,8 +135,8 @@ async def test_large_kafka_record_is_readable_by_all_clients(
             assert record.value == value
             if record.offset == 1:
                 break
-        place, bar = Folder(str(tmp_path / "backups")), ByteBar(None, "")
-        await taking.take(BackupCalls(log), place, bar)
+        place, bar = Folder(str(tmp_path / "backups")), NO_PROGRESS
+        await create.take(BackupCalls(log), place, bar)
     check(place, catalog.load(place, catalog.names_in(place)[0]), bar, {})
     await node.until(lambda: not (node.context.responses.taken or node.context.bodies.taken))
 

@@ -13,8 +13,8 @@ import pytest
 from data_folders.backups import BUILDS, facts, records_of
 
 from cute_logger.client import AsyncClient
-from cute_logger.node.cli.backup import catalog
-from cute_logger.node.cli.backup.location import location_at
+from cute_logger.node.backup import catalog
+from cute_logger.node.backup.location import location_at
 from support.command import cute_here
 from support.data_folders import copied, facts_of
 

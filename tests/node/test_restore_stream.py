@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.backup import stream_return
-from cute_logger.node.cli.backup.stream_return import BATCH_BYTES, batches
+from cute_logger.node.backup import restore_stream
+from cute_logger.node.backup.restore_stream import BATCH_BYTES, batches
 from cute_logger.storage.batches.record import StoredRecord
 from support.command import cute, cute_here
 
@@ -238,8 +238,8 @@ async def test_interrupted_restore_resumes(
     await client.commit_offset("billing", "orders", 4)
     await backup("create")
     await client.delete_stream("orders")
-    monkeypatch.setattr(stream_return, "BATCH_RECORDS", 2)
-    sent = stream_return._sent
+    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
+    sent = restore_stream._sent
 
     def sent_until_c(record: StoredRecord) -> Record:
         if record.value == b"c":
@@ -247,8 +247,8 @@ async def test_interrupted_restore_resumes(
         return sent(record)
 
     for patch in (
-        mock.patch.object(stream_return, "_sent", sent_until_c),
-        mock.patch.object(stream_return.StreamReturn, "_set", side_effect=OSError("broken off")),
+        mock.patch.object(restore_stream, "_sent", sent_until_c),
+        mock.patch.object(restore_stream.StreamReturn, "_set", side_effect=OSError("broken off")),
     ):
         with patch, pytest.raises(AssertionError, match="broken off"):
             await backup("restore-stream", "orders")
@@ -276,7 +276,7 @@ async def test_records_that_the_later_settings_refuse_are_restored(
     await backup("create")
     await client.delete_stream("orders")
     if is_interrupted:  # after the last append
-        broken = mock.patch.object(stream_return, "Brought", side_effect=[None, OSError("broken")])
+        broken = mock.patch.object(restore_stream, "Brought", side_effect=[None, OSError("broken")])
         with broken, pytest.raises(AssertionError, match="broken"):
             await backup("restore-stream", "orders")
     assert (await backup("restore-stream", "orders"))["records"] == 2

@@ -1,4 +1,4 @@
-"""Arguments and error handling shared by the backup commands."""
+"""Arguments, output and error handling shared by the backup commands."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import click
 from cute_logger.common.moments import Local, moment_text, parse_position
 from cute_logger.storage.errors import FolderLocked, StorageError
 
+from ...backup.catalog import Backup, time_text
+from ...backup.point_in_time import RestorePoint
 from ...requests.names import STREAM_NAME
 from ..positions import ParamType
-from .point_in_time import RestorePoint
 
 url_argument = click.argument("url", metavar="URL")
 
@@ -32,6 +33,18 @@ def told() -> Iterator[None]:
         raise click.ClickException(f"{error.path}: folder is in use by a node") from error
     except StorageError as error:
         raise click.ClickException(str(error)) from error
+
+
+def backup_facts(backup: Backup) -> dict[str, object]:
+    """Return a backup as `--json` shows it."""
+    return {
+        "time": time_text(backup.timestamp),
+        "timestamp": backup.timestamp,
+        "cluster_id": backup.cluster_id,
+        "index": backup.index,
+        "bytes": backup.bytes,
+        "streams": backup.streams,
+    }
 
 
 class RestorePointType(ParamType[RestorePoint]):

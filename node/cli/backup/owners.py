@@ -14,9 +14,9 @@ from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.model.partitions import whole_of
 from cute_logger.replication.raft.members import Config
 
+from ...backup.catalog import BadBackup, load, names_in, owner_of, state_of, time_text
+from ...backup.location import BackupLocation
 from ..output import can_ask
-from .catalog import BadBackup, load, names_in, owner_of, state_of, time_text
-from .location import BackupLocation
 
 if TYPE_CHECKING:
     from cute_logger.client import AsyncClient

@@ -9,11 +9,11 @@ from random import Random
 
 import pytest
 
-from cute_logger.node.cli.backup import catalog
-from cute_logger.node.cli.backup.catalog import Backup, Piece
-from cute_logger.node.cli.backup.location import BackupLocation, Folder
-from cute_logger.node.cli.backup.restoring import BUILDING, build
-from cute_logger.node.cli.output import ByteBar
+from cute_logger.node.backup import catalog
+from cute_logger.node.backup.catalog import Backup, Piece
+from cute_logger.node.backup.location import BackupLocation, Folder
+from cute_logger.node.backup.progress import NO_PROGRESS
+from cute_logger.node.backup.restoring import BUILDING, build
 from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.state.sections import log_states
@@ -46,7 +46,7 @@ def place(tmp_path: Path) -> BackupLocation:
 
 
 def restore(place: BackupLocation, disk: SimDisk) -> None:
-    build(place, catalog.newest(place, OLD), "/data", "n1", CLUSTER, ByteBar(None, ""), files=disk)
+    build(place, catalog.newest(place, OLD), "/data", "n1", CLUSTER, NO_PROGRESS, files=disk)
 
 
 def is_whole(disk: SimDisk) -> bool:

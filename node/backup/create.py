@@ -26,10 +26,10 @@ from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.segments.names import SegmentName
 
-from ..output import ByteBar
 from .catalog import UNUSED_S, Backup, BadBackup, Piece, load, names_in, save, write_named
 from .chain import Chain, Link
 from .location import BackupLocation
+from .progress import Progress
 
 PIECE_BYTES = 16 << 20
 """Maximum bytes of a segment in one file."""
@@ -62,9 +62,9 @@ class Taken:
     """Bytes sent; the rest was there already."""
 
 
-async def take(calls: BackupCalls, location: BackupLocation, bar: ByteBar) -> Taken:
+async def take(calls: BackupCalls, location: BackupLocation, progress: Progress) -> Taken:
     """Take a backup. Raises BadBackup, and what the client and the location raise."""
-    copy = _Copy(calls, location, bar)
+    copy = _Copy(calls, location, progress)
     for _ in range(ATTEMPTS):
         try:
             return await copy.attempt()
@@ -81,10 +81,10 @@ class _Copy:
     vanished.
     """
 
-    def __init__(self, calls: BackupCalls, location: BackupLocation, bar: ByteBar) -> None:
+    def __init__(self, calls: BackupCalls, location: BackupLocation, progress: Progress) -> None:
         self._calls = calls
         self._location = location
-        self._bar = bar
+        self._progress = progress
         self._sent_bytes = 0
         self._next_at = 0.0
 
@@ -102,7 +102,7 @@ class _Copy:
             kept, rest = _plan(usable, wanted)
             pieces += kept
             rests += [rest] if rest.start < rest.end else []
-        self._bar.begin(self._sent_bytes + sum(rest.end - rest.start for rest in rests))
+        self._progress.begin(self._sent_bytes + sum(rest.end - rest.start for rest in rests))
         await all_of(self._copy(cluster_id, rests, pieces, gone) for _ in range(COPIERS))
         if gone:
             raise SegmentGone
@@ -180,7 +180,7 @@ class _Copy:
             if len(data) != length:
                 raise SegmentGone
             parts.append(data)
-            self._bar.advance(length)
+            self._progress.advance(length)
         return b"".join(parts)
 
     async def _pace(self, length: int) -> None:

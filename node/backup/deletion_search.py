@@ -8,9 +8,9 @@ from typing import NamedTuple
 from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.state.machine import StateMachine
 
-from ..output import ByteBar
 from .archive import Archive, BackupFile
 from .catalog import BadBackup, load, state_of
+from .progress import Progress
 from .replaying import replay_in_memory, time_at
 
 
@@ -30,7 +30,7 @@ class LastMoment(NamedTuple):
 def last_moments(
     archive: Archive,
     name: str,
-    bar: ByteBar,
+    progress: Progress,
     is_wanted: Callable[[StateMachine], bool] = lambda _: True,
     last_index: int | None = None,
 ) -> Iterator[LastMoment]:
@@ -65,7 +65,7 @@ def last_moments(
             each.deleted_at for each in machine.removals.deletions_after(0) if each.name == name
         ]
         if ids != later or (stream is None and may_hide_one):
-            found = _after(archive, base, machine, name, wanted_id, limit, bar)
+            found = _after(archive, base, machine, name, wanted_id, limit, progress)
             for moment in reversed(found):
                 if moment.stream_id not in seen:
                     seen.add(moment.stream_id)
@@ -80,7 +80,7 @@ def _after(
     name: str,
     wanted_id: Callable[[StateMachine], int | None],
     limit: int | None,
-    bar: ByteBar,
+    progress: Progress,
 ) -> list[LastMoment]:
     """Replay from `base`, whose state is `machine`, and return the last moments, oldest first."""
 
@@ -91,10 +91,10 @@ def _after(
     reached = archive.range_from(base)
     end = reached.last_index if limit is None else min(limit, reached.last_index)
     chain = archive.chain(base.raft_index)
-    bar.restart("searching", sum(each.size for each in chain if each.first <= end))
+    progress.restart("searching", sum(each.size for each in chain if each.first <= end))
     found, current = [], wanted_id(machine)
     records = 0 if current is None else count()
-    for index in replay_in_memory(archive, machine, end, bar):
+    for index in replay_in_memory(archive, machine, end, progress):
         previous, current = current, wanted_id(machine)
         if previous is not None and previous != current:
             timestamp = time_at(archive, index) or base.timestamp

@@ -10,47 +10,47 @@ from collections.abc import Iterable
 
 from cute_logger.replication.state.machine import StateMachine
 
-from ..output import ByteBar
 from .archive import Archive, BackupFile
 from .catalog import BadBackup, load, state_of, time_text
-from .last_moments import last_moments
+from .deletion_search import last_moments
 from .point_in_time import RestorePoint
+from .progress import Progress
 from .replaying import Replay, replay_in_memory, time_at
 
 _APPROXIMATE = ". --no-archive restores it approximately, from the backups alone"
 
 
-def plan_replay(archive: Archive, point: RestorePoint | None, bar: ByteBar) -> Replay | None:
+def plan_replay(archive: Archive, point: RestorePoint | None, progress: Progress) -> Replay | None:
     """Plan a restore to `point`, or to the archive's end. Raises BadBackup."""
     if not (archive.pieces and archive.backups):
         return None
     if point is None:
-        return Replay(archive, archive.backups[-1], bar)
+        return Replay(archive, archive.backups[-1], progress)
     if point.stream is None:
-        return _to_time(archive, point.timestamp, bar)
-    return _to_offset(archive, point, point.stream, bar)
+        return _to_time(archive, point.timestamp, progress)
+    return _to_offset(archive, point, point.stream, progress)
 
 
-def plan_replay_to_index(archive: Archive, index: int, bar: ByteBar) -> Replay:
+def plan_replay_to_index(archive: Archive, index: int, progress: Progress) -> Replay:
     """Plan a restore whose last entry is `index`. Raises BadBackup."""
     earlier = [each for each in archive.backups if each.raft_index <= index]
     if not earlier:
         raise BadBackup(f"{archive.location.url} has no backup from before index {index}")
     reached = archive.range_from(earlier[-1])
     if index <= reached.last_index:
-        return Replay(archive, earlier[-1], bar, last_index=index)
+        return Replay(archive, earlier[-1], progress, last_index=index)
     if later := archive.backups[len(earlier) :]:
         raise _in_gap(archive, f"index {index}", earlier[-1], later[0])
     raise BadBackup(f"index {index} is not archived: the last restorable moment is {reached.end}")
 
 
-def plan_replay_to_deletion(archive: Archive, stream: str, bar: ByteBar) -> Replay:
+def plan_replay_to_deletion(archive: Archive, stream: str, progress: Progress) -> Replay:
     """Plan a restore that ends just before the stream's last deletion. Raises BadBackup."""
     if not (archive.pieces and archive.backups):
         raise BadBackup(f"{archive.location.url} has no archive, which --until-deleted requires")
-    for moment in last_moments(archive, stream, bar):
+    for moment in last_moments(archive, stream, progress):
         if moment.is_exact:
-            replay = Replay(archive, moment.base, bar, last_index=moment.raft_index)
+            replay = Replay(archive, moment.base, progress, last_index=moment.raft_index)
             replay.deleted_at = moment.timestamp
             return replay
         if later := [each for each in archive.backups if each > moment.base]:
@@ -59,7 +59,7 @@ def plan_replay_to_deletion(archive: Archive, stream: str, bar: ByteBar) -> Repl
     raise BadBackup(f"the archive has no deletion of {stream} up to its end at {end}")
 
 
-def _to_time(archive: Archive, until_ms: int, bar: ByteBar) -> Replay | None:
+def _to_time(archive: Archive, until_ms: int, progress: Progress) -> Replay | None:
     earlier = [each for each in archive.backups if each.timestamp <= until_ms]
     if not earlier:
         return None
@@ -75,13 +75,15 @@ def _to_time(archive: Archive, until_ms: int, bar: ByteBar) -> Replay | None:
         if not (is_connected and (time_at(archive, base.raft_index) or 0) > until_ms):
             break
         base = previous
-    replay = Replay(archive, base, bar, until_ms=until_ms)
+    replay = Replay(archive, base, progress, until_ms=until_ms)
     if replay.is_at_end and replay.holes:
         raise BadBackup(f"{replay.holes[0]}. The last restorable moment is {replay.range.end}")
     return replay
 
 
-def _to_offset(archive: Archive, point: RestorePoint, stream: str, bar: ByteBar) -> Replay | None:
+def _to_offset(
+    archive: Archive, point: RestorePoint, stream: str, progress: Progress
+) -> Replay | None:
     """Stop before the entry that wrote the record, in the newest stream of that name with one."""
     later: BackupFile | None = None
     wanted: int | None = None  # the id of the stream that has the record in `later`
@@ -92,15 +94,15 @@ def _to_offset(archive: Archive, point: RestorePoint, stream: str, bar: ByteBar)
             end = archive.range_from(base).last_index
             end = end if later is None else min(end, later.raft_index)
             chain = archive.chain(base.raft_index)
-            bar.restart("searching", sum(each.size for each in chain if each.first <= end))
-            entries = replay_in_memory(archive, machine, end, bar)
+            progress.restart("searching", sum(each.size for each in chain if each.first <= end))
+            entries = replay_in_memory(archive, machine, end, progress)
             holders = ((index, _holder(machine, stream, point.offset)) for index in entries)
             if wanted is None:
                 written_at = _last_change(holders, holder)
             else:
                 written_at = next((index for index, each in holders if each == wanted), None)
             if written_at is not None:
-                return Replay(archive, base, bar, last_index=written_at - 1)
+                return Replay(archive, base, progress, last_index=written_at - 1)
             if later is not None and wanted is not None:
                 if _has_gap_after(archive, base):
                     raise _in_gap(archive, str(point), base, later, _APPROXIMATE)

@@ -20,9 +20,9 @@ from cute_logger.common.moments import to_ms
 from cute_logger.replication.model.raft_entries import entry_digest
 from cute_logger.storage.wal.wal import Entry
 
-from ..output import ByteBar
 from .catalog import BadBackup, names_in, owner_of, read_checked, time_text, write_named
 from .location import BackupLocation, read_ahead
+from .progress import Progress
 
 FORMAT = 1
 _NAME = re.compile(r"archive/[^/]+/([0-9]{20})\.([0-9]{20})\.([0-9]{1,15})\.[0-9a-f]{32}", re.ASCII)
@@ -189,7 +189,7 @@ class Archive:
         except BadBackup as error:
             return error
 
-    def entries(self, index: int, term: int, bar: ByteBar) -> Iterator[Entry]:
+    def entries(self, index: int, term: int, progress: Progress) -> Iterator[Entry]:
         """Yield the entries that follow the one with this index and term, up to the first gap.
 
         Raises BadBackup at a damaged piece, unless other pieces have its entries.
@@ -213,7 +213,7 @@ class Archive:
             yield from piece.numbered()[index + 1 - piece.first :]
             following = piece.successor()
             index, term, digest = piece.last, following.term_before, following.digest_before
-            bar.advance(file.size)
+            progress.advance(file.size)
         for last, damage in damages:
             if last > index:
                 raise BadBackup(f"{damage}; --until-index {index} restores everything before it")

@@ -7,7 +7,6 @@ more, the archiver reports the gap and continues from a newer backup.
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -22,15 +21,16 @@ from cute_logger.replication.state.sections import meta_of
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 
-from ..connect import FIRST_CONTACT_S
-from ..output import ByteBar
 from .archive import FORMAT, Archive, ArchivePiece, write_piece
 from .catalog import Backup, BadBackup, load, read_checked, time_text
+from .create import PIECE_BYTES, all_of, take
 from .location import BackupLocation
-from .taking import PIECE_BYTES, all_of, take
+from .progress import NO_PROGRESS
 
 POLL_S = 0.25
 RETRY_S = 1.0
+CONTACT_S = 5.0
+"""Time limit of the request that lists the members."""
 READ_S = 3.0
 """Time limit of a read, so that one unresponsive node costs little. It doubles after a failure."""
 READ_S_MAX = 48.0
@@ -52,6 +52,7 @@ class Archiver:
 
     It holds one open piece in memory, and stops reading while that is full and cannot be written.
     `reads` and `reports` are separate clients, because a report moves its client to the leader.
+    `say` receives the messages for the operator.
     """
 
     def __init__(
@@ -62,12 +63,14 @@ class Archiver:
         *,
         every_s: float,
         keep_s: float,
+        say: Callable[[str], None],
     ) -> None:
         self._reads = reads
         self._reports = reports
         self._location = location
         self._every_s = every_s
         self._keep_s = keep_s
+        self._say = say
         self._writer = ThreadPoolExecutor(1)
         """One thread, so that the last write waits for a cancelled one."""
         self._piece: ArchivePiece | None = None
@@ -94,7 +97,7 @@ class Archiver:
         }
         with self._writer:
             try:
-                await all_of(_repeat(step, activity) for activity, step in steps.items())
+                await all_of(_repeat(step, activity, self._say) for activity, step in steps.items())
             finally:
                 await self._write()
 
@@ -105,7 +108,7 @@ class Archiver:
         if self._piece is None:
             await self._leave_leader()
             self._piece = await self._resume((await self._read(0)).cluster_id)
-            _say(f"archiving cluster {self._piece.cluster_id} from index {self._piece.first}")
+            self._say(f"archiving cluster {self._piece.cluster_id} from index {self._piece.first}")
         piece, is_caught_up = self._piece, False
         if self._piece_bytes < PIECE_BYTES:
             try:
@@ -179,7 +182,7 @@ class Archiver:
 
     async def _leave_leader(self) -> None:
         """Learn the current members, and prefer a follower, which has less to do."""
-        info = await self._reads.cluster(timeout=FIRST_CONTACT_S)
+        info = await self._reads.cluster(timeout=CONTACT_S)
         if info.node == info.leader:
             self._reads.leave_node()
 
@@ -200,9 +203,11 @@ class Archiver:
 
     async def _resume(self, cluster_id: str) -> ArchivePiece:
         """Return an empty piece at the archive's end; a later backup would leave a silent gap."""
-        piece = await asyncio.to_thread(_after_archive, self._location, cluster_id)
+        piece = await asyncio.to_thread(_after_archive, self._location, cluster_id, self._say)
         if piece is None:
-            _say(f"{self._location.url} has no usable backup of cluster {cluster_id}: taking one")
+            self._say(
+                f"{self._location.url} has no usable backup of cluster {cluster_id}: taking one"
+            )
             piece = await asyncio.to_thread(_after_backup, self._location, await self._back_up())
         return piece
 
@@ -217,26 +222,26 @@ class Archiver:
             )
             self._note_gap(piece.cluster_id, piece.last + 1, oldest - 1, reason)
         else:
-            _say(missing)
+            self._say(missing)
         archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
         usable = [each.name for each in archive.backups if each.raft_index >= oldest - 1]
-        after = await asyncio.to_thread(_after_first_readable, self._location, usable)
+        after = await asyncio.to_thread(_after_first_readable, self._location, usable, self._say)
         if after is None:
             after = await asyncio.to_thread(_after_backup, self._location, await self._back_up())
         self._piece, self._target = after, None
-        _say(f"continuing from the backup at index {after.last}")
+        self._say(f"continuing from the backup at index {after.last}")
 
     def _note_gap(self, cluster_id: str, first: int, last: int, reason: str) -> None:
         if self._known_gap != (cluster_id, first):
             self._known_gap, self._gap = (cluster_id, first), (first, last)
-            _say(f"gap in the archive: {reason}")
+            self._say(f"gap in the archive: {reason}")
 
     async def _back_up(self) -> Backup:
         async with self._backup_lock:
             await asyncio.sleep(self._backup_at - time.monotonic())
             self._backup_at = time.monotonic() + self._every_s
-            made = (await take(self._reads, self._location, ByteBar(None, ""))).backup
-        _say(f"took backup {time_text(made.timestamp)} at index {made.index}")
+            made = (await take(self._reads, self._location, NO_PROGRESS)).backup
+        self._say(f"took backup {time_text(made.timestamp)} at index {made.index}")
         url = self._location.url
         await self._reports.note(name=made.label, url=url, index=made.index, size=made.bytes)
         return made
@@ -265,7 +270,9 @@ class Archiver:
         archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
         before_ms = int((time.time() - self._keep_s) * 1000)
         if removed := await asyncio.to_thread(archive.expire, before_ms):
-            _say(f"removed {counted(removed, 'piece')} from before {time_text(max(0, before_ms))}")
+            self._say(
+                f"removed {counted(removed, 'piece')} from before {time_text(max(0, before_ms))}"
+            )
         # The listing may lack `piece` and its successors, which are being written.
         lost = [
             (first, last)
@@ -279,7 +286,9 @@ class Archiver:
         await asyncio.sleep(min(EXPIRY_S, self._keep_s / 2))
 
 
-def _after_archive(location: BackupLocation, cluster_id: str) -> ArchivePiece | None:
+def _after_archive(
+    location: BackupLocation, cluster_id: str, say: Callable[[str], None]
+) -> ArchivePiece | None:
     """Return an empty piece that follows the last readable one; None if a backup is needed."""
     archive = Archive(location, cluster_id)
     if not archive.backups:
@@ -290,15 +299,17 @@ def _after_archive(location: BackupLocation, cluster_id: str) -> ArchivePiece | 
         if archive.backups[0].raft_index <= file.last <= end:
             with suppress(BadBackup):
                 return archive.read(file).successor()
-    return _after_first_readable(location, [newest.name])
+    return _after_first_readable(location, [newest.name], say)
 
 
-def _after_first_readable(location: BackupLocation, backups: list[str]) -> ArchivePiece | None:
+def _after_first_readable(
+    location: BackupLocation, backups: list[str], say: Callable[[str], None]
+) -> ArchivePiece | None:
     for name in backups:
         try:
             return _after_backup(location, load(location, name))
         except BadBackup as error:
-            _say(f"skipping a backup: {error}")
+            say(f"skipping a backup: {error}")
     return None
 
 
@@ -310,8 +321,10 @@ def _after_backup(location: BackupLocation, backup: Backup) -> ArchivePiece:
     )
 
 
-async def _repeat(step: Callable[[], Awaitable[None]], activity: str) -> NoReturn:
-    """Repeat a step forever, and print its errors at most once a minute."""
+async def _repeat(
+    step: Callable[[], Awaitable[None]], activity: str, say: Callable[[str], None]
+) -> NoReturn:
+    """Repeat a step forever, and report its errors at most once a minute."""
     warn_at, has_warned = 0.0, False
     while True:
         try:
@@ -321,13 +334,9 @@ async def _repeat(step: Callable[[], Awaitable[None]], activity: str) -> NoRetur
         except (CuteError, StorageError, OSError) as error:
             if time.monotonic() >= warn_at:
                 warn_at, has_warned = time.monotonic() + REPORT_S, True
-                _say(f"{activity} failed: {error}; retrying")
+                say(f"{activity} failed: {error}; retrying")
             await asyncio.sleep(RETRY_S)
         else:
             if has_warned:
                 has_warned = False
-                _say(f"{activity} works again")
-
-
-def _say(text: str) -> None:
-    print(f"cute: {text}", file=sys.stderr, flush=True)
+                say(f"{activity} works again")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from itertools import zip_longest
 
 from msgspec.structs import replace
 
@@ -24,7 +23,6 @@ from cute_logger.replication.state.commands import (
 from cute_logger.replication.state.compacted_run import CompactedRun
 from cute_logger.replication.state.disk_backlog import PendingRun
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.sections import Snapshot, decode_section
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
@@ -32,9 +30,9 @@ from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
-from ..output import ByteBar
 from .archive import Archive, BackupFile
-from .catalog import BadBackup, State, load, state_of, time_text
+from .catalog import BadBackup, load, state_of, time_text
+from .progress import Progress
 
 _STEP_BACK_MS = 60_000
 """Decrease of the entries' wall times beyond which the cause is a clock, not a slow request."""
@@ -47,7 +45,7 @@ class Replay:
         self,
         archive: Archive,
         base: BackupFile,
-        bar: ByteBar,
+        progress: Progress,
         *,
         last_index: int | None = None,
         until_ms: int | None = None,
@@ -57,7 +55,7 @@ class Replay:
         self.timestamp = self.backup.timestamp
         """Wall time of the newest change applied so far, ms since the epoch."""
         self._archive = archive
-        self._bar = bar
+        self._progress = progress
         self._last_index = self.range.last_index if last_index is None else last_index
         self._until_ms = until_ms
         is_later = until_ms is None or until_ms > self.range.last_timestamp
@@ -77,7 +75,7 @@ class Replay:
     def append_to(self, recovered: Recovered) -> None:
         """Apply the entries. Blocks; raises BadBackup, StorageError, OSError."""
         machine = recovered.machine
-        self._bar.restart("replaying", self._bytes())
+        self._progress.restart("replaying", self._bytes())
         for entry in self._entries(machine.applied_term):
             _apply(machine, entry)
             if machine.backlog.compactions or machine.backlog.unwritten_bytes >= WRITE_BYTES:
@@ -107,7 +105,7 @@ class Replay:
         if self._last_index <= self.backup.index:
             return
         held = list[Entry]()
-        for entry in self._archive.entries(self.backup.index, term, self._bar):
+        for entry in self._archive.entries(self.backup.index, term, self._progress):
             timestamp = wall_time(entry)
             if timestamp is not None and self._until_ms is not None and timestamp > self._until_ms:
                 self._check_clock(entry.index, timestamp, self._until_ms)
@@ -230,7 +228,7 @@ def replay_in_memory(
     archive: Archive,
     machine: StateMachine,
     last_index: int,
-    bar: ByteBar,
+    progress: Progress,
     pending: Collection[PendingRun] = (),
 ) -> Iterator[int]:
     """Apply entries up to `last_index` without files, and yield the index of each.
@@ -240,7 +238,7 @@ def replay_in_memory(
     if machine.applied_index >= last_index:
         return
     backlog = machine.backlog
-    for entry in archive.entries(machine.applied_index, machine.applied_term, bar):
+    for entry in archive.entries(machine.applied_index, machine.applied_term, progress):
         _apply(machine, entry)
         backlog.written(backlog.take_unwritten())
         backlog.created.clear()
@@ -249,59 +247,3 @@ def replay_in_memory(
         yield entry.index
         if entry.index == last_index:
             return
-
-
-def check_archive(archive: Archive, bar: ByteBar) -> tuple[int, list[tuple[str, str]]]:
-    """Replay from each backup to the next one, and compare with it.
-
-    Return the number of entries replayed, and each damage with the backup that it follows.
-    """
-    count, damages = 0, []
-    bar.restart("replaying", sum(each.size for each in archive.pieces))
-    for base, later in zip_longest(archive.backups, archive.backups[1:]):
-        try:
-            count += _check_replay(archive, base, later, bar)
-        except BadBackup as error:
-            damages.append((base.name, str(error)))
-    for first, last in archive.holes():
-        base = max(each for each in archive.backups if each.raft_index < first)
-        damages.append((base.name, archive.describe_hole(first, last)))
-    return count, damages
-
-
-def _check_replay(
-    archive: Archive, base: BackupFile, later: BackupFile | None, bar: ByteBar
-) -> int:
-    location, end = archive.location, archive.range_from(base).last_index
-    if end == base.raft_index:
-        return 0
-    machine = state_of(location, load(location, base.name)).machine
-    if later is None or later.raft_index > end:
-        return sum(1 for _ in replay_in_memory(archive, machine, end, bar))
-    expected = state_of(location, load(location, later.name))
-    pending = expected.machine.backlog.compactions
-    count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, bar, pending))
-    machine.backlog.compactions = pending
-    machine.drop_unused_staging()
-    if (difference := _difference(machine, expected)) is not None:
-        raise BadBackup(f"replaying the archive does not reproduce {later.name}: {difference}")
-    return count
-
-
-def _difference(machine: StateMachine, expected: State) -> str | None:
-    """Return what differs. A stream's chain digest covers every batch that it ever had."""
-    ours, theirs = (
-        {
-            (each.id, each.name): (each.chain, each.log_start_offset, each.segments.rows())
-            for each in side.with_staging_streams()
-        }
-        for side in (machine, expected.machine)
-    )
-    for key in sorted(ours.keys() | theirs.keys()):
-        if ours.get(key) != theirs.get(key):
-            return f"stream {key[1]} differs"
-    sections = (Snapshot(side).sections(expected.logs) for side in (machine, expected.machine))
-    for got, wanted in zip_longest(*sections):
-        if got != wanted:
-            return f"the checkpoint section {type(decode_section(wanted or got)).__name__} differs"
-    return None

@@ -13,13 +13,14 @@ from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.segments.store import parse_all
 
-from ..output import ByteBar
 from .archive import Archive
 from .catalog import Backup, BadBackup, State, state_of, with_links_resolved
-from .last_moments import LastMoment
+from .contents import contents
+from .deletion_search import LastMoment
 from .location import BackupLocation
+from .progress import Progress
 from .replaying import Replay
-from .restoring import contents, replayed
+from .restoring import replayed
 
 _READ_BYTES = 1 << 20
 
@@ -34,9 +35,13 @@ class Source(NamedTuple):
     """Yields a stream's batches in order. Blocks; raises StorageError."""
 
 
-def backup_source(location: BackupLocation, backup: Backup, state: State, bar: ByteBar) -> Source:
+def backup_source(
+    location: BackupLocation, backup: Backup, state: State, progress: Progress
+) -> Source:
     def batches(stream: Stream) -> Iterator[Batch]:
-        for _, _, data in contents(location, backup, {stream.id: state.logs[stream.id]}, bar, {}):
+        for _, _, data in contents(
+            location, backup, {stream.id: state.logs[stream.id]}, progress, {}
+        ):
             kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
             yield from with_links_resolved(location, backup, kept)
 
@@ -44,26 +49,26 @@ def backup_source(location: BackupLocation, backup: Backup, state: State, bar: B
 
 
 @contextmanager
-def archive_source(archive: Archive, moment: LastMoment, bar: ByteBar) -> Iterator[Source]:
+def archive_source(archive: Archive, moment: LastMoment, progress: Progress) -> Iterator[Source]:
     """Provide the state at `moment`, in a temporary folder unless it is a backup's."""
     location, replay = (
         archive.location,
-        Replay(archive, moment.base, bar, last_index=moment.raft_index),
+        Replay(archive, moment.base, progress, last_index=moment.raft_index),
     )
     if moment.raft_index == moment.base.raft_index:
-        yield backup_source(location, replay.backup, state_of(location, replay.backup), bar)
+        yield backup_source(location, replay.backup, state_of(location, replay.backup), progress)
         return
-    with replayed(location, replay, bar) as recovered:
+    with replayed(location, replay, progress) as recovered:
 
         def batches(stream: Stream) -> Iterator[Batch]:
-            bar.restart("restoring", sum(row.size_bytes for row in stream.segments))
+            progress.restart("restoring", sum(row.size_bytes for row in stream.segments))
             offset = stream.log_start_offset
             while offset < stream.next_offset:
                 found = recovered.stream_files.read(stream.id, offset, _READ_BYTES)
                 if not found:
                     raise BadBackup(f"the replayed {stream.name} ends early, at offset {offset}")
                 yield from found
-                bar.advance(sum(len(batch.body) for batch in found))
+                progress.advance(sum(len(batch.body) for batch in found))
                 offset = found[-1].next_offset
 
         backup = replace(replay.backup, index=moment.raft_index, timestamp=moment.timestamp)

@@ -17,21 +17,21 @@ from cute_logger.common.units import counted
 from cute_logger.replication.model.partitions import partition_name, partitions_of
 from cute_logger.replication.model.patterns import is_order, patterns_of
 
+from ...backup.archive import Archive
+from ...backup.catalog import Backup, BadBackup, State, load, names_in, state_of, time_text
+from ...backup.location import BackupLocation, location_at
+from ...backup.point_in_time import RestorePoint
 from ..connect import connected, json_option, on_loop, server_option
 from ..output import ByteBar, byte_progress, print_json, print_table
-from .archive import Archive
-from .catalog import Backup, BadBackup, State, load, names_in, state_of, time_text
-from .location import BackupLocation, location_at
 from .options import RestorePointType, told, url_argument
 from .owners import known_owner, one_owner, owner_option, owners_with
-from .point_in_time import RestorePoint
 
 if TYPE_CHECKING:
     from cute_logger.client import AsyncClient
     from cute_logger.replication.state.machine import StateMachine
 
-    from .last_moments import LastMoment
-    from .stream_return import Brought
+    from ...backup.deletion_search import LastMoment
+    from ...backup.restore_stream import Brought
 
 ARCHIVE_WAIT_S = 15.0
 """Time to wait for a recent deletion to be archived; by default that takes up to 10 s."""
@@ -78,8 +78,8 @@ async def restore_stream(
     """
     from cute_logger.client import LeaseLost, StreamExists
 
-    from .stream_return import Occupied, StreamReturn
-    from .stream_source import archive_source, backup_source
+    from ...backup.restore_stream import Occupied, StreamReturn
+    from ...backup.stream_source import archive_source, backup_source
 
     async with connected(server) as client:
         with told(), ExitStack() as stack:
@@ -185,8 +185,8 @@ def _last_moment(
     bar: ByteBar,
 ) -> LastMoment | None:
     """Return the moment to restore; None if the archive has none. Raises BadBackup, UsageError."""
-    from .last_moments import last_moments
-    from .planning import plan_replay
+    from ...backup.deletion_search import last_moments
+    from ...backup.planning import plan_replay
 
     if until is not None:
         if (replay := plan_replay(archive, until, bar)) is None:

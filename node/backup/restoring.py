@@ -1,4 +1,4 @@
-"""Restoring a backup as the data folder of a new cluster's first node, and verifying backups.
+"""Restoring a backup as the data folder of a new cluster's first node.
 
 Everything is built and checked in DIR/restoring, which nodes ignore, then moved into place with the
 format file last. A node started before that refuses the folder, and rerunning the command starts
@@ -8,10 +8,8 @@ over.
 from __future__ import annotations
 
 import posixpath
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from functools import partial
 from tempfile import TemporaryDirectory
 
 from cute_logger.replication.config import Address, ReplicaConfig
@@ -22,16 +20,15 @@ from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import FORMAT_NAME, LOCK_NAME, DataFolder
-from cute_logger.storage.log.state import LogState
 from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.storage.segments.store import Store
 from cute_logger.storage.wal.wal import Wal
 
-from ..output import ByteBar
-from .catalog import Backup, BadBackup, Piece, read_checked, state_of
-from .chain import Chain, Link
-from .location import BackupLocation, read_ahead
+from .catalog import Backup, state_of
+from .contents import contents
+from .location import BackupLocation
 from .point_in_time import PointInTimeRestore
+from .progress import Progress
 from .replaying import Replay
 
 BUILDING = "restoring"
@@ -45,7 +42,7 @@ def build(
     path: str,
     node: str,
     cluster: Mapping[str, Address],
-    bar: ByteBar,
+    progress: Progress,
     roll_forward: PointInTimeRestore | Replay | None = None,
     *,
     files: FileSystem = OS_FILES,
@@ -62,7 +59,7 @@ def build(
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
         _clear(files, path)
         with closing(
-            _unpack(location, backup, building, node, cluster[node], bar, files)
+            _unpack(location, backup, building, node, cluster[node], progress, files)
         ) as recovered:
             state_ms = wall_time_of(recovered.machine, backup.timestamp)
             if roll_forward is not None:
@@ -83,12 +80,12 @@ def build(
 
 
 @contextmanager
-def replayed(location: BackupLocation, replay: Replay, bar: ByteBar) -> Iterator[Recovered]:
+def replayed(location: BackupLocation, replay: Replay, progress: Progress) -> Iterator[Recovered]:
     """Restore into a temporary folder, which is open during the block. Raises as `build` does."""
     with TemporaryDirectory(prefix="cute-restore-") as path:
-        bar.restart("unpacking", replay.backup.bytes)
+        progress.restart("unpacking", replay.backup.bytes)
         unused = ("127.0.0.1", 0)
-        opened = _unpack(location, replay.backup, f"{path}/data", "n1", unused, bar, OS_FILES)
+        opened = _unpack(location, replay.backup, f"{path}/data", "n1", unused, progress, OS_FILES)
         with closing(opened) as recovered:
             replay.append_to(recovered)
             yield recovered
@@ -100,13 +97,13 @@ def _unpack(
     path: str,
     node: str,
     address: Address,
-    bar: ByteBar,
+    progress: Progress,
     files: FileSystem,
 ) -> Recovered:
     """Write the backup as a data folder, and open that."""
     with DataFolder.open(path, node, files) as folder:
         state = state_of(location, backup)
-        for stream, segment, data in contents(location, backup, state.logs, bar, {}):
+        for stream, segment, data in contents(location, backup, state.logs, progress, {}):
             _append(files, folder.stream_folder(stream), segment, data)
         Wal.open(folder.wal_folder, files=files).close()
         checkpoint.save(files, path, state.sections)
@@ -141,77 +138,3 @@ def _append(files: FileSystem, folder: str, segment: SegmentName, data: bytes) -
         store.append([data])
         store.sync()
     files.sync_folder(folder)
-
-
-def check(
-    location: BackupLocation, backup: Backup, bar: ByteBar, known: dict[str, tuple[Link, Link]]
-) -> None:
-    """Read a whole backup as a restore would, except for the pieces in `known`.
-
-    Raises BadBackup.
-    """
-    for _ in contents(location, backup, state_of(location, backup).logs, bar, known):
-        pass
-
-
-def contents(
-    location: BackupLocation,
-    backup: Backup,
-    logs: Mapping[int, LogState],
-    bar: ByteBar,
-    known: dict[str, tuple[Link, Link]],
-) -> Iterator[tuple[int, SegmentName, bytes]]:
-    """Yield the checked bytes of all segments in order. Raises BadBackup.
-
-    Pieces in `known` are skipped; it has the links before and after each piece that was checked.
-    """
-    pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
-    for name in backup.pieces:
-        piece = Piece.parse(name)
-        if piece is None:
-            raise BadBackup(f"{location.url}/{name} is not a valid backup file name")
-        pieces[piece.stream, piece.segment].append((piece, name))
-    segments = [
-        (stream, name, _whole(sorted(pieces[stream, name]), size, f"stream {stream}, {name}"))
-        for stream, log in logs.items()
-        for name, (_, size) in zip(log.names(), log.segments, strict=True)
-    ]
-    wanted = [name for _, _, names in segments for name in names if name not in known]
-    bar.begin(sum(piece.end - piece.start for piece in map(Piece.parse, wanted) if piece))
-    data_of = read_ahead(partial(read_checked, location), wanted)
-    chains = {
-        stream: Chain.from_offset(log.segments[0][0])
-        for stream, log in logs.items()
-        if log.segments
-    }
-    for stream, segment, names in segments:
-        chain = chains[stream]
-        for name in names:
-            if name in known:
-                chain.skip(*known[name], name)
-                continue
-            before, data = chain.link, next(data_of)
-            if chain.take(data, name) != len(data):
-                raise BadBackup(f"{location.url}/{name} ends in the middle of a batch")
-            known[name] = (before, chain.link)
-            bar.advance(len(data))
-            yield stream, segment, data
-        seams = {each.base_offset: each for each in logs[stream].compacted}
-        last = names[-1] if names else f"stream {stream}, {segment}"  # an empty one has no piece
-        chain.end_segment(seams.get(segment.base_offset), last)
-    for stream, chain in chains.items():
-        if chain.link.next_offset != logs[stream].log_end_offset:
-            raise BadBackup(f"stream {stream} does not end where the backup's state says")
-
-
-def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[str]:
-    """Return the names of the pieces if they are a segment of `size` bytes. Raises BadBackup."""
-    end = 0
-    for piece, _ in pieces:
-        if piece.start != end:
-            break
-        end = piece.end
-    else:
-        if end == size:
-            return [name for _, name in pieces]
-    raise BadBackup(f"{what}: missing data from byte {end} of {size}")

@@ -21,7 +21,7 @@ from urllib.parse import unquote
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.filesystem import OS_FILES, share_owner
 
-from ...setting_values import parse_path
+from ..setting_values import parse_path
 
 PARTIAL_SUFFIX = ".partial"
 _HAS_BUCKETS = re.compile("s3a?:|gcs?:|gs:|az:|abfss?:")

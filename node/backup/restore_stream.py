@@ -32,7 +32,7 @@ from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 from cute_logger.storage.batches.record import StoredRecord, row_size
 from cute_logger.storage.errors import StorageError
 
-from ...stream_settings import whole_stream_config
+from ..stream_settings import whole_stream_config
 from .catalog import digest
 from .stream_source import Source
 

@@ -1,0 +1,1 @@
+"""Backups, the archive and restores. Nothing here prints or parses arguments."""

@@ -1,0 +1,92 @@
+"""Reading a backup's segments, with every check that a restore needs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+
+from cute_logger.storage.log.state import LogState
+from cute_logger.storage.segments.names import SegmentName
+
+from .catalog import Backup, BadBackup, Piece, read_checked, state_of
+from .chain import Chain, Link
+from .location import BackupLocation, read_ahead
+from .progress import Progress
+
+
+def check(
+    location: BackupLocation,
+    backup: Backup,
+    progress: Progress,
+    known: dict[str, tuple[Link, Link]],
+) -> None:
+    """Read a whole backup as a restore would, except for the pieces in `known`.
+
+    Raises BadBackup.
+    """
+    for _ in contents(location, backup, state_of(location, backup).logs, progress, known):
+        pass
+
+
+def contents(
+    location: BackupLocation,
+    backup: Backup,
+    logs: Mapping[int, LogState],
+    progress: Progress,
+    known: dict[str, tuple[Link, Link]],
+) -> Iterator[tuple[int, SegmentName, bytes]]:
+    """Yield the checked bytes of all segments in order. Raises BadBackup.
+
+    Pieces in `known` are skipped; it has the links before and after each piece that was checked.
+    """
+    pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
+    for name in backup.pieces:
+        piece = Piece.parse(name)
+        if piece is None:
+            raise BadBackup(f"{location.url}/{name} is not a valid backup file name")
+        pieces[piece.stream, piece.segment].append((piece, name))
+    segments = [
+        (stream, name, _whole(sorted(pieces[stream, name]), size, f"stream {stream}, {name}"))
+        for stream, log in logs.items()
+        for name, (_, size) in zip(log.names(), log.segments, strict=True)
+    ]
+    wanted = [name for _, _, names in segments for name in names if name not in known]
+    progress.begin(sum(piece.end - piece.start for piece in map(Piece.parse, wanted) if piece))
+    data_of = read_ahead(partial(read_checked, location), wanted)
+    chains = {
+        stream: Chain.from_offset(log.segments[0][0])
+        for stream, log in logs.items()
+        if log.segments
+    }
+    for stream, segment, names in segments:
+        chain = chains[stream]
+        for name in names:
+            if name in known:
+                chain.skip(*known[name], name)
+                continue
+            before, data = chain.link, next(data_of)
+            if chain.take(data, name) != len(data):
+                raise BadBackup(f"{location.url}/{name} ends in the middle of a batch")
+            known[name] = (before, chain.link)
+            progress.advance(len(data))
+            yield stream, segment, data
+        seams = {each.base_offset: each for each in logs[stream].compacted}
+        last = names[-1] if names else f"stream {stream}, {segment}"  # an empty one has no piece
+        chain.end_segment(seams.get(segment.base_offset), last)
+    for stream, chain in chains.items():
+        if chain.link.next_offset != logs[stream].log_end_offset:
+            raise BadBackup(f"stream {stream} does not end where the backup's state says")
+
+
+def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[str]:
+    """Return the names of the pieces if they are a segment of `size` bytes. Raises BadBackup."""
+    end = 0
+    for piece, _ in pieces:
+        if piece.start != end:
+            break
+        end = piece.end
+    else:
+        if end == size:
+            return [name for _, name in pieces]
+    raise BadBackup(f"{what}: missing data from byte {end} of {size}")
