@@ -1,6 +1,7 @@
 """The archive: a cluster's committed Raft entries, stored beside its backups.
 
-    archive/CLUSTER_ID/FIRST.LAST.TIME.DIGEST       one `ArchivePiece` as msgpack
+    archive/CLUSTER_ID/FIRST.LAST.TIME.DIGEST            one `ArchivePiece` as msgpack
+    archive/CLUSTER_ID/HISTORY/FIRST.LAST.TIME.DIGEST    the same, after a rollback of the cluster
 
 It is not below CLUSTER_ID/, where `cute backup create --keep` of every release removes the files
 that no backup lists. Pieces may overlap, so several archivers need no lock.
@@ -8,24 +9,36 @@ that no backup lists. Pieces may overlap, so several archivers need no lock.
 
 from __future__ import annotations
 
+import copy
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
 from operator import attrgetter
 from typing import Annotated, NamedTuple, cast
 
 import msgspec
 
-from cute_logger.common.moments import to_ms
 from cute_logger.replication.model.raft_entries import entry_digest
 from cute_logger.storage.wal.wal import Entry
 
-from .catalog import BadBackup, names_in, owner_of, read_checked, time_text, write_named
+from .catalog import (
+    BackupFile,
+    BadBackup,
+    backups_in,
+    is_complete,
+    owner_of,
+    read_checked,
+    time_text,
+    write_named,
+)
 from .location import BackupLocation, read_ahead
 from .progress import Progress
 
 FORMAT = 1
-_NAME = re.compile(r"archive/[^/]+/([0-9]{20})\.([0-9]{20})\.([0-9]{1,15})\.[0-9a-f]{32}", re.ASCII)
+_NAME = re.compile(
+    r"archive/[^/]+/(?:([0-9]{1,9})/)?([0-9]{20})\.([0-9]{20})\.([0-9]{1,15})\.[0-9a-f]{32}",
+    re.ASCII,
+)
 
 
 class ArchivePiece(msgspec.Struct):
@@ -47,9 +60,9 @@ class ArchivePiece(msgspec.Struct):
     def last(self) -> int:
         return self.first + len(self.entries) - 1
 
-    @property
-    def label(self) -> str:
-        return f"archive/{self.cluster_id}/{self.first:020d}.{self.last:020d}.{self.complete_until}"
+    def label(self, history: int) -> str:
+        folder = _folder(self.cluster_id, history)
+        return f"{folder}/{self.first:020d}.{self.last:020d}.{self.complete_until}"
 
     def numbered(self) -> list[Entry]:
         return [
@@ -84,14 +97,6 @@ class PieceFile(NamedTuple):
     size: int
 
 
-class BackupFile(NamedTuple):
-    """A backup, as its manifest's name describes it."""
-
-    raft_index: int
-    timestamp: int
-    name: str
-
-
 class Range(NamedTuple):
     """A period in which every moment can be restored exactly. It begins with a backup."""
 
@@ -110,20 +115,47 @@ class Range(NamedTuple):
 
 
 class Archive:
-    """One listing of a cluster's pieces and backups, each in the order of their Raft indexes."""
+    """One listing of a cluster's newest history: its pieces and backups, each in Raft order.
+
+    A history begins with the first backup, and with the first one after the cluster was rolled
+    back. Entries of one history never continue a backup of another.
+    """
 
     def __init__(self, location: BackupLocation, cluster_id: str) -> None:
         self.location = location
         self.cluster_id = cluster_id
-        self.backups = sorted(map(_backup_file, names_in(location, cluster_id)))
-        self.pieces: list[PieceFile] = []
-        self._partial: list[PieceFile] = []
-        """Leftovers of interrupted writes."""
-        for name, size in location.sizes(f"archive/{cluster_id}").items():
+        self._backups = backups_in(location, cluster_id)
+        self._files = defaultdict[int, list[PieceFile]](list)
+        """The pieces, and the leftovers of interrupted writes, by history."""
+        for name, stored in location.files(f"archive/{cluster_id}").items():
             if match := _NAME.match(name):
-                found = PieceFile(int(match[1]), int(match[2]), int(match[3]), name, size)
-                (self.pieces if match[0] == name else self._partial).append(found)
-        self.pieces.sort()
+                file = PieceFile(int(match[2]), int(match[3]), int(match[4]), name, stored.size)
+                self._files[int(match[1] or 0)].append(file)
+        self._select(self._backups[-1].history if self._backups else max(self._files, default=0))
+
+    def _select(self, history: int) -> None:
+        self.history = history
+        self.backups = [each for each in self._backups if each.history == history]
+        self.pieces = sorted(each for each in self._files[history] if is_complete(each.name))
+
+    def earlier(self) -> Archive | None:
+        """Return the previous history that has a backup, from the same listing."""
+        before = [each.history for each in self._backups if each.history < self.history]
+        if not before:
+            return None
+        archive = copy.copy(self)
+        archive._select(before[-1])
+        return archive
+
+    def histories(self) -> list[Archive]:
+        """Return this history and the earlier ones, the oldest first."""
+        earlier = self.earlier()
+        return [*(earlier.histories() if earlier else ()), self]
+
+    @property
+    def unused_history(self) -> int:
+        """The number for a new history: no backup or piece has it, or a higher one."""
+        return max(self.history, *self._files) + 1
 
     def chain(self, index: int) -> list[PieceFile]:
         """Return the pieces that continue from Raft index `index` without a gap."""
@@ -167,7 +199,7 @@ class Archive:
         return holes
 
     def describe_hole(self, first: int, last: int) -> str:
-        folder = f"{self.location.url}/archive/{self.cluster_id}"
+        folder = f"{self.location.url}/{_folder(self.cluster_id, self.history)}"
         return f"entries {first} to {last} are missing in {folder}: later ones need a newer backup"
 
     def read(self, file: PieceFile) -> ArchivePiece:
@@ -179,8 +211,8 @@ class Archive:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             reason = f"cannot decode {path}; a newer version may have written it"
             raise BadBackup(f"{reason}: {error}") from None
-        if not file.name.startswith(f"{piece.label}."):
-            raise BadBackup(f"{path} has the content of {piece.label}")
+        if not file.name.startswith(f"{piece.label(self.history)}."):
+            raise BadBackup(f"{path} has the content of {piece.label(self.history)}")
         return piece
 
     def _read_or_error(self, file: PieceFile) -> ArchivePiece | BadBackup:
@@ -194,10 +226,11 @@ class Archive:
 
         Raises BadBackup at a damaged piece, unless other pieces have its entries.
         """
-        digest: bytes | None = None
+        digest = next((each.entry for each in self.backups if each.raft_index == index), None)
         damages = list[tuple[int, BadBackup]]()
         files = [each for each in self.pieces if each.last > index]
-        for file, piece in zip(files, read_ahead(self._read_or_error, files), strict=True):
+        pieces = read_ahead(self._read_or_error, files, attrgetter("size"))
+        for file, piece in zip(files, pieces, strict=True):
             if file.first > index + 1:
                 break
             if isinstance(piece, BadBackup):
@@ -223,26 +256,31 @@ class Archive:
 
         Pieces before the oldest backup are never needed.
         """
-        old = [each for each in self.backups if each.timestamp <= before_ms]
-        base = old[-1:] or self.backups[:1]
-        files = sorted([*self.pieces, *self._partial], key=attrgetter("last"), reverse=True)
-        expired = [each for each in files if not base or each.last <= base[0].raft_index]
-        for file in expired:  # newest first, so that an interruption leaves no hole
+        old = [each for each in self._backups if each.timestamp <= before_ms]
+        base = old[-1:] or self._backups[:1]
+        expired = [
+            file
+            for history, files in self._files.items()
+            for file in files
+            if not base or (history, file.last) <= (base[0].history, base[0].raft_index)
+        ]
+        # Newest first, so that an interruption leaves no hole.
+        for file in sorted(expired, key=attrgetter("last"), reverse=True):
             self.location.remove(file.name)
         return len(expired)
 
 
 def archives_in(location: BackupLocation, backups: Sequence[str]) -> list[Archive]:
-    """Return the archives of the clusters that own these backups, if they have one."""
+    """Return the histories with pieces of the clusters that own these backups."""
     owners = dict.fromkeys(filter(None, map(owner_of, backups)))
-    return [archive for owner in owners if (archive := Archive(location, owner)).pieces]
+    return [
+        each for owner in owners for each in Archive(location, owner).histories() if each.pieces
+    ]
 
 
-def write_piece(location: BackupLocation, piece: ArchivePiece) -> None:
-    write_named(location, piece.label, msgspec.msgpack.encode(piece))
+def write_piece(location: BackupLocation, piece: ArchivePiece, history: int = 0) -> str:
+    return write_named(location, piece.label(history), msgspec.msgpack.encode(piece))
 
 
-def _backup_file(name: str) -> BackupFile:
-    seconds, ms, _, index = name.removeprefix("backups/").split(".")[:4]
-    moment = datetime.strptime(seconds, "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
-    return BackupFile(int(index), to_ms(moment) + int(ms[:3]), name)
+def _folder(cluster_id: str, history: int) -> str:
+    return f"archive/{cluster_id}/{history}" if history else f"archive/{cluster_id}"

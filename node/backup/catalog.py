@@ -1,12 +1,16 @@
 """The catalog of a backup location: its backups, and the files that each needs.
 
-    backups/TIME.CLUSTER_ID.INDEX.DIGEST        one backup: a `Backup` as JSON
-    CLUSTER_ID/checkpoints/INDEX.DIGEST         the state at that index
-    CLUSTER_ID/segments/STREAM/SEGMENT.START.END.DIGEST   a segment's bytes [START, END)
+    backups/TIME.CLUSTER_ID.INDEX.HISTORY.NUMBER.ENTRY.DIGEST    one backup: a `Backup` as JSON
+    CLUSTER_ID/checkpoints/INDEX.DIGEST                          the state at that index
+    CLUSTER_ID/segments/STREAM/SEGMENT.START.END.DIGEST          a segment's bytes [START, END)
+    CLUSTER_ID/damaged/NAME                                      empty: a reader found NAME damaged
 
 The digest at the end of each name is the XXH3-128 of the file: one that was torn, changed or
 mixed up is noticed before any of it is used. Segments only grow, so a backup names the pieces that
 earlier ones have sent, and adds what is new. It exists once its manifest, written last, does.
+
+HISTORY, NUMBER and ENTRY are the backup's `Lineage`. They are in the name because releases before
+0.5.0, whose backups lack them, refuse a manifest with an unknown field.
 
 Several clusters may keep theirs in one location. They share no file, and none removes another's.
 """
@@ -14,15 +18,22 @@ Several clusters may keep theirs in one location. They share no file, and none r
 from __future__ import annotations
 
 import re
+import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from itertools import chain, pairwise
+from operator import attrgetter
 from typing import Annotated, NamedTuple
 
 import msgspec
 import xxhash
 from msgspec import Meta
 
+from cute_logger.common.moments import to_ms
 from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import restore
@@ -35,10 +46,14 @@ from cute_logger.storage.numbers import Number
 from cute_logger.storage.segments.names import SegmentName, parse_stem, stem
 from cute_logger.storage.segments.store import parse_all
 
-from .location import BackupLocation
+from .location import IN_FLIGHT_MAX, BackupLocation, UnreadableFile
 
 _NAME = re.compile(r"(.+)\.([0-9a-f]{32})", re.ASCII)
-_OWNER = re.compile(r"backups/[0-9T]{15}\.[0-9]{3}Z\.([0-9a-zA-Z_-]+)\.[0-9]{20}\.", re.ASCII)
+_MANIFEST = re.compile(
+    r"backups/(?P<time>[0-9T]{15}\.[0-9]{3})Z\.(?P<owner>[0-9a-zA-Z_-]+)\.(?P<index>[0-9]{20})\."
+    r"(?:(?P<history>[0-9]{1,9})\.(?P<number>[0-9]{1,12})\.(?P<entry>[0-9a-f]{16}|0)\.)?",
+    re.ASCII,
+)
 _PIECE = re.compile(r"(?:.*/)?segments/([0-9]{10})/([0-9-]{20,40})\.([0-9]+)\.([0-9]+)", re.ASCII)
 UNUSED_S = 86_400.0
 """Age up to which a file that no backup names may belong to one that is being made."""
@@ -67,6 +82,42 @@ class Backup(msgspec.Struct, forbid_unknown_fields=True):
         return f"backups/{time_text(self.timestamp)}.{self.cluster_id}.{self.index:020d}"
 
 
+class Lineage(NamedTuple):
+    """A backup's relation to the cluster's other backups at its location."""
+
+    history: int
+    """Count of rollbacks before it. Raft indexes are comparable only within one history."""
+    number: int
+    """Its position among the backups, from 1."""
+    entry: bytes | None
+    """The `entry_digest` of its last Raft entry; None if the node had dropped that."""
+
+
+class BackupFile(NamedTuple):
+    """A backup, as its manifest's name describes it. A cluster's backups sort oldest first."""
+
+    history: int
+    raft_index: int
+    timestamp: int
+    """The backup's time in ms, but never after that of a later backup."""
+    number: int
+    """As in `Lineage`; 0 if the name has none."""
+    name: str
+    entry: bytes | None
+
+    @classmethod
+    def parse(cls, name: str) -> BackupFile | None:
+        if not (_NAME.fullmatch(name) and (match := _MANIFEST.match(name))):
+            return None
+        try:
+            moment = datetime.strptime(match["time"], "%Y%m%dT%H%M%S.%f").replace(tzinfo=UTC)
+        except ValueError:
+            return None
+        history, number = int(match["history"] or 0), int(match["number"] or 0)
+        entry = None if match["entry"] in (None, "0") else bytes.fromhex(match["entry"])
+        return cls(history, int(match["index"]), to_ms(moment), number, name, entry)
+
+
 class Piece(NamedTuple):
     """A range of a segment's bytes, as its file's name describes it."""
 
@@ -84,6 +135,10 @@ class Piece(NamedTuple):
             return None
         return cls(int(match[1]), segment, int(match[3]), int(match[4]))
 
+    @property
+    def size(self) -> int:
+        return self.end - self.start
+
     def label(self, cluster_id: str) -> str:
         folder = f"{cluster_id}/segments/{self.stream:010d}"
         return f"{folder}/{stem(*self.segment)}.{self.start}.{self.end}"
@@ -100,15 +155,40 @@ def digest(data: bytes) -> str:
 
 
 def read_checked(location: BackupLocation, name: str) -> bytes:
-    """Return the bytes of a file. Raises BadBackup if they are not what was written."""
-    match = _NAME.fullmatch(name)
+    """Return the bytes of a file. Raises BadBackup if they are not what was written.
+
+    A damaged or unreadable file is marked, so that the next backup writes it again.
+    """
     try:
         data = location.read(name)
     except FileNotFoundError:
         raise BadBackup(f"{location.url}/{name} is missing") from None
-    if match is None or digest(data) != match[2]:
-        raise BadBackup(f"{location.url}/{name} is damaged: its checksum does not match")
-    return data
+    except UnreadableFile as error:
+        fault = f"cannot be read: {error}"
+    else:
+        if has_digest(name, data):
+            return data
+        fault = "is damaged: its checksum does not match"
+    if not name.startswith("backups/"):
+        with suppress(StorageError, OSError):  # a reader may lack the right to write
+            location.write(mark_of(name), b"")
+    raise BadBackup(f"{location.url}/{name} {fault}")
+
+
+def has_digest(name: str, data: bytes) -> bool:
+    """Return whether `name` ends in the digest of `data`."""
+    return name.endswith(f".{digest(data)}")
+
+
+def is_complete(name: str) -> bool:
+    """Return whether `name` ends in a digest, unlike the leftover of an interrupted write."""
+    return _NAME.fullmatch(name) is not None
+
+
+def mark_of(name: str) -> str:
+    """Return the name of the file which says that a checkpoint or piece was found damaged."""
+    cluster_id, _, rest = name.removeprefix("archive/").partition("/")
+    return f"{cluster_id}/damaged/{rest.replace('/', '_')}"
 
 
 def with_links_resolved(
@@ -135,17 +215,68 @@ def write_named(location: BackupLocation, label: str, data: bytes) -> str:
 
 def owner_of(name: str) -> str | None:
     """Return the id of the cluster whose backup the file `name` is, if it is one."""
-    match = _OWNER.match(name)
-    return match[1] if match is not None else None
+    match = _MANIFEST.match(name)
+    return match["owner"] if match is not None else None
+
+
+def backups_in(location: BackupLocation, *cluster_ids: str) -> list[BackupFile]:
+    """Return all backups, or those clusters', the oldest first.
+
+    One cluster's backups are in the order of their histories and Raft indexes, whatever any clock
+    said. Those of different clusters are interleaved by time.
+    """
+    by_owner = defaultdict[str | None, list[BackupFile]](list)
+    for name in sorted(location.files("backups")):
+        if (file := BackupFile.parse(name)) and (not cluster_ids or owner_of(name) in cluster_ids):
+            by_owner[owner_of(name)].append(file)
+    found = list[BackupFile]()
+    for by_time in by_owner.values():
+        files = sorted(_with_histories(location, by_time))
+        for at in reversed(range(len(files) - 1)):
+            if files[at].timestamp > files[at + 1].timestamp:  # a clock was ahead
+                files[at] = files[at]._replace(timestamp=files[at + 1].timestamp)
+        found += files
+    return sorted(found, key=attrgetter("timestamp"))
+
+
+def _with_histories(location: BackupLocation, by_time: list[BackupFile]) -> Iterator[BackupFile]:
+    """Yield a cluster's backups, and work out the history of those without a `Lineage`.
+
+    Their time is that of the backup machine. If one follows a backup with a higher index, that
+    clock was ahead or the cluster was rolled back; the cluster's own times tell which.
+    """
+    last: BackupFile | None = None
+    for file in by_time:
+        if last is not None and not file.number:
+            is_lower = file.raft_index < last.raft_index
+            if (is_lower or last.number) and not _has_later_append(location, file.name, last.name):
+                yield file
+                continue
+            file = file._replace(history=last.history + is_lower)
+        yield file
+        last = file
+
+
+def _has_later_append(location: BackupLocation, name: str, other: str) -> bool:
+    try:
+        return _last_append_ms(location, name) > _last_append_ms(location, other)
+    except BadBackup:
+        return False
+
+
+@lru_cache(maxsize=256)
+def _last_append_ms(location: BackupLocation, name: str) -> int:
+    return last_append_ms(state_of(location, load(location, name)).machine)
+
+
+def last_append_ms(machine: StateMachine) -> int:
+    """Return the cluster's time of the newest append; 0 without one."""
+    return max((stream.last_timestamp or 0 for stream in machine.streams.values()), default=0)
 
 
 def names_in(location: BackupLocation, *cluster_ids: str) -> list[str]:
-    """Return the files of all backups, or of those clusters', the oldest first."""
-    return sorted(
-        name
-        for name in location.sizes("backups")
-        if _NAME.fullmatch(name) and (not cluster_ids or owner_of(name) in cluster_ids)
-    )
+    """Return the manifests of all backups, or of those clusters', the oldest first."""
+    return [each.name for each in backups_in(location, *cluster_ids)]
 
 
 def load(location: BackupLocation, name: str) -> Backup:
@@ -161,8 +292,12 @@ def load(location: BackupLocation, name: str) -> Backup:
     return backup
 
 
-def save(location: BackupLocation, backup: Backup) -> str:
-    return write_named(location, backup.label, msgspec.json.encode(backup))
+def save(location: BackupLocation, backup: Backup, lineage: Lineage | None = None) -> str:
+    """Write a backup's manifest, and return its name."""
+    label = backup.label
+    if lineage is not None:
+        label += f".{lineage.history}.{lineage.number}.{(lineage.entry or b'').hex() or 0}"
+    return write_named(location, label, msgspec.json.encode(backup))
 
 
 def prune(
@@ -174,21 +309,29 @@ def prune(
     concurrent backup relies on the newest, and may take up to `UNUSED_S`. Other clusters' files are
     kept. Raises BadBackup if a backup cannot be read; no data file is removed then.
     """
-    oldest_kept = f"backups/{time_text(now_ms - keep_ms)}"
-    names = names_in(location, *cluster_ids)
-    old = [name for name, later in pairwise(names) if later < oldest_kept]
+    files = backups_in(location, *cluster_ids)
+    old = [each.name for each, later in pairwise(files) if later.timestamp < now_ms - keep_ms]
     for name in old:
         location.remove(name)
-    needed = set(names_in(location, *cluster_ids))
+    there = {n: s for n, s in location.files("backups").items() if owner_of(n) in cluster_ids}
+    needed = set(filter(is_complete, there))
     for name in tuple(needed):
         backup = load(location, name)
         needed |= {backup.checkpoint, *backup.pieces}
-    there = {name for name in location.sizes("backups") if owner_of(name) in cluster_ids}
     for cluster_id in cluster_ids:
-        there |= location.sizes(cluster_id).keys()
-    for name in there - needed:
-        if location.age_s(name) > UNUSED_S:
-            location.remove(name)
+        there |= location.files(cluster_id)
+
+    old_ms = min(now_ms, time.time() * 1000) - UNUSED_S * 1000
+
+    def remove_if_old(name: str) -> None:
+        with suppress(FileNotFoundError):
+            if (there[name].written_ms or location.written_ms(name)) < old_ms:
+                location.remove(name)
+
+    with ThreadPoolExecutor(IN_FLIGHT_MAX) as removers:
+        list(removers.map(remove_if_old, there.keys() - needed))
+    for cluster_id in cluster_ids:
+        location.remove_empty_folders(cluster_id)
     return old
 
 

@@ -52,8 +52,9 @@ def contents(
         for name, (_, size) in zip(log.names(), log.segments, strict=True)
     ]
     wanted = [name for _, _, names in segments for name in names if name not in known]
-    progress.begin(sum(piece.end - piece.start for piece in map(Piece.parse, wanted) if piece))
-    data_of = read_ahead(partial(read_checked, location), wanted)
+    sizes = {name: piece.size for each in pieces.values() for piece, name in each}
+    progress.begin(sum(sizes[name] for name in wanted))
+    data_of = read_ahead(partial(read_checked, location), wanted, sizes.__getitem__)
     chains = {
         stream: Chain.from_offset(log.segments[0][0])
         for stream, log in logs.items()

@@ -231,11 +231,11 @@ def _usable(location: BackupLocation, cluster_id: str) -> Usable:
             newest = set(load(location, name).pieces)
             break
     usable: dict[tuple[int, SegmentName, int], tuple[Piece, str]] = {}
-    for name, size in location.sizes(f"{cluster_id}/segments").items():
+    for name, (size, _, _) in location.files(f"{cluster_id}/segments").items():
         piece = Piece.parse(name)
         if piece is None or size != piece.end - piece.start:
             continue
-        if name in newest or location.age_s(name) < UNUSED_S / 2:
+        if name in newest or time.time() - location.written_ms(name) / 1000 < UNUSED_S / 2:
             known = usable.get(piece[:3])
             if known is None or known[0].end < piece.end:
                 usable[piece[:3]] = (piece, name)
@@ -262,7 +262,7 @@ def _plan(usable: Usable, wanted: Piece) -> tuple[list[str], Piece]:
 def _save(location: BackupLocation, backup: Backup) -> str:
     """Write the manifest; raise SegmentGone if a file that it needs has vanished."""
     name = save(location, backup)
-    if not {backup.checkpoint, *backup.pieces} <= location.sizes(backup.cluster_id).keys():
+    if not {backup.checkpoint, *backup.pieces} <= location.files(backup.cluster_id).keys():
         location.remove(name)
         raise SegmentGone
     return name

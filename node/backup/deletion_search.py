@@ -8,8 +8,8 @@ from typing import NamedTuple
 from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.state.machine import StateMachine
 
-from .archive import Archive, BackupFile
-from .catalog import BadBackup, load, state_of
+from .archive import Archive
+from .catalog import BackupFile, BadBackup, load, state_of
 from .progress import Progress
 from .replaying import replay_in_memory, time_at
 

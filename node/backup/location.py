@@ -1,21 +1,22 @@
 """Backup locations: a folder, or object storage that `fsspec` knows.
 
-Files have names relative to the location, with "/" between their parts. A file that exists is whole
-and durable, and is never written again. Every method blocks, and may be called by several threads.
+Files have names relative to the location, with "/" between their parts. A write is atomic and
+durable. Every method blocks, and may be called by several threads.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import threading
-import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
 from cute_logger.storage.errors import StorageError
@@ -33,7 +34,11 @@ _NOISE = re.compile(
 """Boilerplate in the error messages of Amazon's library."""
 SYNC_BYTES = 1 << 20
 """Bytes per fsync: the fsync of a node on the same disk waits behind all unsynced writes."""
-READS_AHEAD = 3
+IN_FLIGHT_MAX = 48
+"""Concurrent requests for small files, so that the round trip does not limit a copy."""
+READ_AHEAD_BYTES = 48 << 20
+_COLD = ("GLACIER", "DEEP_ARCHIVE")
+"""S3's storage classes whose objects cannot be read."""
 _MAKING_FOLDER = threading.Lock()
 """Keeps other threads out of a new folder until it has its owner, which their files inherit."""
 
@@ -49,34 +54,58 @@ class UnreachableLocation(StorageError):
     """The location cannot be reached; the message says which, and why."""
 
 
-class BackupLocation(Protocol):
+class UnreadableFile(StorageError):
+    """The location lists a file, but does not return its bytes; the message says why."""
+
+
+class Stored(NamedTuple):
+    """A file in a listing."""
+
+    size: int
+    written_ms: int | None
+    """Time of the last write, by the location's clock; None if the listing lacks it."""
+    is_cold: bool = False
+    """True if the file was moved to cold storage."""
+
+
+class BackupLocation(Hashable, Protocol):
     url: str
 
-    def sizes(self, folder: str = "") -> dict[str, int]:
-        """Return the bytes of every file below `folder`, by name; none if it is not there."""
+    def files(self, folder: str = "") -> dict[str, Stored]:
+        """Return every file below `folder`, by name; none if it is not there."""
         ...
 
-    def read(self, name: str) -> bytes: ...
+    def exists(self, name: str) -> bool: ...
+
+    def read(self, name: str) -> bytes:
+        """Return a file's bytes. Raises FileNotFoundError, UnreadableFile."""
+        ...
 
     def write(self, name: str, data: bytes) -> None: ...
 
     def remove(self, name: str) -> None: ...
 
-    def age_s(self, name: str) -> float:
-        """Return how long ago the file was written."""
+    def remove_empty_folders(self, folder: str) -> None:
+        """Remove the folders at and below `folder` that contain no file."""
+        ...
+
+    def written_ms(self, name: str) -> int:
+        """Return the time of a file's last write, by the location's clock."""
         ...
 
 
-def read_ahead(read: Callable[[K], T], files: Iterable[K]) -> Iterator[T]:
-    """Read files in order, several at a time."""
-    waiting: deque[Future[T]] = deque()
-    with ThreadPoolExecutor(READS_AHEAD) as readers:
+def read_ahead(read: Callable[[K], T], files: Iterable[K], size: Callable[[K], int]) -> Iterator[T]:
+    """Read files in order, as many at a time as fit into `READ_AHEAD_BYTES`."""
+    waiting, ahead = deque[tuple[Future[T], int]](), 0
+    with ThreadPoolExecutor(IN_FLIGHT_MAX) as readers:
         for file in files:
-            waiting.append(readers.submit(read, file))
-            if len(waiting) == READS_AHEAD:
-                yield waiting.popleft().result()
+            waiting.append((readers.submit(read, file), size(file)))
+            ahead += waiting[-1][1]
+            while ahead >= READ_AHEAD_BYTES or len(waiting) == IN_FLIGHT_MAX:
+                ahead -= waiting[0][1]
+                yield waiting.popleft()[0].result()
         while waiting:
-            yield waiting.popleft().result()
+            yield waiting.popleft()[0].result()
 
 
 def location_at(url: str) -> BackupLocation:
@@ -89,11 +118,16 @@ def location_at(url: str) -> BackupLocation:
         server = f"{scheme}://{rest.partition('/')[0]}"
         raise InvalidLocation(f"{url}: expected s3://bucket/folder, with AWS_ENDPOINT_URL={server}")
     try:
+        import fsspec.config
         import fsspec.core
     except ImportError as error:
         raise InvalidLocation(f"{url} is not a folder; s3://… needs `pip install s3fs`") from error
+    options = {}
+    if scheme in ("s3", "s3a"):  # the library's default is 10 connections
+        configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
+        options["config_kwargs"] = {"max_pool_connections": IN_FLIGHT_MAX} | configured
     try:
-        system, root = fsspec.core.url_to_fs(f"{scheme}://{rest}")
+        system, root = fsspec.core.url_to_fs(f"{scheme}://{rest}", **options)
     except (ImportError, ValueError) as error:
         raise InvalidLocation(f"{url}: {error}") from error
     if not root.strip("/"):
@@ -122,22 +156,41 @@ class Folder:
         self.url = path
         self._root = Path(path)
 
-    def sizes(self, folder: str = "") -> dict[str, int]:
+    def files(self, folder: str = "") -> dict[str, Stored]:
+        def unless_gone(error: OSError) -> None:
+            if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                raise error  # an unreadable folder must not pass for an empty one
+
         found = {}
-        with suppress(FileNotFoundError, NotADirectoryError):
-            os.scandir(self._root / folder).close()  # `rglob` treats an unreadable folder as empty
-        for path in (self._root / folder).rglob("*"):
-            with suppress(FileNotFoundError):  # removed meanwhile
-                if path.is_file():
-                    found[str(path.relative_to(self._root))] = path.stat().st_size
+        for parent, _, names in os.walk(self._root / folder, onerror=unless_gone):
+            prefix = "".join(f"{part}/" for part in Path(parent).relative_to(self._root).parts)
+            for name in names:
+                with suppress(FileNotFoundError):  # removed meanwhile
+                    facts = os.stat(f"{parent}/{name}")
+                    found[prefix + name] = Stored(facts.st_size, facts.st_mtime_ns // 1_000_000)
         return found
 
+    def exists(self, name: str) -> bool:
+        return os.path.isfile(self._root / name)
+
     def read(self, name: str) -> bytes:
-        return (self._root / name).read_bytes()
+        try:
+            return (self._root / name).read_bytes()
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) or error.errno in (errno.EMFILE, errno.ENFILE):
+                raise
+            raise UnreadableFile(error.strerror) from error
 
     def write(self, name: str, data: bytes) -> None:
+        try:
+            self._write(name, data)
+        except FileNotFoundError:  # another process has removed the folder while it was empty
+            self._write(name, data)
+
+    def _write(self, name: str, data: bytes) -> None:
         path = str(self._root / name)
-        folder, partial = os.path.dirname(path), f"{path}.{os.getpid()}{PARTIAL_SUFFIX}"
+        writer = f"{os.getpid()}-{threading.get_native_id()}"
+        folder, partial = os.path.dirname(path), f"{path}.{writer}{PARTIAL_SUFFIX}"
         with _MAKING_FOLDER:
             if not os.path.isdir(folder):
                 OS_FILES.make_folder(folder)
@@ -159,8 +212,14 @@ class Folder:
     def remove(self, name: str) -> None:
         (self._root / name).unlink(missing_ok=True)
 
-    def age_s(self, name: str) -> float:
-        return time.time() - (self._root / name).stat().st_mtime
+    def remove_empty_folders(self, folder: str) -> None:
+        for path, _, names in os.walk(self._root / folder, topdown=False):
+            if not names:
+                with suppress(OSError):  # it has folders that are not empty
+                    os.rmdir(path)
+
+    def written_ms(self, name: str) -> int:
+        return (self._root / name).stat().st_mtime_ns // 1_000_000
 
 
 class ObjectStorage:
@@ -193,7 +252,7 @@ class ObjectStorage:
         if _HAS_BUCKETS.match(self.url):
             raise UnreachableLocation(f"{self.url}: no such bucket") from None
 
-    def sizes(self, folder: str = "") -> dict[str, int]:
+    def files(self, folder: str = "") -> dict[str, Stored]:
         with self._told():
             self._system.invalidate_cache()
             # Without a prefix s3fs asks of an empty folder whether it is a file.
@@ -203,17 +262,28 @@ class ObjectStorage:
             except FileNotFoundError:
                 self._check_bucket()
                 return {}
-        names = {path[len(self._root) + 1 :]: facts["size"] for path, facts in found.items()}
-        return {name: size for name, size in names.items() if name.startswith(prefix)}
+        names = {path[len(self._root) + 1 :]: _stored(facts) for path, facts in found.items()}
+        return {
+            name: stored
+            for name, stored in names.items()
+            if name.startswith(prefix) and not name.endswith("/")  # consoles store folders so
+        }
+
+    def exists(self, name: str) -> bool:
+        with self._told(), suppress(FileNotFoundError, PermissionError):  # see `read`
+            self._system.invalidate_cache()
+            return bool(self._system.info(f"{self._root}/{name}")["type"] == "file")
+        return False
 
     def read(self, name: str) -> bytes:
         try:
             with self._told():
-                data: bytes = self._system.cat_file(f"{self._root}/{name}")
-        except UnreachableLocation:
+                # Without `start`, s3fs first asks for the size, in a request of its own.
+                data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0)
+        except UnreachableLocation as error:
             # S3 reports a missing file as access denied, unless the caller may list the bucket.
-            if name in self.sizes(name.rpartition("/")[0]):
-                raise
+            if name in self.files(name.rpartition("/")[0]):
+                raise UnreadableFile(_NOISE.sub("", str(error.__cause__))) from error
             raise FileNotFoundError(name) from None
         return data
 
@@ -231,7 +301,22 @@ class ObjectStorage:
         with self._told():
             self._system.rm_file(f"{self._root}/{name}")
 
-    def age_s(self, name: str) -> float:
+    def remove_empty_folders(self, folder: str) -> None:
+        if _HAS_BUCKETS.match(self.url):
+            return
         with self._told():
-            modified: float = self._system.modified(f"{self._root}/{name}").timestamp()
-        return time.time() - modified
+            for path, _, names in self._system.walk(f"{self._root}/{folder}", topdown=False):
+                if not names:
+                    with suppress(OSError):  # it has folders that are not empty
+                        self._system.rmdir(path)
+
+    def written_ms(self, name: str) -> int:
+        with self._told():
+            return int(self._system.modified(f"{self._root}/{name}").timestamp() * 1000)
+
+
+def _stored(facts: dict[str, Any]) -> Stored:
+    """Convert an entry of a listing by `fsspec`; its systems name the time differently."""
+    written = facts.get("LastModified") or facts.get("last_modified") or facts.get("mtime")
+    written_ms = int(written.timestamp() * 1000) if isinstance(written, datetime) else None
+    return Stored(facts["size"], written_ms, facts.get("StorageClass") in _COLD)

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from cute_logger.replication.state.machine import StateMachine
 
-from .archive import Archive, BackupFile
-from .catalog import BadBackup, load, state_of, time_text
+from .archive import Archive
+from .catalog import BackupFile, BadBackup, load, state_of, time_text
 from .deletion_search import last_moments
 from .point_in_time import RestorePoint
 from .progress import Progress

@@ -30,8 +30,8 @@ from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
-from .archive import Archive, BackupFile
-from .catalog import BadBackup, load, state_of, time_text
+from .archive import Archive
+from .catalog import BackupFile, BadBackup, load, state_of, time_text
 from .progress import Progress
 
 _STEP_BACK_MS = 60_000

@@ -7,8 +7,8 @@ from itertools import zip_longest
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import Snapshot, decode_section
 
-from .archive import Archive, BackupFile
-from .catalog import BadBackup, State, load, state_of
+from .archive import Archive
+from .catalog import BackupFile, BadBackup, State, load, state_of
 from .progress import Progress
 from .replaying import replay_in_memory
 

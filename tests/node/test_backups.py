@@ -204,7 +204,7 @@ async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
     monkeypatch.setattr(Folder, "write", written)
     for count in range(20):
         left = count
-        known = set(place.sizes())
+        known = set(place.files())
         try:
             taken = await create.take(calls, place, NO_PROGRESS)
             break
@@ -325,17 +325,17 @@ async def test_old_backups_are_pruned_once_a_later_one_is_old_enough(
     assert catalog.prune(place, [owner], DAY_MS, now_ms) == []
     removed = catalog.prune(place, [owner], DAY_MS, now_ms + 1)
     assert [name.startswith(taken[0].label) for name in removed] == [True]
-    count = len(place.sizes())
+    count = len(place.files())
     make_old(place)
     catalog.prune(place, [owner], DAY_MS, now_ms + 1)
-    assert len(place.sizes()) < count
+    assert len(place.files()) < count
     assert checked(place) == []
     assert len(catalog.prune(place, [owner], DAY_MS, now_ms + DAY_MS)) == 1
     assert catalog.newest(place, owner) == taken[2]
 
 
 def make_old(place: Folder) -> None:
-    for name in place.sizes():
+    for name in place.files():
         os.utime(Path(place.url, name), (0, 0))
 
 
@@ -358,15 +358,15 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         place.write("notes.txt", b"not ours")
         await check_choices(place, first, made[1], tmp_path / "third")
         make_old(place)
-        kept, now_ms = place.sizes().keys(), latest.timestamp + 9 * DAY_MS
+        kept, now_ms = place.files().keys(), latest.timestamp + 9 * DAY_MS
         removed = catalog.prune(place, [made[0].cluster_id], DAY_MS, now_ms)
         assert [name.startswith(made[0].label) for name in removed] == [True]
-        assert kept - place.sizes().keys() <= {*removed, made[0].checkpoint}
+        assert kept - place.files().keys() <= {*removed, made[0].checkpoint}
         assert checked(place) == []
         both = [first.cluster_id, made[0].cluster_id]
         assert len(catalog.prune(place, both, DAY_MS, now_ms)) == 2
         assert catalog.newest(place, first.cluster_id) == latest
-        assert "notes.txt" in place.sizes()
+        assert "notes.txt" in place.files()
 
 
 async def check_choices(place: Folder, first: Backup, second: Backup, folder: Path) -> None:
