@@ -1,7 +1,8 @@
 """`cute backup follow`: the archiver, which copies committed Raft entries to the archive.
 
 Nodes keep no extra log for it, since that could fill their disks. If none has the next entry any
-more, the archiver reports the gap and continues from a newer backup.
+more, the archiver reports the gap and continues from a newer backup. It does the same if the
+location loses what it has written.
 """
 
 from __future__ import annotations
@@ -22,13 +23,27 @@ from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 
 from .archive import FORMAT, Archive, ArchivePiece, write_piece
-from .catalog import Backup, BadBackup, load, read_checked, time_text
-from .create import PIECE_BYTES, all_of, take
+from .catalog import (
+    UNUSED_S,
+    BackupFile,
+    BadBackup,
+    backups_in,
+    load,
+    mark_of,
+    read_checked,
+    time_text,
+)
+from .create import PIECE_BYTES, all_of, record, take
+from .history import compare, contradicts
 from .location import BackupLocation
 from .progress import NO_PROGRESS
 
 POLL_S = 0.25
 RETRY_S = 1.0
+"""Pause after a failure. It doubles with each further one."""
+RETRY_S_MAX = 8.0
+"""Longest pause of the copying: meanwhile the nodes may drop the entries that it needs."""
+CHECK_RETRY_S_MAX = 300.0
 CONTACT_S = 5.0
 """Time limit of the request that lists the members."""
 READ_S = 3.0
@@ -38,7 +53,10 @@ REPORT_S = 60.0
 """Interval between reports to the cluster, and between repetitions of a warning."""
 CURRENT_S = 30.0
 """Greatest lag at which the archive is reported as up to date."""
+CHECK_S = 20.0
+"""Interval between checks that the location still has the newest backup and the last piece."""
 EXPIRY_S = 3600.0
+"""Interval between listings of all files, which also remove the expired ones."""
 _ENTRY_OVERHEAD = 256
 """Bytes of memory that an entry takes besides its payload."""
 
@@ -48,7 +66,7 @@ class Diverged(StorageError):
 
 
 class Archiver:
-    """Copies entries, reports to the cluster, and removes old pieces, in three independent tasks.
+    """Copies entries, reports to the cluster, and checks the location, in three independent tasks.
 
     It holds one open piece in memory, and stops reading while that is full and cannot be written.
     `reads` and `reports` are separate clients, because a report moves its client to the leader.
@@ -75,6 +93,15 @@ class Archiver:
         """One thread, so that the last write waits for a cancelled one."""
         self._piece: ArchivePiece | None = None
         self._piece_bytes = 0
+        self._history = 0
+        self._last_written: str | None = None
+        """Name of the last piece written in this history."""
+        self._is_superseded = False
+        """True once the location has a newer history, which the next read must switch to."""
+        self._clock_offset_ms = 0
+        """The cluster's wall time minus this machine's monotonic time."""
+        self._is_stored = True
+        """False while the location is known to lack something that the archive's end needs."""
         self._write_at = 0.0
         self._read_s = READ_S
         self._target: tuple[int, int, float] | None = None
@@ -85,19 +112,20 @@ class Archiver:
         """First and last index of the newest gap, until it is reported."""
         self._known_gap: tuple[str, int] | None = None
         """Cluster id and first index of the newest gap, so that retries do not report it again."""
-        self._report_at = self._backup_at = 0.0
+        self._report_at = self._backup_at = self._expire_at = self._expiry_warning_at = 0.0
+        self._newest_backup: str | None = None
         self._backup_lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Run until cancelled. Raises Diverged, Unauthenticated and Forbidden; retries the rest."""
-        steps = {
-            "archiving": self._copy,
-            "reporting to the cluster": self._report,
-            "removing old pieces": self._expire,
-        }
+        steps = (
+            (self._copy, "archiving", RETRY_S_MAX),
+            (self._report, "reporting to the cluster", RETRY_S_MAX),
+            (self._check, "checking the location", CHECK_RETRY_S_MAX),
+        )
         with self._writer:
             try:
-                await all_of(_repeat(step, activity, self._say) for activity, step in steps.items())
+                await all_of(_repeat(*step, self._say) for step in steps)
             finally:
                 await self._write()
 
@@ -105,6 +133,8 @@ class Archiver:
 
     async def _copy(self) -> None:
         """Read once, and write the open piece if it is due."""
+        if self._is_superseded:
+            await self._start_over()
         if self._piece is None:
             await self._leave_leader()
             self._piece = await self._resume((await self._read(0)).cluster_id)
@@ -129,21 +159,15 @@ class Archiver:
             # A digest makes the node read an entry again; after a pause it is worth that.
             got = await self._read(first, digest=first == start)
             if got.cluster_id != piece.cluster_id:
-                await self._write()
-                self._piece = self._target = self._gap = None
-                self._report_at, self._read_at, self._durable_at = 0.0, float("-inf"), float("-inf")
+                await self._start_over()
+                self._gap = None
                 return False
             if got.first > first:
                 await self._skip_gap(piece, got.first)
                 return False
-            if got.first < first or not piece.continues(
-                piece.last, got.term_before, got.digest_before
-            ):
-                raise Diverged(
-                    f"entry {piece.last} of cluster {piece.cluster_id} differs from that at"
-                    f" {self._location.url}: the nodes' data was copied or rolled back."
-                    " Move both the backups and the archive of this cluster to a new location"
-                )
+            if contradicts(got, piece):
+                await self._switch_history(piece)
+                return False
             piece.entries += got.entries
             self._piece_bytes += sum(len(payload) + _ENTRY_OVERHEAD for _, payload in got.entries)
             # Under constant load no response may have all entries, so follow one index at a time.
@@ -171,6 +195,7 @@ class Archiver:
                     raise
             else:
                 self._read_s = READ_S
+                self._clock_offset_ms = got.timestamp - int(time.monotonic() * 1000)
                 if got.first <= first or not first:
                     return got
                 best = got if best is None or got.first < best.first else best
@@ -194,22 +219,55 @@ class Archiver:
         if piece.entries:
             began = time.monotonic()
             loop = asyncio.get_running_loop()
-            await loop.run_in_executor(self._writer, write_piece, self._location, piece)
+            self._last_written = await loop.run_in_executor(
+                self._writer, write_piece, self._location, piece, self._history
+            )
             self._piece, self._piece_bytes = piece.successor(), 0
             self._write_at = began + self._every_s
         self._durable_at = self._read_at
 
     # ---- where to continue
 
+    async def _start_over(self) -> None:
+        """Write the open piece, and have the next step look for where to continue."""
+        await self._write()
+        self._piece = self._target = self._last_written = None
+        self._report_at, self._read_at, self._durable_at = 0.0, float("-inf"), float("-inf")
+        self._is_superseded, self._expire_at = False, 0.0
+
+    async def _switch_history(self, piece: ArchivePiece) -> None:
+        """Start over if a backup has begun a new history. Raises Diverged otherwise."""
+        backups = await asyncio.to_thread(backups_in, self._location, piece.cluster_id)
+        if not backups or backups[-1].history <= self._history:
+            raise self._diverged(piece.cluster_id, piece.last)
+        await self._start_over()
+
+    def _diverged(self, cluster_id: str, index: int) -> Diverged:
+        return Diverged(
+            f"entry {index} of cluster {cluster_id} differs from that at {self._location.url}: the"
+            " nodes' data was copied or rolled back. After a rollback, run `cute backup create` to"
+            " begin a new history there; a copy of the cluster needs a location of its own"
+        )
+
     async def _resume(self, cluster_id: str) -> ArchivePiece:
         """Return an empty piece at the archive's end; a later backup would leave a silent gap."""
-        piece = await asyncio.to_thread(_after_archive, self._location, cluster_id, self._say)
+        archive = await asyncio.to_thread(Archive, self._location, cluster_id)
+        found = await compare(self._reads, archive)
+        if found.contradicts_archive:
+            raise self._diverged(cluster_id, max(each.last for each in archive.pieces))
+        piece, self._history = None, archive.history
+        if found.is_same_history:
+            piece = await asyncio.to_thread(_after_archive, archive, self._say)
         if piece is None:
-            self._say(
-                f"{self._location.url} has no usable backup of cluster {cluster_id}: taking one"
-            )
-            piece = await asyncio.to_thread(_after_backup, self._location, await self._back_up())
+            url = self._location.url
+            self._say(f"{url} has no usable backup of cluster {cluster_id}: taking one")
+            piece = await self._after_new_backup()
         return piece
+
+    async def _after_new_backup(self) -> ArchivePiece:
+        backup = await self._back_up()
+        self._history = backup.history
+        return await asyncio.to_thread(_after_backup, self._location, backup)
 
     async def _skip_gap(self, piece: ArchivePiece, oldest: int) -> None:
         """Continue from a backup that reaches `oldest`, the first index that any node has."""
@@ -224,10 +282,13 @@ class Archiver:
         else:
             self._say(missing)
         archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
-        usable = [each.name for each in archive.backups if each.raft_index >= oldest - 1]
-        after = await asyncio.to_thread(_after_first_readable, self._location, usable, self._say)
+        after = None
+        if (await compare(self._reads, archive)).is_same_history:
+            usable = [each for each in archive.backups if each.raft_index >= oldest - 1]
+            after = await asyncio.to_thread(_after_first_readable, archive, usable, self._say)
+            self._history = archive.history
         if after is None:
-            after = await asyncio.to_thread(_after_backup, self._location, await self._back_up())
+            after = await self._after_new_backup()
         self._piece, self._target = after, None
         self._say(f"continuing from the backup at index {after.last}")
 
@@ -236,17 +297,21 @@ class Archiver:
             self._known_gap, self._gap = (cluster_id, first), (first, last)
             self._say(f"gap in the archive: {reason}")
 
-    async def _back_up(self) -> Backup:
+    async def _back_up(self) -> BackupFile:
         async with self._backup_lock:
             await asyncio.sleep(self._backup_at - time.monotonic())
             self._backup_at = time.monotonic() + self._every_s
-            made = (await take(self._reads, self._location, NO_PROGRESS)).backup
-        self._say(f"took backup {time_text(made.timestamp)} at index {made.index}")
-        url = self._location.url
-        await self._reports.note(name=made.label, url=url, index=made.index, size=made.bytes)
-        return made
+            taken = await take(self._reads, self._location, NO_PROGRESS)
+            for warning in taken.warnings:
+                self._say(f"warning: {warning}")
+            made = taken.backup
+            self._say(f"took backup {time_text(made.timestamp)} at index {made.index}")
+            await record(self._reports, self._location, made)
+        file = BackupFile.parse(taken.name)
+        assert file is not None
+        return file
 
-    # ---- reports and expiry
+    # ---- reports, and checks of the location
 
     async def _report(self) -> None:
         """Record a gap at once, and each minute that the archive is up to date, if it is."""
@@ -255,42 +320,86 @@ class Archiver:
             await self._reports.note_archive(url=self._location.url, index=gap[1], gap_from=gap[0])
             self._gap = None if self._gap is gap else self._gap
         now = time.monotonic()
-        if self._piece is not None and self._report_at <= now <= self._durable_at + CURRENT_S:
+        is_current = self._is_stored and now <= self._durable_at + CURRENT_S
+        if self._piece is not None and is_current and self._report_at <= now:
             await self._reports.note_archive(url=self._location.url, index=self._piece.first - 1)
             self._report_at = now + REPORT_S
             await self._leave_leader()
 
-    async def _expire(self) -> None:
-        """Remove old pieces. Only those before a backup can go, so take one if nobody else does.
-
-        Also take one if a piece was lost, since no later piece can be restored without it.
-        """
-        while (piece := self._piece) is None:
+    async def _check(self) -> None:
+        """Audit the location when that is due, or when a quick look finds it changed."""
+        while (piece := self._piece) is None or self._is_superseded:
             await asyncio.sleep(POLL_S)
-        archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
-        before_ms = int((time.time() - self._keep_s) * 1000)
-        if removed := await asyncio.to_thread(archive.expire, before_ms):
-            self._say(
-                f"removed {counted(removed, 'piece')} from before {time_text(max(0, before_ms))}"
-            )
+        if time.monotonic() >= self._expire_at or not await self._is_unchanged(piece):
+            await self._audit(piece)
+            self._expire_at = time.monotonic() + min(EXPIRY_S, self._keep_s / 2)
+        await asyncio.sleep(min(CHECK_S, self._expire_at - time.monotonic()))
+
+    async def _is_unchanged(self, piece: ArchivePiece) -> bool:
+        written = self._last_written
+        backups = await asyncio.to_thread(backups_in, self._location, piece.cluster_id)
+        if not backups or backups[-1].name != self._newest_backup:
+            return False
+        return written is None or await asyncio.to_thread(self._location.exists, written)
+
+    async def _audit(self, piece: ArchivePiece) -> None:
+        """Take a backup if the archive's end cannot be restored any more, and remove old pieces.
+
+        Only pieces before a backup can be removed, so also take one if nobody else does.
+        """
         # The listing may lack `piece` and its successors, which are being written.
-        lost = [
-            (first, last)
-            for first, last in archive.holes()
-            if archive.backups[-1].raft_index < last < piece.first
-        ]
-        if lost:
-            self._note_gap(piece.cluster_id, *lost[-1], archive.describe_hole(*lost[-1]))
-        if lost or all(each.timestamp <= before_ms for each in archive.backups):
-            await self._back_up()
-        await asyncio.sleep(min(EXPIRY_S, self._keep_s / 2))
+        history = self._history
+        archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
+        if archive.history > history:
+            self._is_superseded = self._history == history
+            return
+        # One wrong clock, here or in the cluster, must not expire anything.
+        now_ms = min(time.time() * 1000, time.monotonic() * 1000 + self._clock_offset_ms)
+        before_ms = int(now_ms - self._keep_s * 1000)
+        loss = await asyncio.to_thread(_loss, archive, history, piece.first - 1)
+        self._is_stored = loss is None
+        if loss is not None:
+            self._note_gap(piece.cluster_id, *loss)
+        if loss is not None or all(each.timestamp <= before_ms for each in archive.backups):
+            made = await self._back_up()
+            self._is_superseded = made.history != self._history
+            self._newest_backup, self._is_stored = made.name, True
+        else:
+            self._newest_backup = archive.backups[-1].name
+        try:
+            if removed := await asyncio.to_thread(archive.expire, before_ms):
+                before = time_text(max(0, before_ms))
+                self._say(f"removed {counted(removed, 'piece')} from before {before}")
+        except (StorageError, OSError) as error:  # a location may refuse all deletions
+            if time.monotonic() >= self._expiry_warning_at:
+                self._expiry_warning_at = time.monotonic() + UNUSED_S
+                self._say(f"removing old pieces failed: {error}; archiving continues")
 
 
-def _after_archive(
-    location: BackupLocation, cluster_id: str, say: Callable[[str], None]
-) -> ArchivePiece | None:
+def _loss(archive: Archive, history: int, last_index: int) -> tuple[int, int, str] | None:
+    """Return the lost entries and the reason, if the listing does not restore `last_index`."""
+    location = archive.location
+    if not archive.backups or archive.history != history:
+        return 0, last_index, f"{location.url} has lost its backups: check that it is mounted"
+    newest, files = archive.backups[-1], location.files(archive.cluster_id)
+    try:
+        backup = load(location, newest.name)
+    except BadBackup as error:
+        return newest.raft_index, last_index, str(error)
+    for name in (backup.checkpoint, *backup.pieces):
+        if name not in files or files[name].is_cold:
+            return newest.raft_index, last_index, f"{location.url}/{name} is missing or unreadable"
+    archive.pieces = [each for each in archive.pieces if mark_of(each.name) not in files]
+    reached = archive.range_from(newest).last_index
+    if reached >= last_index:
+        return None
+    later = (each.first - 1 for each in archive.pieces if each.first > reached)
+    last = min(later, default=last_index)
+    return reached + 1, last, archive.describe_hole(reached + 1, last)
+
+
+def _after_archive(archive: Archive, say: Callable[[str], None]) -> ArchivePiece | None:
     """Return an empty piece that follows the last readable one; None if a backup is needed."""
-    archive = Archive(location, cluster_id)
     if not archive.backups:
         return None
     newest = archive.backups[-1]
@@ -299,33 +408,35 @@ def _after_archive(
         if archive.backups[0].raft_index <= file.last <= end:
             with suppress(BadBackup):
                 return archive.read(file).successor()
-    return _after_first_readable(location, [newest.name], say)
+    return _after_first_readable(archive, [newest], say)
 
 
 def _after_first_readable(
-    location: BackupLocation, backups: list[str], say: Callable[[str], None]
+    archive: Archive, backups: list[BackupFile], say: Callable[[str], None]
 ) -> ArchivePiece | None:
-    for name in backups:
+    for backup in backups:
         try:
-            return _after_backup(location, load(location, name))
+            return _after_backup(archive.location, backup)
         except BadBackup as error:
             say(f"skipping a backup: {error}")
     return None
 
 
-def _after_backup(location: BackupLocation, backup: Backup) -> ArchivePiece:
+def _after_backup(location: BackupLocation, file: BackupFile) -> ArchivePiece:
+    backup = load(location, file.name)
     sections = checkpoint.parse(read_checked(location, backup.checkpoint), backup.checkpoint)
     term = meta_of(sections).applied_term
-    return ArchivePiece(
-        FORMAT, backup.cluster_id, backup.index + 1, term, None, backup.timestamp, []
-    )
+    return ArchivePiece(FORMAT, backup.cluster_id, backup.index + 1, term, None, file.timestamp, [])
 
 
 async def _repeat(
-    step: Callable[[], Awaitable[None]], activity: str, say: Callable[[str], None]
+    step: Callable[[], Awaitable[None]],
+    activity: str,
+    pause_s_max: float,
+    say: Callable[[str], None],
 ) -> NoReturn:
     """Repeat a step forever, and report its errors at most once a minute."""
-    warn_at, has_warned = 0.0, False
+    warn_at, has_warned, pause_s = 0.0, False, RETRY_S
     while True:
         try:
             await step()
@@ -335,8 +446,10 @@ async def _repeat(
             if time.monotonic() >= warn_at:
                 warn_at, has_warned = time.monotonic() + REPORT_S, True
                 say(f"{activity} failed: {error}; retrying")
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, pause_s_max)
         else:
+            pause_s = RETRY_S
             if has_warned:
                 has_warned = False
                 say(f"{activity} works again")

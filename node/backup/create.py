@@ -1,8 +1,8 @@
 """Backing up a running cluster: one node's state at one Raft index, and its segments.
 
-Retention and compaction keep running, so a segment may vanish while it is copied. The backup then
-copies the other segments and retries with a newer state, most of which it already has. A backup
-after an interrupted one reuses its files in the same way.
+Retention and compaction keep running. The node keeps the segments for the backup, within limits. If
+one vanishes nevertheless, the backup copies the others and retries with a newer state, most of
+which it already has. A backup after an interrupted one reuses its files in the same way.
 """
 
 from __future__ import annotations
@@ -10,44 +10,62 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Coroutine, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from functools import partial
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from cute_logger.client import NoLeader, Refused
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
+from cute_logger.client.models.cluster import ClusterInfo
+from cute_logger.common.units import counted
 from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import restore
 from cute_logger.replication.streams.inspection.survey import extents
+from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.log.log import LogState
-from cute_logger.storage.segments.names import SegmentName
 
-from .catalog import UNUSED_S, Backup, BadBackup, Piece, load, names_in, save, write_named
+from .archive import Archive
+from .catalog import (
+    Backup,
+    BadBackup,
+    Lineage,
+    Piece,
+    digest,
+    has_digest,
+    last_append_ms,
+    prune,
+    save,
+    write_named,
+)
 from .chain import Chain, Link
-from .location import BackupLocation
+from .history import compare, last_recorded, log_after
+from .location import IN_FLIGHT_MAX, BackupLocation
 from .progress import Progress
+from .reuse import StoredPieces, is_sound
 
 PIECE_BYTES = 16 << 20
 """Maximum bytes of a segment in one file."""
 REQUEST_BYTES = 1 << 20
 COPIERS = 6
-"""Concurrent copies: while some wait for a file to be durable, others fetch."""
+"""Concurrent copies of more than `REQUEST_BYTES`: while some wait for a file, others fetch."""
 BYTES_PER_S = 112 << 20
 """Rate limit of the copy, since the cluster has other work."""
 PACE_SLACK_S = 0.05
 """Longest delay that the rate limiter compensates for, since timers fire late."""
-SMALL_BYTES = 1 << 20
-"""Size below which a piece is sent again together with what follows, once that is as large. A
-segment that grows slowly would otherwise become thousands of files."""
 ATTEMPTS = 20
 LEADERLESS_S = DEFAULT_TIMEOUT_S
 """Time without a leader after which a backup gives up, as other commands do."""
 LOOK_S = 1.0
 """Interval between leader checks while waiting for the checkpoint."""
+
+
+T = TypeVar("T")
 
 
 class SegmentGone(Exception):
@@ -60,67 +78,137 @@ class Taken:
     backup: Backup
     sent_bytes: int
     """Bytes sent; the rest was there already."""
+    now_ms: int
+    """The cluster's time when the backup began."""
+    warnings: list[str]
+    """Faults of the location or of earlier backups, none of which affects this backup."""
 
 
-async def take(calls: BackupCalls, location: BackupLocation, progress: Progress) -> Taken:
-    """Take a backup. Raises BadBackup, and what the client and the location raise."""
-    copy = _Copy(calls, location, progress)
-    for _ in range(ATTEMPTS):
-        try:
-            return await copy.attempt()
-        except SegmentGone:
-            continue
+async def take(
+    calls: BackupCalls, location: BackupLocation, progress: Progress, *, is_suspect: bool = False
+) -> Taken:
+    """Take a backup. With `is_suspect`, read back every piece that it reuses.
+
+    The caller records it in the cluster with `record`. Raises BadBackup, and what the client and
+    the location raise.
+    """
+    with closing(_Copy(calls, location, progress, is_suspect=is_suspect)) as copy:
+        for _ in range(ATTEMPTS):
+            with suppress(SegmentGone):
+                return await copy.attempt()
     raise BadBackup("segments were removed faster than they could be copied; try again")
+
+
+async def record(calls: BackupCalls, location: BackupLocation, backup: Backup) -> None:
+    """Record a backup in the cluster, for monitoring and as the next backup's proof of descent."""
+    await calls.note(name=backup.label, url=location.url, index=backup.index, size=backup.bytes)
+
+
+async def create_backup(
+    calls: BackupCalls, location: BackupLocation, progress: Progress, info: ClusterInfo
+) -> Taken:
+    """Take a backup of the cluster that `info` describes, and record it. Raises as `take` does."""
+    # A `verify` that may not write to the location leaves no marks there.
+    is_suspect = (getattr(info, "verify_failed_at", 0) or 0) > (info.newest_backup_at or 0)
+    taken = await take(calls, location, progress, is_suspect=is_suspect)
+    await record(calls, location, taken.backup)
+    return taken
+
+
+def remove_older(
+    location: BackupLocation,
+    taken: Taken,
+    keep_ms: int,
+    predecessors: Sequence[str],
+    removed: list[str],
+) -> None:
+    """Remove what is not needed to go back `keep_ms`, and add the backups' names to `removed`.
+
+    Age is measured by the cluster's clock or this machine's, whichever is earlier, so that one
+    wrong clock removes nothing. Blocks; raises StorageError, OSError.
+    """
+    owners = (taken.backup.cluster_id, *predecessors)
+    removed += prune(location, owners, keep_ms, min(taken.now_ms, time.time_ns() // 1_000_000))
+    for owner in owners:
+        Archive(location, owner).expire()
+
+
+class _Job(NamedTuple):
+    """The work on one segment."""
+
+    segment: Piece
+    kept: list[tuple[Piece, str]]
+    """The stored pieces at its start, with their names."""
+
+    @property
+    def rest(self) -> Piece:
+        return self.segment._replace(start=self.kept[-1][0].end if self.kept else 0)
 
 
 class _Copy:
     """One backup run: copies a checkpoint and its segments from a node to the location.
 
-    Owns the rate limit and the count of bytes sent, across attempts. Pieces contain only complete,
-    checked batches. The manifest is written last, and is removed again if a file that it needs has
-    vanished.
+    Owns the rate limit, the count of bytes sent and the proven pieces, across attempts. Pieces
+    contain only complete, checked batches. The manifest is written last, and is removed again if a
+    file that it needs has vanished.
     """
 
-    def __init__(self, calls: BackupCalls, location: BackupLocation, progress: Progress) -> None:
+    _cluster_id: str
+    _lineage: Lineage
+    _stored: StoredPieces
+
+    def __init__(
+        self, calls: BackupCalls, location: BackupLocation, progress: Progress, *, is_suspect: bool
+    ) -> None:
         self._calls = calls
         self._location = location
         self._progress = progress
+        self._is_suspect = is_suspect
+        self._threads = ThreadPoolExecutor(IN_FLIGHT_MAX + COPIERS)
         self._sent_bytes = 0
         self._next_at = 0.0
+        self._proven = set[str]()
+        """Names of the pieces whose digest is known to be that of the cluster's bytes."""
+        self._checked = set[str]()
+        """Names of the pieces that this run has written, or passed in its checks."""
+        self._damaged = set[str]()
+        self._warnings: dict[str, None] = {}
+
+    def close(self) -> None:
+        """Wait for the writes in flight."""
+        self._threads.shutdown(cancel_futures=True)
+
+    async def _run(self, function: Callable[..., T], *arguments: object) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
 
     async def attempt(self) -> Taken:
-        began_ms = time.time_ns() // 1_000_000
-        state = await self._checkpoint()
-        machine = StateMachine(BatchCache(0), 0)
-        logs = restore(checkpoint.parse(state, "the node's checkpoint"), machine)
-        cluster_id = machine.cluster_id
-        assert cluster_id is not None, "nobody acknowledges anything before it has one"
-        usable = await asyncio.to_thread(_usable, self._location, cluster_id)
-        pieces, gone = list[str](), list[Piece]()
-        rests = deque[Piece]()
-        for wanted in _segments(logs):
-            kept, rest = _plan(usable, wanted)
-            pieces += kept
-            rests += [rest] if rest.start < rest.end else []
-        self._progress.begin(self._sent_bytes + sum(rest.end - rest.start for rest in rests))
-        await all_of(self._copy(cluster_id, rests, pieces, gone) for _ in range(COPIERS))
-        if gone:
-            raise SegmentGone
-        label = f"{cluster_id}/checkpoints/{machine.applied_index:020d}"
+        began = time.monotonic()
+        async with AsyncExitStack() as holding:
+            state = await self._checkpoint(holding)
+            machine = StateMachine(BatchCache(0), 0)
+            logs = restore(checkpoint.parse(state, "the node's checkpoint"), machine)
+            assert machine.cluster_id is not None, "nobody acknowledges anything before it has one"
+            self._cluster_id, index = machine.cluster_id, machine.applied_index
+            log = await log_after(self._calls, index)
+            now_ms = log.timestamp if log is not None else time.time_ns() // 1_000_000
+            now_ms -= int((time.monotonic() - began) * 1000)
+            await self._survey(log.digest_before if log is not None else None, now_ms)
+            pieces = await self._copy_segments(logs)
+        label = f"{self._cluster_id}/checkpoints/{index:020d}"
         backup = Backup(
             1,
-            cluster_id,
-            machine.applied_index,
-            max([began_ms, *(stream.last_timestamp or 0 for stream in machine.streams.values())]),
-            await asyncio.to_thread(write_named, self._location, label, state),
+            self._cluster_id,
+            index,
+            max(now_ms, last_append_ms(machine)),
+            await self._run(self._store, label, state),
             sorted(pieces),
             {name: extent.records for name, extent in extents(machine).items()},
             len(state) + sum(size for log in logs.values() for _, size in log.segments),
         )
-        name = await asyncio.to_thread(_save, self._location, backup)
-        return Taken(name, backup, self._sent_bytes + len(state))
+        name = await self._run(self._save, backup)
+        return Taken(name, backup, self._sent_bytes + len(state), now_ms, [*self._warnings])
 
-    async def _checkpoint(self) -> bytes:
+    async def _checkpoint(self, holding: AsyncExitStack) -> bytes:
         """Return a node's checkpoint. Raises NoLeader after `LEADERLESS_S` without a leader."""
         # The call's own limit is minutes, since a large checkpoint takes them to write.
         asking = asyncio.create_task(self._calls.checkpoint())
@@ -144,26 +232,108 @@ class _Copy:
             " To save a node's data meanwhile, stop that node and copy its data folder"
         )
 
-    async def _copy(
-        self, cluster_id: str, rests: deque[Piece], names: list[str], gone: list[Piece]
-    ) -> None:
-        """Copy from `rests` until it is empty; add files to `names`, lost segments to `gone`."""
-        while rests:
-            rest = rests.popleft()
-            try:
-                names += await self._copy_rest(cluster_id, rest)
-            except SegmentGone:
-                gone.append(rest)
+    async def _survey(self, entry: bytes | None, now_ms: int) -> None:
+        """List the location, and decide which history the backup belongs to."""
+        url = self._location.url
+        label = await last_recorded(self._calls, url)
+        archive = await self._run(Archive, self._location, self._cluster_id)
+        backups = [file for each in archive.histories() for file in each.backups]
+        if label is not None and not any(each.name.startswith(f"{label}.") for each in backups):
+            self._warnings[
+                f"the previous backup, {label}, is missing at {url}: check that the location is"
+                " mounted, and that nothing else removes its files"
+            ] = None
+        found = await compare(self._calls, archive)
+        history = archive.history
+        if not found.is_same_history:
+            history = archive.unused_history
+            self._warnings[
+                f"the cluster does not continue what {url} has of it, as after a rollback of its"
+                " disks: this backup begins a new history, and earlier ones may have records that"
+                " the cluster has discarded"
+            ] = None
+        self._lineage = Lineage(
+            history, max((each.number for each in backups), default=0) + 1, entry
+        )
+        previous = backups[-1] if backups else None
+        self._stored = await self._run(
+            StoredPieces, self._location, self._cluster_id, previous and previous.name, now_ms
+        )
+        # A backup without a number was made by a release that reused pieces by name and size.
+        if found.has_newest_backup and previous is not None and previous.number:
+            self._proven |= self._stored.of_previous
 
-    async def _copy_rest(self, cluster_id: str, rest: Piece) -> list[str]:
-        names = []
+    async def _copy_segments(self, logs: Mapping[int, LogState]) -> list[str]:
+        """Store all segments, and return the names of their pieces. Raises SegmentGone."""
+        jobs = [_Job(each, self._stored.plan(each)) for each in _segments(logs)]
+        reused = {name for job in jobs for _, name in job.kept}
+        find = partial(self._stored.find_damaged, is_suspect=self._is_suspect)
+        self._damaged = await self._run(find, reused - self._checked, self._lineage.number)
+        self._checked |= reused - self._damaged
+        if self._damaged:
+            self._warnings[
+                f"{counted(len(self._damaged), 'stored piece')} at {self._location.url} had to be"
+                f" written again, such as {min(self._damaged)}: missing, damaged or unreadable."
+                " `cute backup verify` shows whether earlier backups are affected"
+            ] = None
+        large, small = deque[_Job](), deque[_Job]()
+        for job in jobs:
+            (large if self._bytes_to_fetch(job) > REQUEST_BYTES else small).append(job)
+        self._progress.begin(self._sent_bytes + sum(map(self._bytes_to_fetch, jobs)))
+        names, gone = list[str](), list[_Job]()
+
+        async def work(queue: deque[_Job]) -> None:
+            while queue:
+                job = queue.popleft()
+                try:
+                    names.extend(await self._copy_segment(job))
+                except SegmentGone:
+                    gone.append(job)
+
+        await all_of(work(queue) for queue in [large] * COPIERS + [small] * IN_FLIGHT_MAX)
+        if gone:
+            raise SegmentGone
+        for name, piece in self._stored.marked().items():  # only earlier backups need these
+            if name in self._damaged - reused:
+                with suppress(SegmentGone):
+                    await self._confirm(piece, name)
+        return names
+
+    def _is_reusable(self, name: str) -> bool:
+        return name in self._proven and name not in self._damaged
+
+    def _bytes_to_fetch(self, job: _Job) -> int:
+        doubted = (piece.size for piece, name in job.kept if not self._is_reusable(name))
+        return job.rest.size + sum(doubted)
+
+    async def _copy_segment(self, job: _Job) -> list[str]:
+        names, rest = [], job.rest
+        for piece, stored in job.kept:
+            name = stored if self._is_reusable(stored) else await self._confirm(piece, stored)
+            if name is None:
+                rest = rest._replace(start=piece.start)
+                break
+            names.append(name)
         batches = Chain(Link(None, None) if rest.start else Link(rest.segment.base_offset, None))
-        while rest.start < rest.end:
-            data = await self._fetch(rest)
-            name, size = await asyncio.to_thread(self._keep, cluster_id, rest, data, batches)
+        while rest.size:
+            name, size = await self._run(self._keep, rest, await self._fetch(rest), batches)
             names.append(name)
             rest = rest._replace(start=rest.start + size)
         return names
+
+    async def _confirm(self, piece: Piece, name: str) -> str | None:
+        """Compare a stored piece with the node's bytes, and write it again if it is damaged.
+
+        Return its name from now on; None if the node has other bytes.
+        """
+        data = await self._fetch(piece)
+        if not await self._run(has_digest, name, data):
+            return None
+        self._proven.add(name)
+        if name in self._damaged:
+            self._sent_bytes += len(data)
+            return await self._run(self._store, name.rpartition(".")[0], data)
+        return name
 
     async def _fetch(self, rest: Piece) -> bytes:
         """Return the next bytes of a segment, as many as one file takes."""
@@ -188,14 +358,39 @@ class _Copy:
         self._next_at = max(self._next_at, now - PACE_SLACK_S) + length / BYTES_PER_S
         await asyncio.sleep(self._next_at - now)
 
-    def _keep(self, cluster_id: str, rest: Piece, data: bytes, batches: Chain) -> tuple[str, int]:
+    def _keep(self, rest: Piece, data: bytes, batches: Chain) -> tuple[str, int]:
         """Check and write the whole batches in `data`; return the file's name and their size."""
-        label = rest.label(cluster_id)
-        size = batches.take(data, label)
-        piece = rest._replace(end=rest.start + size)
-        name = write_named(self._location, piece.label(cluster_id), data[:size])
+        size = batches.take(data, rest.label(self._cluster_id))
+        name = self._store(
+            rest._replace(end=rest.start + size).label(self._cluster_id), data[:size]
+        )
         self._sent_bytes += size
         return name, size
+
+    def _store(self, label: str, data: bytes) -> str:
+        """Write a file and return its name; a new name if a stored file cannot be replaced."""
+        name = f"{label}.{digest(data)}"
+        if name not in self._stored.files:
+            self._location.write(name, data)
+        else:
+            with suppress(StorageError, OSError):  # some locations refuse to overwrite
+                self._location.write(name, data)
+            if not is_sound(self._location, name):
+                name = write_named(self._location, f"{label}.{self._lineage.number}", data)
+        self._proven.add(name)
+        self._checked.add(name)
+        return name
+
+    def _save(self, backup: Backup) -> str:
+        """Write the manifest; raise SegmentGone if a file that it needs has vanished."""
+        name = save(self._location, backup, self._lineage)
+        lost = {backup.checkpoint, *backup.pieces} - self._location.files(backup.cluster_id).keys()
+        if lost:
+            self._checked -= lost
+            with suppress(StorageError, OSError):  # else the next attempt's manifest supersedes it
+                self._location.remove(name)
+            raise SegmentGone
+        return name
 
 
 async def all_of(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
@@ -214,55 +409,3 @@ def _segments(logs: Mapping[int, LogState]) -> Iterator[Piece]:
     for stream, log in logs.items():
         for name, (_, size) in zip(log.names(), log.segments, strict=True):
             yield Piece(stream, name, 0, size)
-
-
-Usable = Mapping[tuple[int, SegmentName, int], tuple[Piece, str]]
-
-
-def _usable(location: BackupLocation, cluster_id: str) -> Usable:
-    """Return the longest stored piece that can be reused at each position, with its file name.
-
-    Only pieces of the newest backup or a recently interrupted one qualify; others may be removed at
-    any time.
-    """
-    newest = set[str]()
-    for name in reversed(names_in(location, cluster_id)):
-        with suppress(BadBackup):
-            newest = set(load(location, name).pieces)
-            break
-    usable: dict[tuple[int, SegmentName, int], tuple[Piece, str]] = {}
-    for name, (size, _, _) in location.files(f"{cluster_id}/segments").items():
-        piece = Piece.parse(name)
-        if piece is None or size != piece.end - piece.start:
-            continue
-        if name in newest or time.time() - location.written_ms(name) / 1000 < UNUSED_S / 2:
-            known = usable.get(piece[:3])
-            if known is None or known[0].end < piece.end:
-                usable[piece[:3]] = (piece, name)
-    return usable
-
-
-def _plan(usable: Usable, wanted: Piece) -> tuple[list[str], Piece]:
-    """Return the names of a segment's reusable pieces, and the range left to send."""
-    kept, start = list[tuple[Piece, str]](), 0
-    while (found := usable.get((wanted.stream, wanted.segment, start))) is not None:
-        if found[0].end > wanted.end:
-            break
-        kept.append(found)
-        start = found[0].end
-    while kept and start < wanted.end:
-        last = kept[-1][0]
-        if last.end - last.start > min(wanted.end - start, SMALL_BYTES):
-            break
-        start = last.start
-        kept.pop()
-    return [name for _, name in kept], wanted._replace(start=start)
-
-
-def _save(location: BackupLocation, backup: Backup) -> str:
-    """Write the manifest; raise SegmentGone if a file that it needs has vanished."""
-    name = save(location, backup)
-    if not {backup.checkpoint, *backup.pieces} <= location.files(backup.cluster_id).keys():
-        location.remove(name)
-        raise SegmentGone
-    return name

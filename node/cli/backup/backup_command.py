@@ -17,7 +17,7 @@ from cute_logger.common.units import counted
 from cute_logger.storage.errors import StorageError
 
 from ...backup.archive import Archive, archives_in
-from ...backup.catalog import UNUSED_S, BadBackup, load, names_in, prune, time_text
+from ...backup.catalog import UNUSED_S, BadBackup, load, names_in, time_text
 from ...backup.location import BackupLocation, location_at
 from ..connect import client_of, connected, json_option, on_loop, server_option, urls_of
 from ..output import byte_progress, print_json, print_result, print_table
@@ -26,6 +26,9 @@ from .options import backup_facts, told, url_argument
 from .owners import check_predecessors, known_owner, owner_option
 from .restore_command import restore
 from .restore_stream_command import restore_stream
+
+if TYPE_CHECKING:
+    from cute_logger.client.models.cluster import ClusterInfo
 
 if TYPE_CHECKING:
     pass
@@ -41,7 +44,7 @@ backup.add_command(restore_stream)
 
 
 def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    keep_ms = span_ms(ctx, param, value)
+    keep_ms = None if value == "forever" else span_ms(ctx, param, value)
     if keep_ms is not None and keep_ms < UNUSED_S * 1000:
         raise click.BadParameter(
             f"{value} is too short, the minimum is 1d: a backup that is still running may need the"
@@ -60,7 +63,7 @@ def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
     metavar="AGE",
     callback=_keep_ms,
     help="Afterwards, remove this cluster's backups that are not needed to restore this far back,"
-    " and the archive before them; such as 30d, at least 1d.",
+    " and the archive before them; such as 30d, at least 1d. Default: forever.",
 )
 @click.option(
     "--predecessor",
@@ -86,29 +89,28 @@ async def create(
     """
     from cute_logger.client.api.backups import BackupCalls
 
-    from ...backup.create import take
+    from ...backup.create import create_backup, remove_older
 
     began = time.monotonic()
     with told():
         location = location_at(url)
-        async with connected(await _followers_first(server)) as client:
+        async with connected(server) as client:
+            info = await client.cluster()
+        async with connected(_followers_first(info, server)) as client:
             await check_predecessors(client, predecessors)
-            calls = BackupCalls(client)
             with byte_progress("copying") as bar:
-                taken = await take(calls, location, bar)
-            made = taken.backup
-            await calls.note(name=made.label, url=location.url, index=made.index, size=made.bytes)
-        removed, failure = list[str](), None
-        if keep is not None:
-            owners = (made.cluster_id, *predecessors)
-            try:
-                removed = prune(location, owners, keep, time.time_ns() // 1_000_000)
-                for owner in owners:
-                    Archive(location, owner).expire()
-            except (StorageError, OSError) as error:
-                failure = (
-                    f"the backup succeeded, but some old backups could not be removed: {error}"
-                )
+                taken = await create_backup(BackupCalls(client), location, bar, info)
+    made, removed, failure = taken.backup, list[str](), None
+    for warning in taken.warnings:
+        click.echo(f"warning: {warning}", err=True)
+    if keep is not None:
+        try:
+            remove_older(location, taken, keep, predecessors, removed)
+        except (StorageError, OSError) as error:
+            failure = (
+                f"the backup succeeded, but some old backups could not be removed: {error}."
+                " If the location refuses deletions on purpose, use --keep forever"
+            )
     facts = backup_facts(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
     facts["url"] = location.url
     if as_json:
@@ -125,11 +127,9 @@ async def create(
         raise click.ClickException(failure)
 
 
-async def _followers_first(server: str | None) -> str:
+def _followers_first(info: ClusterInfo, server: str | None) -> str:
     """Return the nodes to ask, followers first: they have less to do than the leader."""
-    async with connected(server) as client:
-        nodes = (await client.cluster()).nodes
-    followers = [node.http for node in nodes if node.connected and node.state == "follower"]
+    followers = [node.http for node in info.nodes if node.connected and node.state == "follower"]
     return ",".join([*(url for url in followers if url), *urls_of(server)])
 
 

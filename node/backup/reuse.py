@@ -1,0 +1,115 @@
+"""Which stored pieces a new backup may name instead of sending their bytes again.
+
+A name proves nothing. The piece must hold this cluster's bytes, which the previous backup proves if
+the cluster descends from it; for any other, the caller compares the node's bytes with its digest.
+And the location must still return it, which is checked for a share of the pieces in each backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from zlib import crc32
+
+from cute_logger.storage.segments.names import SegmentName
+
+from .catalog import UNUSED_S, BadBackup, Piece, has_digest, is_complete, load, mark_of
+from .location import BackupLocation, UnreadableFile, read_ahead
+
+SMALL_BYTES = 1 << 20
+"""Size below which a piece is sent again together with what follows, once that is as large. A
+segment that grows slowly would otherwise become thousands of files."""
+ROTATION_MAX = 32
+"""Number of consecutive backups that together read back every piece; a power of two."""
+READ_BACK_BYTES = 64 << 20
+"""Bytes that one backup reads back on average, at most, unless `ROTATION_MAX` requires more."""
+_REQUEST_BYTES = 256 << 10
+"""The cost of a request, as a number of bytes."""
+
+
+class StoredPieces:
+    """One listing of a cluster's files, and what is known about its pieces.
+
+    Only pieces of the previous backup and recently written ones are reused; pruning may remove the
+    others at any time.
+    """
+
+    def __init__(
+        self, location: BackupLocation, cluster_id: str, previous: str | None, now_ms: int
+    ) -> None:
+        self._location = location
+        self.files = location.files(cluster_id)
+        self.of_previous = set[str]()
+        """The pieces that the previous backup names; none if its manifest is damaged."""
+        if previous is not None:
+            with suppress(BadBackup):
+                self.of_previous = set(load(location, previous).pieces)
+        recent = (
+            name
+            for name, stored in self.files.items()
+            if is_complete(name) and (stored.written_ms or now_ms) > now_ms - UNUSED_S * 500
+        )
+        self._by_start: dict[tuple[int, SegmentName, int], tuple[Piece, str]] = {}
+        self.pieces = {n: p for n in {*self.of_previous, *recent} if (p := Piece.parse(n))}
+        for name in sorted(self.pieces, key=self._preference):
+            self._by_start[self.pieces[name][:3]] = self.pieces[name], name
+
+    def _preference(self, name: str) -> tuple[bool, int, str]:
+        return name in self.of_previous, self.pieces[name].end, name
+
+    def plan(self, segment: Piece) -> list[tuple[Piece, str]]:
+        """Return the consecutive pieces to reuse for the start of a segment, with their names."""
+        kept, start = list[tuple[Piece, str]](), 0
+        while (found := self._by_start.get((*segment[:2], start))) is not None:
+            if not start < found[0].end <= segment.end:
+                break
+            kept.append(found)
+            start = found[0].end
+        while kept and start < segment.end:
+            if kept[-1][0].size > min(segment.end - start, SMALL_BYTES):
+                break
+            start = kept.pop()[0].start
+        return kept
+
+    def marked(self) -> dict[str, Piece]:
+        """Return the pieces that a reader found damaged, although they may be repaired by now."""
+        names = (name for name in self.files if mark_of(name) in self.files)
+        return {name: piece for name in names if (piece := Piece.parse(name))}
+
+    def find_damaged(self, reused: Collection[str], number: int, *, is_suspect: bool) -> set[str]:
+        """Read back the share of backup `number`, and the marked pieces; return the damaged ones.
+
+        Damage is seldom alone, so any leads to reading all of `reused`, and so does `is_suspect`.
+        Blocks.
+        """
+        marked = self.marked()
+        sizes = {name: self.pieces[name].size for name in reused}
+        cost, rotation = sum(sizes.values()) + len(sizes) * _REQUEST_BYTES, 1
+        while rotation < ROTATION_MAX and cost > rotation * READ_BACK_BYTES:
+            rotation *= 2  # a divisor of the longest, so that a growing backup skips no piece
+        sizes |= {name: piece.size for name, piece in marked.items()}
+        damaged = {name for name, size in sizes.items() if not self._is_listed(name, size)}
+        due = {name for name in reused if (crc32(name.encode()) - number) % rotation == 0}
+        due |= marked.keys()
+        damaged |= self._read_back(due - damaged, sizes)
+        if damaged or is_suspect:
+            damaged |= self._read_back(sizes.keys() - due - damaged, sizes)
+        return damaged
+
+    def _is_listed(self, name: str, size: int) -> bool:
+        stored = self.files.get(name)
+        return stored is not None and stored.size == size and not stored.is_cold
+
+    def _read_back(self, names: set[str], sizes: dict[str, int]) -> set[str]:
+        ordered = sorted(names)
+        results = read_ahead(partial(is_sound, self._location), ordered, sizes.__getitem__)
+        return {name for name, is_good in zip(ordered, results, strict=True) if not is_good}
+
+
+def is_sound(location: BackupLocation, name: str) -> bool:
+    """Return whether the location returns the bytes that were written as `name`."""
+    try:
+        return has_digest(name, location.read(name))
+    except (FileNotFoundError, UnreadableFile):
+        return False
