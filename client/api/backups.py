@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from ..errors import CuteError, InvalidRequest
 from ..models.groups import Lease
 from ..protocol import wire
-from ..transport.call import Call
+from ..transport.call import Affinity, Call
 from .base import Calls
 
 CHECKPOINT_S = 300.0
 """Extra timeout for a checkpoint request: the node first writes a new checkpoint, which may be a
 gigabyte in size.
 """
+RENEW_S = 5.0
+"""Interval between renewals of a hold; a node ends it after a minute without one."""
+RELEASE_S = 2.0
+"""Longest wait for the release of a hold, which otherwise expires."""
 
 
 class BackupCalls(Calls):
@@ -22,12 +30,53 @@ class BackupCalls(Calls):
     def __init__(self, client: Calls) -> None:
         self._caller = client._caller
         self._timeout = client._timeout
+        self._holder: Affinity | None = None
+        """The node that serves segments during `held_checkpoint`."""
 
     async def checkpoint(self) -> bytes:
         """Return a checkpoint that covers everything acknowledged before this call."""
+        return await self._checkpoint(None, None)
+
+    async def _checkpoint(self, hold: str | None, holder: Affinity | None) -> bytes:
         path = wire.path_of("v1", "backup", "checkpoint")
-        call = Call("GET", path, {"consistency": "linearizable"}, wait_s=CHECKPOINT_S)
+        query = {"consistency": "linearizable", "hold": hold}
+        call = Call("GET", path, query, wait_s=CHECKPOINT_S, affinity=holder)
         return await self._caller.call(call, self._attempts(None, CHECKPOINT_S), bytes)
+
+    @asynccontextmanager
+    async def held_checkpoint(self) -> AsyncIterator[bytes]:
+        """Yield a checkpoint as `checkpoint` does; its node keeps its segments during the block.
+
+        `segment` asks that node first. It still raises `not_found` for a removed segment if the
+        node is too old to hold any, low on disk space or unreachable, has restarted, or has held
+        them for an hour. One block at a time may run on this object.
+        """
+        hold, holder, renewing = secrets.token_hex(16), Affinity(), None
+        try:
+            state = await self._checkpoint(hold, holder)
+            renewing = asyncio.create_task(self._renew(hold, holder))
+        except InvalidRequest:  # nodes before 0.5.0 refuse the parameter
+            state = await self._checkpoint(None, holder)
+        self._holder = holder
+        try:
+            yield state
+        finally:
+            self._holder = None
+            if renewing is not None:
+                renewing.cancel()
+                await asyncio.wait([renewing])
+                await self._tell_holder("DELETE", hold, holder, RELEASE_S)
+
+    async def _renew(self, hold: str, holder: Affinity) -> None:
+        while True:
+            await asyncio.sleep(RENEW_S)
+            # A refusal is not final: another node may have responded in the holder's place.
+            await self._tell_holder("PUT", hold, holder, 2 * RENEW_S)
+
+    async def _tell_holder(self, method: str, hold: str, holder: Affinity, timeout: float) -> None:
+        call = Call(method, wire.path_of("v1", "backup", "hold"), {"hold": hold}, affinity=holder)
+        with suppress(CuteError):
+            await self._caller.call(call, self._attempts(timeout), lambda _: None)
 
     async def segment(
         self, stream: int, base_offset: int, generation: int, position: int, max_bytes: int
@@ -38,7 +87,7 @@ class BackupCalls(Calls):
         """
         query: dict[str, Any] = {"stream": stream, "base_offset": base_offset}
         query |= {"generation": generation, "position": position, "max_bytes": max_bytes}
-        call = Call("GET", wire.path_of("v1", "backup", "segment"), query)
+        call = Call("GET", wire.path_of("v1", "backup", "segment"), query, affinity=self._holder)
         return await self._caller.call(call, self._attempts(None), bytes)
 
     async def log(self, first: int, *, digest: bool = False, timeout: float) -> bytes:
@@ -78,6 +127,15 @@ class BackupCalls(Calls):
         """
         body = wire.json_body({"url": url, "index": index, "gap_from": gap_from})
         call = Call("POST", wire.path_of("v1", "backup", "archive"), body=body, writes=True)
+        await self._caller.call(call, self._attempts(None), lambda _: None)
+
+    async def note_verification(self, *, url: str, name: str, index: int, is_sound: bool) -> None:
+        """Record in the cluster the result of verifying a backup.
+
+        Raises Refused with code `not_found` if a node before 0.5.0 responds or leads.
+        """
+        body = wire.json_body({"name": name, "url": url, "index": index, "is_sound": is_sound})
+        call = Call("POST", wire.path_of("v1", "backup", "verification"), body=body, writes=True)
         await self._caller.call(call, self._attempts(None), lambda _: None)
 
     async def forget_archive(self) -> None:

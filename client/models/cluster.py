@@ -130,6 +130,10 @@ class ClusterInfo:
     """Time at which the archive was last reported up to date, ms since the epoch; None if never."""
     archive_gap_at: int | None = None
     """Time at which the archive's newest gap was reported, ms since the epoch; None if none."""
+    verified_at: int | None = None
+    """Time at which a backup was last verified as sound, ms since the epoch; None if never."""
+    verify_failed_at: int | None = None
+    """Time at which a backup last failed its verification, ms since the epoch; None if never."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

@@ -9,6 +9,15 @@ from ..protocol import wire
 from .framed_pool import FramedAppend
 
 
+@dataclass(slots=True)
+class Affinity:
+    """The node that served the first of a series of calls; the others ask it first."""
+
+    url: str | None = None
+    """The URL at which it responded, which may be a load balancer's; None before that."""
+    node_id: str | None = None
+
+
 @dataclass(slots=True)  # not frozen, which would make it five times as costly to create
 class Call:
     """A request, before it is known which node serves it."""
@@ -33,6 +42,8 @@ class Call:
     """True if the route takes a `timeout_ms` parameter."""
     framed: FramedAppend | None = None
     """The request as an append frame, if it can be one; `body` is then its batch."""
+    affinity: Affinity | None = None
+    """The series that the request belongs to, if one node should serve all of it."""
 
     @property
     def shows_session(self) -> bool:

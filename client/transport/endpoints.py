@@ -144,6 +144,10 @@ class Endpoints:
         self._url_of, self._members_index, self._leader, self._term = {}, 0, None, 0
         self._learnt_at = float("-inf")
 
+    def url_of(self, node: str | None) -> str | None:
+        """Return the URL that the member with this id advertises, if it is known."""
+        return self._url_of.get(node or "")
+
     @property
     def _leader_url(self) -> str | None:
         return self._url_of.get(self._leader or "")

@@ -1,9 +1,10 @@
 """The source of a backup: this node's checkpoint at one Raft index, and the segments it names.
 
-Nothing is pinned for a backup. Reading a segment that has since been removed returns None: the
-backup then restarts with a newer checkpoint and keeps the segments it already has. A finished
-backup is recorded in the stream `_backups`, so that every node can report the age of the newest
-one. The archiver reads the Raft log here, and its reports are recorded in the same way.
+A backup can hold the segments of its checkpoint (`streams/disk/holds.py`). Reading a segment that
+is gone nevertheless returns None: the backup then continues with a newer checkpoint and keeps the
+segments it already has. A finished backup is recorded in the stream `_backups`, so that every node
+can report the age of the newest one. The archiver reads the Raft log here; its reports and the
+results of verifications are recorded in the same way.
 """
 
 from __future__ import annotations
@@ -29,6 +30,11 @@ BACKUPS = "_backups"
 ARCHIVE = "_backups.archive"
 """The stream in which the archiver reports, each minute, that it is up to date."""
 ARCHIVE_GAPS = "_backups.gaps"
+VERIFIED = "_backups.verified"
+"""The stream of verifications that found a backup sound."""
+VERIFY_FAILURES = "_backups.failures"
+_VERIFICATIONS: StreamConfig = {"retention.records": 1000, "segment.bytes": 64 << 10}
+"""Retention by count, not by age: the newest result must stay, however old it is."""
 _REPORTS_KEPT_MS = 7 * 86_400_000
 PIECE_BYTES = 1 << 20
 _RECHECK_S = 0.02
@@ -40,14 +46,32 @@ class Backups(BatchReads):
         self._writes = writes
         self._disk = files
 
-    async def checkpoint(self, *, timeout_s: float) -> AsyncGenerator[bytes, None]:
+    async def checkpoint(
+        self, *, timeout_s: float, hold: str | None = None
+    ) -> AsyncGenerator[bytes, None]:
         """Return the pieces of a checkpoint that covers everything applied here so far.
 
-        Raises NotReady if none can be written in time.
+        With `hold`, its segments are held under that id. Raises NotReady if none can be
+        written in time.
         """
         await self._covered(self._machine.applied_index, timeout_s)
-        file = await self.run(self._opened)
-        return self._pieces(file)
+        if hold is None:
+            return self._pieces(await self.run(self._opened), None)
+        try:
+            pinned = await self.run(partial(self._files.held.begin, hold))
+        except Damaged as damage:
+            self._engine.background.persistence.renew()
+            raise NotReady(f"the checkpoint is damaged: {damage}", reason="damaged") from None
+        if pinned is None:
+            raise NotReady("this node has no checkpoint yet")
+        return self._pieces(pinned.file, hold)
+
+    def renew_hold(self, hold: str) -> bool:
+        """Extend a hold; return False if this node does not have it."""
+        return self._files.held.renew(hold)
+
+    def release_hold(self, hold: str) -> None:
+        self._files.held.release(hold)
 
     async def _covered(self, index: int, timeout_s: float) -> None:
         try:
@@ -61,12 +85,14 @@ class Backups(BatchReads):
     def _opened(self) -> File:
         return self._disk.open(checkpoint.path_in(self._engine.recovered.folder.path))
 
-    async def _pieces(self, file: File) -> AsyncGenerator[bytes, None]:
+    async def _pieces(self, file: File, hold: str | None) -> AsyncGenerator[bytes, None]:
         position = 0
         try:
             while data := await self.run(partial(file.read_at, position, PIECE_BYTES)):
                 yield data
                 position += len(data)
+                if hold is not None:
+                    self.renew_hold(hold)
         finally:
             file.close()
 
@@ -132,6 +158,11 @@ class Backups(BatchReads):
             return await self._writes.note(ARCHIVE_GAPS, text, timeout_s=timeout_s)
         config: StreamConfig = {"retention.ms": _REPORTS_KEPT_MS}
         return await self._writes.note(ARCHIVE, text, config=config, timeout_s=timeout_s)
+
+    async def note_verification(self, text: bytes, *, is_sound: bool, timeout_s: float) -> Receipt:
+        """Append the result of a verification to its stream; on the leader."""
+        stream = VERIFIED if is_sound else VERIFY_FAILURES
+        return await self._writes.note(stream, text, config=_VERIFICATIONS, timeout_s=timeout_s)
 
     async def forget_archive(self, *, timeout_s: float) -> None:
         """Delete the archiver's reports, so that its lag is no longer measured; on the leader."""

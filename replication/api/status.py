@@ -18,7 +18,7 @@ from ..raft.fence import why_fenced
 from ..raft.members import Member
 from ..runtime import clock
 from ..transport.peers import Peers
-from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS
+from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS, VERIFIED, VERIFY_FAILURES
 from .limits import uses
 from .reads import lag_ms
 
@@ -222,6 +222,8 @@ class Status:
             old_copies=self._engine.background.leftovers.overdue,
             archived_at=self._noted_at(ARCHIVE),
             archive_gap_at=self._noted_at(ARCHIVE_GAPS),
+            verified_at=self._noted_at(VERIFIED),
+            verify_failed_at=self._noted_at(VERIFY_FAILURES),
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:

@@ -2,6 +2,7 @@
 
     persistence   applied batches go to the streams' files; checkpoints
     snapshots     for nodes that are too far behind for the log
+    holds         removed segments stay while a snapshot or a backup copies them
     repairs       damaged bytes are replaced from other nodes
     compactor     records that newer ones replace are removed
     indexer       secondary indexes follow what is applied
@@ -115,6 +116,7 @@ class Background:
             lambda: context.stream_files.deferred_bytes,
         )
         self.persistence = Persistence(context)
+        self.holds = context.stream_files.held
         self.leftovers = Leftovers(context)
         self.repairs = Repairs(context, self.persistence.renew)
         self.lag = FollowerLag(context.core)
@@ -172,6 +174,7 @@ class Background:
             self._propose_trims(now)
             self._keep_time(now)
             self._leave_if_drained(now)
+        self.holds.poll(now, self.capacity.room_bytes(), self._jobs)
         snapshots.poll()
         is_fetching = self.persistence.is_fetching = snapshots.fetching_index is not None
         if is_fetching and self.lag.fetched_bytes is None:

@@ -50,12 +50,12 @@ class Leftovers:
 
     def _remove(self) -> dict[str, str]:
         """Remove the leftovers, and return the copies that remain. Blocks."""
-        files, folder = self._files, self._folder
+        files, folder, logs = self._files, self._folder, self._stream_files
         remaining = {}
         try:
             Staging(files, folder).discard()
             for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):
-                if self._stream_files.log(int(name)) is None:
+                if logs.log(int(name)) is None and not logs.held.kept(int(name)):
                     files.remove_folder(f"{folder.streams_folder}/{name}")
         except OSError as error:  # such as a file that another program has put there
             remaining[folder.streams_folder] = f"cannot remove leftover files: {error}"

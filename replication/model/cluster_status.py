@@ -147,3 +147,7 @@ class ClusterStatus:
     """Time at which the archive was last reported up to date, ms since the epoch; null if never."""
     archive_gap_at: int | None = None
     """Time at which the archive's newest gap was reported, ms since the epoch; null if none."""
+    verified_at: int | None = None
+    """Time at which a backup was last verified as sound, ms since the epoch; null if never."""
+    verify_failed_at: int | None = None
+    """Time at which a backup last failed its verification, ms since the epoch; null if never."""

@@ -108,6 +108,7 @@ async def test_admin_operations_are_audited(node: Any) -> None:
     assert unnoted == [
         "GET /v1/tokens",  # changes nothing, and shows no secret
         "POST /v1/backup",  # is in the stream `_backups`; the copying was noted
+        "POST /v1/backup/verification",  # likewise, in `_backups.verified`
         "POST /v1/backup/archive",  # likewise, in `_backups.archive`
     ]
 

@@ -84,6 +84,7 @@ CODES: Final = {
     "undrain_member": ("not_found", "membership_conflict"),
     "transfer_leadership": ("membership_conflict", "not_caught_up"),
     "get_segment": ("not_found",),
+    "renew_hold": ("not_found",),
     "readyz": ("not_ready",),
     "get_metrics": ("not_ready",),
     "revoke_token": ("not_found",),

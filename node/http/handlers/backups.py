@@ -6,7 +6,7 @@ They respond with `application/octet-stream`. The client verifies its copy: all 
 from __future__ import annotations
 
 from contextlib import aclosing
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from aiohttp import web
@@ -21,6 +21,18 @@ from ..responses import begin, delivering, respond
 
 BYTES: Final = "application/octet-stream"
 CHECKPOINT_S: Final = 30.0
+
+HoldId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64)]
+
+
+class CheckpointQuery(LevelQuery, frozen=True, kw_only=True):
+    hold: HoldId | None = None
+    """A random id under which this node holds the checkpoint's segments."""
+
+
+class HoldQuery(Query, frozen=True, kw_only=True):
+    hold: HoldId
+    """The id that was sent with the request for the checkpoint."""
 
 
 class SegmentQuery(Query, frozen=True, kw_only=True):
@@ -67,14 +79,29 @@ class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
     """Size of all its files, in bytes."""
 
 
-async def get_checkpoint(request: Request, query: LevelQuery) -> web.StreamResponse:
+class VerificationBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The result of `cute backup verify`."""
+
+    name: Annotated[str, Meta(max_length=200)]
+    """The backup's name."""
+    url: Annotated[str, Meta(max_length=2000)]
+    """URL of the backup's location."""
+    index: Count
+    """Raft index up to which the backup is complete."""
+    is_sound: bool
+    """True if the backup can be restored."""
+
+
+async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.StreamResponse:
     """Get a checkpoint: a node's whole state except the records.
 
     It is written for this request, so it covers all that the node has applied.
-    `storage/folder/checkpoint.py` has the format.
+    `storage/folder/checkpoint.py` has the format. With `hold`, this node keeps serving its segments
+    after deletions, trims and compaction: for at most an hour, and as far as disk space allows.
     """
     await reach_level(request, query)
-    pieces = await request.context.live_replica().backups.checkpoint(timeout_s=CHECKPOINT_S)
+    backups = request.context.live_replica().backups
+    pieces = await backups.checkpoint(timeout_s=CHECKPOINT_S, hold=query.hold)
     response = web.StreamResponse(headers={"Content-Type": BYTES})
     await begin(request, response)
     async with aclosing(pieces):
@@ -84,6 +111,22 @@ async def get_checkpoint(request: Request, query: LevelQuery) -> web.StreamRespo
     async with delivering(request):
         await response.write_eof()
     return response
+
+
+async def renew_hold(request: Request, query: HoldQuery) -> web.Response:
+    """Renew this node's hold on a checkpoint's segments, which otherwise ends after a minute.
+
+    404 if this node has no such hold.
+    """
+    if not request.context.live_replica().backups.renew_hold(query.hold):
+        raise Problem("not_found", "no such hold on this node; it may have ended")
+    return web.Response(status=204)
+
+
+async def release_hold(request: Request, query: HoldQuery) -> web.Response:
+    """End this node's hold on a checkpoint's segments, if it exists."""
+    request.context.live_replica().backups.release_hold(query.hold)
+    return web.Response(status=204)
 
 
 async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
@@ -131,6 +174,19 @@ async def forget_archive(request: Request, query: WriteQuery) -> web.Response:
     """Forget the reports on the archive, so that its lag is no longer monitored."""
     await request.context.live_replica().backups.forget_archive(timeout_s=query.timeout_ms / 1000)
     return web.Response(status=204)
+
+
+async def note_verification(
+    request: Request, query: WriteQuery, body: VerificationBody
+) -> web.Response:
+    """Record that a backup was verified.
+
+    The record goes into `_backups.verified` or `_backups.failures`, so every node can report when.
+    """
+    receipt = await request.context.live_replica().backups.note_verification(
+        msgspec.json.encode(body), is_sound=body.is_sound, timeout_s=query.timeout_ms / 1000
+    )
+    return respond(request, receipt)
 
 
 async def note_backup(request: Request, query: WriteQuery, body: BackupBody) -> web.Response:

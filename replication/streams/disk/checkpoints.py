@@ -310,7 +310,8 @@ class Persistence:
     def _remove(self, deleted: list[int], states: Mapping[int, LogState]) -> Iterator[_Step]:
         """Remove the files that a checkpoint with `states` does not list, emptying `deleted`.
 
-        It stops when a fetch begins, because that relies on the files that it finds here.
+        Held segments are left to `holds.py`. It stops when a fetch begins, because that relies on
+        the files that it finds here.
         """
         files, count = self._stream_files, 0
         trimmed = files.with_trimmed()
@@ -319,8 +320,8 @@ class Persistence:
                 trimmed.pop(deleted[-1], None)
                 files.remove_stream(deleted.pop())
             else:
-                stream_id, log = trimmed.popitem()
-                log.remove_trimmed(states.get(stream_id))
+                stream_id, _ = trimmed.popitem()
+                files.remove_trimmed(stream_id, states.get(stream_id))
             count += 1
             if count % STEP_STREAMS == 0:
                 yield _Step.REMOVING

@@ -18,12 +18,13 @@ from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.idle_segments import IdleSegments
 from cute_logger.storage.log.log import Log, LogConfig, LogState
 from cute_logger.storage.log.verify import VerifyCursor, verify
-from cute_logger.storage.segments.names import SegmentName
+from cute_logger.storage.segments.names import SegmentName, remove_files, remove_new
 from cute_logger.storage.segments.offset_index import POSITION_MAX
 from cute_logger.storage.segments.store_pool import StorePool
 
 from ...runtime.descriptors import descriptor_shares
 from ...state.disk_backlog import Unwritten
+from .holds import Holds
 from .local_extent import LocalExtent, kept_ends
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
@@ -66,6 +67,7 @@ class StreamFiles:
         is_real = isinstance(files, OsFileSystem | BallastFiles)  # a simulation has no threads
         self._files = StorePool(files, descriptor_shares().stores, SYNC_THREADS if is_real else 1)
         self._logs: dict[int, Log] = {}
+        self.held = Holds(files, folder, self._logs)
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.detected_damage: list[tuple[int, DamagedBatch]] = []
         """Damage found while opening the logs, each with its stream's id."""
@@ -293,11 +295,25 @@ class StreamFiles:
             log.remove_trimmed()
 
     def remove_stream(self, stream_id: int) -> None:
-        """Delete the files of a stream that the newest checkpoint does not list."""
+        """Delete the files of a stream that the newest checkpoint does not list, unless held."""
         log = self._logs.pop(stream_id, None)
-        if log is not None:
-            log.close()
-            self._files.remove_folder(self._folder.stream_folder(stream_id))
+        if log is None:
+            return
+        log.close()
+        folder = self._folder.stream_folder(stream_id)
+        if kept := self.held.keep(stream_id):
+            names = self._files.listdir(folder)
+            remove_new(self._files, folder, names)
+            remove_files(self._files, folder, names, kept)
+        else:
+            self._files.remove_folder(folder)
+
+    def remove_trimmed(self, stream_id: int, checkpointed: LogState | None) -> None:
+        """Delete a stream's trimmed and replaced segments, unless they are held or `checkpointed`,
+        the stream's state in the newest checkpoint, lists them.
+        """
+        kept = self.held.keep(stream_id, checkpointed.names()) if checkpointed else []
+        self._logs[stream_id].remove_trimmed(checkpointed, kept)
 
     def with_trimmed(self) -> dict[int, Log]:
         """Return the logs that have files of trimmed or replaced segments, by stream id."""

@@ -1,10 +1,9 @@
 """The snapshot source: serves the newest checkpoint and its segments to a lagging follower.
 
-The checkpoint file is kept open during a fetch, so that a newer one can replace it by name, and the
-log retains everything after it. Segments only grow; if one is trimmed meanwhile, the follower
-starts again with a newer snapshot. Damaged bytes are not sent: they are repaired, and the follower
-retries. A damaged segment that compaction has replaced is not repaired: a new checkpoint lists its
-replacement.
+During a fetch the checkpoint file stays open, its segments are held (`disk/holds.py`), and the log
+retains everything after it. If the hold ends or gives up a segment, the follower continues with a
+newer snapshot. Damaged bytes are not sent: they are repaired, and the follower retries. A damaged
+segment that has left its log is not repaired: a new checkpoint no longer lists it.
 """
 
 from __future__ import annotations
@@ -13,13 +12,11 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import closing
-from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from cute_logger.storage.errors import CorruptBatch, Damaged, DamagedBatch
 from cute_logger.storage.filesystem import File, FileSystem
-from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.storage.segments.store import Store
@@ -27,7 +24,8 @@ from cute_logger.storage.segments.store import Store
 from ...raft.messages import NO_SNAPSHOT, SnapshotRead
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
-from ...state.sections import meta_of
+from ..disk.holds import SNAPSHOT
+from ..disk.holds import Pinned as Pinned
 from ..disk.stream_files import StreamFiles
 
 logger = logging.getLogger("cute_logger.replication.snapshots.source")  # the released name
@@ -36,16 +34,9 @@ IDLE_S = 30.0
 """Time without a read after which a pinned snapshot is released."""
 PIECE_BYTES_MAX = 4 << 20
 _SCAN_BYTES = 1 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class Pinned:
-    """A checkpoint that is kept open for a follower to fetch."""
-
-    index: int
-    term: int
-    size: int
-    file: File
+_SOUND_S = 10.0
+"""Time for which a scan of a segment that has left its log covers the reads of its later parts."""
+_SOUND_MAX = 256
 
 
 class DamagedRead(NamedTuple):
@@ -56,9 +47,9 @@ class DamagedRead(NamedTuple):
 
 
 class Outdated(NamedTuple):
-    """The result of reading a damaged segment that compaction has replaced.
+    """The result of reading a damaged segment that was trimmed, replaced or deleted.
 
-    Only the checkpoint still lists the segment, so a new checkpoint is needed.
+    Only an old checkpoint lists the segment, so a new checkpoint is needed.
     """
 
 
@@ -72,6 +63,9 @@ class SegmentSource:
         self._files = files
         self._folder = folder
         self._stream_files = stream_files
+        self.holds = stream_files.held
+        self._sound_until: dict[str, float] = {}
+        """The time until which the last scan of a segment is trusted, by path."""
 
     def read(self, stream_id: int, name: SegmentName, position: int, length: int) -> SegmentBytes:
         """Return verified bytes of a segment; None if it is gone, or ends there."""
@@ -85,13 +79,18 @@ class SegmentSource:
         is_current = (
             self._stream_files.generation_at(stream_id, name.base_offset) == name.generation
         )
-        if position == 0 and not is_current and not self._is_sound(path):
-            return Outdated()
+        if not is_current and (position == 0 or self._sound_until.get(path, 0.0) <= clock.now()):
+            self._sound_until.pop(path, None)
+            if not self._is_sound(path):
+                return Outdated()
+            if len(self._sound_until) >= _SOUND_MAX:
+                del self._sound_until[next(iter(self._sound_until))]
+            self._sound_until[path] = clock.now() + _SOUND_S
         with closing(self._files.open(path)) as segment:
             return segment.read_at(position, length) or None
 
     def _is_sound(self, path: str) -> bool:
-        """Return whether a whole segment is intact; nothing else verifies a replaced one."""
+        """Return whether a whole segment is intact; no log verifies one that has left it."""
         store = Store.open(self._files, path, is_durable=True)
         try:
             for _ in store.scan(0, _SCAN_BYTES):
@@ -118,9 +117,8 @@ class SnapshotSource:
         `on_damaged` requests a new checkpoint, and `on_damaged_read` the repair of a segment.
         """
         self.pinned: Pinned | None = None
-        self._files = files
-        self._folder = folder
         self._segments = segments
+        self._holds = segments.holds
         self._jobs = jobs
         self._on_damaged = on_damaged
         self._on_damaged_read = on_damaged_read
@@ -132,15 +130,7 @@ class SnapshotSource:
         if self.pinned is None and not self._opening:
             self._opening = True
             self._read_at = clock.now()
-            self._jobs.run(WorkerThread.STREAMS, self._open, self._opened)
-
-    def _open(self) -> Pinned | None:
-        path = checkpoint.path_in(self._folder.path)
-        if not self._files.exists(path):
-            return None
-        meta = meta_of(checkpoint.read(self._files, path))
-        file = self._files.open(path)
-        return Pinned(meta.applied_index, meta.applied_term, file.size(), file)
+            self._jobs.run(WorkerThread.STREAMS, partial(self._holds.begin, SNAPSHOT), self._opened)
 
     def _opened(self, done: Future[Pinned | None]) -> None:
         self._opening = False
@@ -151,13 +141,14 @@ class SnapshotSource:
             self._on_damaged()
 
     def poll(self) -> None:
-        """Release the snapshot if it has not been read for `IDLE_S`."""
-        if self.pinned is not None and clock.now() - self._read_at > IDLE_S:
+        """Release the snapshot if it has not been read for `IDLE_S`, or its hold has ended."""
+        if clock.now() - self._read_at > IDLE_S or SNAPSHOT not in self._holds:
             self.release()
 
     def release(self) -> None:
         if self.pinned is not None:
             file, self.pinned = self.pinned.file, None
+            self._holds.release(SNAPSHOT)
             self._jobs.run(WorkerThread.STREAMS, file.close)
 
     def serve(self, request: SnapshotRead, callback: Callable[[bytes | None], None]) -> None:
@@ -174,6 +165,7 @@ class SnapshotSource:
             callback(None)
             return
         self._read_at = clock.now()
+        self._holds.renew(SNAPSHOT)
         job = partial(self._read, pinned.file, request)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, callback, True))
 
