@@ -105,6 +105,24 @@ services:
       CUTE_CA: /secrets/ca.pem
     volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
 
+  # Every week, a check that those backups can be restored; after a failure, every hour.
+  verify:
+    <<: *hardened
+    image: cute-logger:latest
+    depends_on:
+      secrets: { condition: service_completed_successfully }
+    restart: always
+    init: true
+    entrypoint: ["sh", "-c"]
+    command:
+      - |
+        sleep 1h
+        cute --token-file /secrets/root-token backup verify /var/lib/cute && exec sleep 167h
+    environment:
+      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
+      CUTE_CA: /secrets/ca.pem
+    volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
+
   # Continuous archiving, into the same volume: `docker compose --profile archive up --detach`.
   archive:
     <<: *hardened

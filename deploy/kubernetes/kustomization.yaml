@@ -7,6 +7,7 @@ resources:
   - disruption.yaml
   - network.yaml
   - backup.yaml
+  - verify.yaml
   # - archive.yaml
 images:
   - name: cute-logger

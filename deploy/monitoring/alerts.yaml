@@ -124,6 +124,20 @@ groups:
           summary: "The newest backup is {{ $value | humanizeDuration }} old."
           runbook: docs/runbooks/backups.md
 
+      - alert: CuteBackupDamaged
+        expr: max(cute_backup_verify_failed_timestamp_seconds{job="cute"}) > (max(cute_backup_verified_timestamp_seconds{job="cute"}) or vector(0))
+        labels: { severity: warning }
+        annotations:
+          summary: "The last run of `cute backup verify` found damage."
+          runbook: docs/runbooks/backups.md
+
+      - alert: CuteBackupUnverified
+        expr: time() - max(cute_backup_verified_timestamp_seconds{job="cute"}) > 15 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The backups were last proven restorable {{ $value | humanizeDuration }} ago."
+          runbook: docs/runbooks/backups.md
+
       - alert: CuteArchiveBehind
         expr: time() - max(cute_archive_timestamp_seconds{job="cute"}) > 300
         labels: { severity: warning }

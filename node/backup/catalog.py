@@ -354,11 +354,15 @@ class State(NamedTuple):
 
 def state_of(location: BackupLocation, backup: Backup) -> State:
     """Load a backup's checkpoint. Raises BadBackup."""
-    name, machine = backup.checkpoint, StateMachine(BatchCache(0), 0)
+    name = backup.checkpoint
+    data = read_checked(location, name)
     try:
-        sections = checkpoint.parse(read_checked(location, name), name)
-        return State(sections, machine, restore(sections, machine))
-    except BadBackup:
-        raise
+        return parse_state(data, name)
     except StorageError as error:
         raise BadBackup(f"{location.url}/{name} cannot be restored: {error}") from error
+
+
+def parse_state(data: bytes, name: str) -> State:
+    """Parse a checkpoint, called `name` in errors. Raises StorageError."""
+    sections, machine = checkpoint.parse(data, name), StateMachine(BatchCache(0), 0)
+    return State(sections, machine, restore(sections, machine))

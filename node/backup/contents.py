@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
-from cute_logger.storage.log.state import LogState
 from cute_logger.storage.segments.names import SegmentName
 
-from .catalog import Backup, BadBackup, Piece, read_checked, state_of
+from .catalog import Backup, BadBackup, Piece, State, read_checked, state_of
 from .chain import Chain, Link
 from .location import BackupLocation, read_ahead
 from .progress import Progress
@@ -25,21 +24,22 @@ def check(
 
     Raises BadBackup.
     """
-    for _ in contents(location, backup, state_of(location, backup).logs, progress, known):
+    for _ in contents(location, backup, state_of(location, backup), progress, known):
         pass
 
 
 def contents(
     location: BackupLocation,
     backup: Backup,
-    logs: Mapping[int, LogState],
+    state: State,
     progress: Progress,
     known: dict[str, tuple[Link, Link]],
 ) -> Iterator[tuple[int, SegmentName, bytes]]:
-    """Yield the checked bytes of all segments in order. Raises BadBackup.
+    """Yield the checked bytes of all segments in `state.logs`, in order. Raises BadBackup.
 
     Pieces in `known` are skipped; it has the links before and after each piece that was checked.
     """
+    logs = state.logs
     pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
     for name in backup.pieces:
         piece = Piece.parse(name)
@@ -78,6 +78,9 @@ def contents(
     for stream, chain in chains.items():
         if chain.link.next_offset != logs[stream].log_end_offset:
             raise BadBackup(f"stream {stream} does not end where the backup's state says")
+    for each in state.machine.with_staging_streams():
+        if each.id in chains and chains[each.id].link.digest not in (None, each.chain):
+            raise BadBackup(f"the stored records of {each.name} are from another history")
 
 
 def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[str]:

@@ -22,12 +22,8 @@ from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.common.units import counted
-from cute_logger.replication.state.batch_cache import BatchCache
-from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.sections import restore
 from cute_logger.replication.streams.inspection.survey import extents
 from cute_logger.storage.errors import StorageError
-from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.log.log import LogState
 
 from .archive import Archive
@@ -39,6 +35,7 @@ from .catalog import (
     digest,
     has_digest,
     last_append_ms,
+    parse_state,
     prune,
     save,
     write_named,
@@ -59,6 +56,8 @@ BYTES_PER_S = 112 << 20
 PACE_SLACK_S = 0.05
 """Longest delay that the rate limiter compensates for, since timers fire late."""
 ATTEMPTS = 20
+LONG_ATTEMPT_S = 1800.0
+"""Duration from which an attempt is not counted: a node keeps its segments for an hour at most."""
 LEADERLESS_S = DEFAULT_TIMEOUT_S
 """Time without a leader after which a backup gives up, as other commands do."""
 LOOK_S = 1.0
@@ -93,9 +92,12 @@ async def take(
     the location raise.
     """
     with closing(_Copy(calls, location, progress, is_suspect=is_suspect)) as copy:
-        for _ in range(ATTEMPTS):
+        left = ATTEMPTS
+        while left:
+            began = time.monotonic()
             with suppress(SegmentGone):
                 return await copy.attempt()
+            left -= time.monotonic() - began < LONG_ATTEMPT_S
     raise BadBackup("segments were removed faster than they could be copied; try again")
 
 
@@ -109,7 +111,7 @@ async def create_backup(
 ) -> Taken:
     """Take a backup of the cluster that `info` describes, and record it. Raises as `take` does."""
     # A `verify` that may not write to the location leaves no marks there.
-    is_suspect = (getattr(info, "verify_failed_at", 0) or 0) > (info.newest_backup_at or 0)
+    is_suspect = (info.verify_failed_at or 0) > (info.newest_backup_at or 0)
     taken = await take(calls, location, progress, is_suspect=is_suspect)
     await record(calls, location, taken.backup)
     return taken
@@ -185,8 +187,7 @@ class _Copy:
         began = time.monotonic()
         async with AsyncExitStack() as holding:
             state = await self._checkpoint(holding)
-            machine = StateMachine(BatchCache(0), 0)
-            logs = restore(checkpoint.parse(state, "the node's checkpoint"), machine)
+            _, machine, logs = await self._run(parse_state, state, "the node's checkpoint")
             assert machine.cluster_id is not None, "nobody acknowledges anything before it has one"
             self._cluster_id, index = machine.cluster_id, machine.applied_index
             log = await log_after(self._calls, index)
@@ -211,7 +212,7 @@ class _Copy:
     async def _checkpoint(self, holding: AsyncExitStack) -> bytes:
         """Return a node's checkpoint. Raises NoLeader after `LEADERLESS_S` without a leader."""
         # The call's own limit is minutes, since a large checkpoint takes them to write.
-        asking = asyncio.create_task(self._calls.checkpoint())
+        asking = asyncio.create_task(holding.enter_async_context(self._calls.held_checkpoint()))
         watching = asyncio.create_task(self._watch_leader())
         try:
             await asyncio.wait({asking, watching}, return_when=asyncio.FIRST_COMPLETED)
@@ -277,7 +278,8 @@ class _Copy:
                 " `cute backup verify` shows whether earlier backups are affected"
             ] = None
         large, small = deque[_Job](), deque[_Job]()
-        for job in jobs:
+        # The newest streams first: they are the likeliest to vanish, if the node cannot keep them.
+        for job in sorted(jobs, key=lambda job: (bool(job.kept), -job.segment.stream)):
             (large if self._bytes_to_fetch(job) > REQUEST_BYTES else small).append(job)
         self._progress.begin(self._sent_bytes + sum(map(self._bytes_to_fetch, jobs)))
         names, gone = list[str](), list[_Job]()
@@ -293,11 +295,18 @@ class _Copy:
         await all_of(work(queue) for queue in [large] * COPIERS + [small] * IN_FLIGHT_MAX)
         if gone:
             raise SegmentGone
-        for name, piece in self._stored.marked().items():  # only earlier backups need these
-            if name in self._damaged - reused:
-                with suppress(SegmentGone):
-                    await self._confirm(piece, name)
+        for name, piece in self._stored.marked().items():
+            if name not in reused:
+                await self._repair_for_earlier_backups(piece, name)
         return names
+
+    async def _repair_for_earlier_backups(self, piece: Piece, name: str) -> None:
+        """Write a damaged piece again, if the node still has its bytes and the location lets us."""
+        with suppress(SegmentGone, StorageError, OSError):
+            if not await self._run(is_sound, self._location, name):
+                data = await self._fetch(piece)
+                if has_digest(name, data):
+                    await self._run(self._location.write, name, data)
 
     def _is_reusable(self, name: str) -> bool:
         return name in self._proven and name not in self._damaged

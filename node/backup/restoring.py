@@ -103,7 +103,7 @@ def _unpack(
     """Write the backup as a data folder, and open that."""
     with DataFolder.open(path, node, files) as folder:
         state = state_of(location, backup)
-        for stream, segment, data in contents(location, backup, state.logs, progress, {}):
+        for stream, segment, data in contents(location, backup, state, progress, {}):
             _append(files, folder.stream_folder(stream), segment, data)
         Wal.open(folder.wal_folder, files=files).close()
         checkpoint.save(files, path, state.sections)

@@ -83,15 +83,16 @@ class StoredPieces:
         Damage is seldom alone, so any leads to reading all of `reused`, and so does `is_suspect`.
         Blocks.
         """
-        marked = self.marked()
         sizes = {name: self.pieces[name].size for name in reused}
         cost, rotation = sum(sizes.values()) + len(sizes) * _REQUEST_BYTES, 1
         while rotation < ROTATION_MAX and cost > rotation * READ_BACK_BYTES:
             rotation *= 2  # a divisor of the longest, so that a growing backup skips no piece
-        sizes |= {name: piece.size for name, piece in marked.items()}
         damaged = {name for name, size in sizes.items() if not self._is_listed(name, size)}
-        due = {name for name in reused if (crc32(name.encode()) - number) % rotation == 0}
-        due |= marked.keys()
+        due = {
+            name
+            for name in reused
+            if (crc32(name.encode()) - number) % rotation == 0 or mark_of(name) in self.files
+        }
         damaged |= self._read_back(due - damaged, sizes)
         if damaged or is_suspect:
             damaged |= self._read_back(sizes.keys() - due - damaged, sizes)

@@ -40,7 +40,7 @@ def backup_source(
 ) -> Source:
     def batches(stream: Stream) -> Iterator[Batch]:
         for _, _, data in contents(
-            location, backup, {stream.id: state.logs[stream.id]}, progress, {}
+            location, backup, state._replace(logs={stream.id: state.logs[stream.id]}), progress, {}
         ):
             kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
             yield from with_links_resolved(location, backup, kept)

@@ -2,18 +2,110 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
+from typing import NamedTuple
 
+from cute_logger.client.api.backups import BackupCalls
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import Snapshot, decode_section
 
-from .archive import Archive
-from .catalog import BackupFile, BadBackup, State, load, state_of
+from .archive import Archive, archives_in
+from .catalog import BackupFile, BadBackup, State, backups_in, load, owner_of, state_of
+from .chain import Link
+from .contents import check
+from .history import last_recorded
+from .location import BackupLocation
 from .progress import Progress
 from .replaying import replay_in_memory
 
 
-def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[tuple[str, str]]]:
+class Damage(NamedTuple):
+    backup: str
+    """The manifest of the backup that cannot be restored, or that the damaged entries follow."""
+    reason: str
+
+
+class Replayed(NamedTuple):
+    """The result of checking one history's archive."""
+
+    cluster_id: str
+    entries: int
+    is_sound: bool
+
+
+class Verification(NamedTuple):
+    backups: list[BackupFile]
+    """All that were checked, the oldest first."""
+    sound: int
+    """The number of those that can be restored."""
+    failed: int
+    archives: list[Replayed]
+    damages: list[Damage]
+
+
+def verify(
+    location: BackupLocation,
+    cluster_ids: Sequence[str],
+    progress: Progress,
+    on_damage: Callable[[Damage], None],
+) -> Verification:
+    """Read all backups of these clusters, or of all, as a restore would, and replay the archives.
+
+    Blocks; raises what the location raises.
+    """
+    backups, known = backups_in(location, *cluster_ids), dict[str, tuple[Link, Link]]()
+    archives, damages = list[Replayed](), list[Damage]()
+
+    def note(damage: Damage) -> None:
+        if location.exists(damage.backup):  # else it was pruned meanwhile
+            damages.append(damage)
+            on_damage(damage)
+
+    sound = 0
+    for file in reversed(backups):
+        try:
+            check(location, load(location, file.name), progress, known)
+            sound += 1
+        except BadBackup as error:
+            note(Damage(file.name, str(error)))
+    failed = len(damages)
+    for archive in archives_in(location, [each.name for each in backups]):
+        before = len(damages)
+        count, found = check_archive(archive, progress)
+        if found:  # pieces may have expired since the listing
+            for again in Archive(location, archive.cluster_id).histories():
+                if again.history == archive.history and set(archive.pieces) - set(again.pieces):
+                    count, found = check_archive(again, progress)
+        for damage in found:
+            note(damage)
+        archives.append(Replayed(archive.cluster_id, count, len(damages) == before))
+    return Verification(backups, sound, failed, archives, damages)
+
+
+async def report(
+    calls: BackupCalls, cluster_id: str | None, location: BackupLocation, found: Verification
+) -> None:
+    """Record in the running cluster `cluster_id` what was found of its own backups, if anything.
+
+    First adds a damage to `found` if the location lacks the last backup that the cluster recorded
+    for it. Raises what the client and the location raise.
+    """
+    label = await last_recorded(calls, location.url)
+    if label is not None and not any(name.startswith(label) for name in location.files("backups")):
+        found.damages.append(
+            Damage(label, f"the cluster's last backup is missing at {location.url}")
+        )
+    own = [each for each in found.backups if owner_of(each.name) == cluster_id]
+    damaged = [each.backup for each in found.damages if owner_of(f"{each.backup}.") == cluster_id]
+    if own or damaged:
+        name, index = (damaged or [own[-1].name])[0], own[-1].raft_index if own else 0
+        await calls.note_verification(
+            url=location.url, name=name, index=index, is_sound=not damaged
+        )
+
+
+def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damage]]:
     """Replay from each backup to the next one, and compare with it.
 
     Return the number of entries replayed, and each damage with the backup that it follows.
@@ -24,10 +116,10 @@ def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[tuple
         try:
             count += _check_replay(archive, base, later, progress)
         except BadBackup as error:
-            damages.append((base.name, str(error)))
+            damages.append(Damage(base.name, str(error)))
     for first, last in archive.holes():
         base = max(each for each in archive.backups if each.raft_index < first)
-        damages.append((base.name, archive.describe_hole(first, last)))
+        damages.append(Damage(base.name, archive.describe_hole(first, last)))
     return count, damages
 
 

@@ -44,7 +44,7 @@ def test_kustomize_builds_the_manifests(tmp_path: Path) -> None:
     assert all(each.get("matchLabels", each) == labels for each in selectors)
 
 
-def test_archiver_has_the_backups_credentials_and_volume() -> None:
+def test_archiver_and_verification_have_the_backups_credentials_and_volume() -> None:
     (archiver,) = yaml.safe_load_all((DEPLOY / "kubernetes/archive.yaml").read_text())
     _, nightly = yaml.safe_load_all((DEPLOY / "kubernetes/backup.yaml").read_text())
     pods = (
@@ -56,7 +56,12 @@ def test_archiver_has_the_backups_credentials_and_volume() -> None:
         assert pods[0]["containers"][0][key] == pods[1]["containers"][0][key]
     services = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
     for key in ("environment", "volumes"):
-        assert services["archive"][key] == services["backup"][key]
+        assert services["archive"][key] == services["verify"][key] == services["backup"][key]
+    (weekly,) = yaml.safe_load_all((DEPLOY / "kubernetes/verify.yaml").read_text())
+    pod = weekly["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    assert pod["volumes"] == pods[1]["volumes"]
+    for key in ("env", "volumeMounts"):
+        assert pod["containers"][0][key] == pods[1]["containers"][0][key]
 
 
 def test_compose_file_names_what_the_image_has() -> None:

@@ -89,8 +89,12 @@ def check_backups(machine: Machine) -> None:
     told = machine.run("systemctl", "start", "cute-backup")
     assert not told, machine.run("journalctl", "--unit", "cute-backup", "--output", "cat")
     assert len(machine.run("/opt/cute/bin/cute", "backup", "ls", "/mnt/backups").splitlines()) == 1
-    machine.run("systemctl", "enable", "--now", "cute-backup.timer")
-    assert "cute-backup.service" in machine.run("systemctl", "list-timers")
+    assert not machine.run("systemctl", "start", "cute-verify")
+    assert "last proven restorable" in machine.run("/opt/cute/bin/cute", "doctor")
+    machine.run("systemctl", "enable", "--now", "cute-backup.timer", "cute-verify.timer")
+    timers = machine.run("systemctl", "list-timers")
+    assert "cute-backup.service" in timers
+    assert "cute-verify.service" in timers
     machine.run("systemctl", "enable", "--now", "cute-archive")
     machine.run(
         "timeout", "60", "sh", "-c", "until ls /mnt/backups/archive/*/*; do sleep 0.2; done"

@@ -10,22 +10,25 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
+from cute_logger.node.backup.archive import Archive
+from cute_logger.node.backup.location import Folder
 from cute_logger.testing.cluster import CUTE
 
 
 def pieces_in(location: Path) -> list[Path]:
     """Return the complete pieces of all clusters, each cluster's oldest first."""
-    return sorted(each for each in location.glob("archive/*/*") if each.suffix != ".partial")
+    files = (each for each in location.glob("archive/*/**/*") if each.is_file())
+    return sorted(each for each in files if each.suffix != ".partial")
 
 
 async def until_archived(location: Path, client: AsyncClient) -> int:
     """Wait until the archive has everything acknowledged so far; return that Raft index."""
     index = (await client.read_log_page("none", consistency="linearizable")).index
     cluster_id = (await client.cluster()).cluster_id
+    folder = Folder(str(location))
     async with asyncio.timeout(60):
         while True:
-            own = (each for each in pieces_in(location) if each.parent.name == cluster_id)
-            if any(int(each.name.split(".")[1]) >= index for each in own):
+            if any(each.last >= index for each in Archive(folder, cluster_id).pieces):
                 return index
             await asyncio.sleep(0.02)
 

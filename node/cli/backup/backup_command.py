@@ -1,4 +1,4 @@
-"""`cute backup`: the commands that create, list and verify backups and the archive."""
+"""`cute backup`: the commands that write and list backups and the archive."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from ...backup.archive import Archive, archives_in
 from ...backup.catalog import UNUSED_S, BadBackup, load, names_in, time_text
 from ...backup.location import BackupLocation, location_at
 from ..connect import client_of, connected, json_option, on_loop, server_option, urls_of
-from ..output import byte_progress, print_json, print_result, print_table
+from ..output import byte_progress, print_json, print_table
 from ..positions import span_ms
 from .options import backup_facts, told, url_argument
 from .owners import check_predecessors, known_owner, owner_option
 from .restore_command import restore
 from .restore_stream_command import restore_stream
+from .verify_command import verify
 
 if TYPE_CHECKING:
     from cute_logger.client.models.cluster import ClusterInfo
@@ -39,6 +40,7 @@ def backup() -> None:
     """Back up the whole cluster to a folder or object storage (s3://…), and restore it."""
 
 
+backup.add_command(verify)
 backup.add_command(restore)
 backup.add_command(restore_stream)
 
@@ -268,45 +270,3 @@ def _range_facts(archive: Archive) -> list[dict[str, Any]]:
         }
         for each in archive.ranges()
     ]
-
-
-@backup.command(epilog="Example: cute backup verify /mnt/backups")
-@url_argument
-@owner_option
-@json_option
-def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
-    """Read all backups at URL, and check that each can be restored.
-
-    Replays the archive from each backup to the next, and compares the result with that backup.
-
-    Exit status 1 if anything is damaged, or if there is no backup.
-    """
-    from ...backup.contents import check
-    from ...backup.verify import check_archive
-
-    known: dict[str, Any] = {}
-    sound, damages = 0, []
-    with told(), byte_progress("verifying") as bar:
-        location = location_at(url)
-        for name in reversed(names := _names(location, cluster_id)):
-            try:
-                check(location, load(location, name), bar, known)
-                sound += 1
-            except BadBackup as error:
-                damages.append({"backup": name, "reason": str(error)})
-                if not as_json:
-                    bar.print(f"damage\t{name}\t{error}")
-        facts: dict[str, Any] = {"sound": sound, "damages": damages}
-        text = f"{counted(sound, 'backup')} can be restored, {len(damages)} cannot"
-        for archive in archives_in(location, names):
-            count, found = check_archive(archive, bar)
-            for name, reason in found:
-                damages.append({"backup": name, "reason": reason})
-                if not as_json:
-                    bar.print(f"damage\t{name}\t{reason}")
-            facts["replayed"] = facts.get("replayed", 0) + count
-            state = "is damaged" if found else "is sound"
-            text += f"\nthe archive of {archive.cluster_id} {state}: {count} entries replayed"
-    print_result(facts, text, as_json=as_json)
-    if damages or not sound:
-        raise click.exceptions.Exit(1)

@@ -27,6 +27,8 @@ UNSAVED_MS: Final = 86_400_000
 """Age that the oldest record must reach before a cluster without any backup is reported."""
 BACKUP_OLD_MS: Final = 8 * 86_400_000
 """Age from which a backup is reported as old; weekly backups stay below it."""
+VERIFIED_OLD_MS: Final = 35 * 86_400_000
+"""Age from which the last verification is reported as old; monthly ones stay below it."""
 ARCHIVE_BEHIND_MS: Final = 300_000
 ARCHIVE_GAP_MS: Final = 3_600_000
 """Time for which a gap in the archive is reported."""
@@ -91,6 +93,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_unusable_files(survey),
         *_certificates(survey),
         *_backups(info),
+        *_verification(info),
         *_archive(info),
         *_limits(info),
         *_removed_jobs(info),
@@ -148,6 +151,8 @@ def notes(survey: Survey) -> Iterator[Finding]:
     if survey.views and spare_count(info := survey.best()) > 0:
         yield from _joining(info)
     yield from group_gaps(survey.groups)
+    if survey.views:
+        yield from _verification_notes(survey.best())
 
 
 def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
@@ -302,6 +307,30 @@ def _backups(info: ClusterInfo) -> Iterator[Finding]:
         if age_ms > UNSAVED_MS:
             reason = f"no backup has ever been taken, and records are {about_duration(age_ms)} old"
             yield Finding("no_backup", reason, "backups")
+
+
+def _verification(info: ClusterInfo) -> Iterator[Finding]:
+    now_ms = int(time.time() * 1000)
+    if info.verify_failed_at is not None and info.verify_failed_at >= (info.verified_at or 0):
+        age = about_duration(max(0, now_ms - info.verify_failed_at))
+        yield Finding("backup_damaged", f"`cute backup verify` found damage {age} ago", "backups")
+    elif info.verified_at is not None and now_ms - info.verified_at > VERIFIED_OLD_MS:
+        yield Finding("verification_old", _last_verified(info.verified_at), "backups")
+
+
+def _verification_notes(info: ClusterInfo) -> Iterator[Finding]:
+    if info.newest_backup_at is None or any(_verification(info)):
+        return
+    if info.verified_at is None:
+        reason = "no backup has been proven restorable: schedule `cute backup verify`"
+        yield Finding("never_verified", reason, "backups")
+    else:
+        yield Finding("verified", _last_verified(info.verified_at), "backups")
+
+
+def _last_verified(at_ms: int) -> str:
+    age = about_duration(max(0, int(time.time() * 1000) - at_ms))
+    return f"the backups were last proven restorable {age} ago"
 
 
 def _archive(info: ClusterInfo) -> Iterator[Finding]:

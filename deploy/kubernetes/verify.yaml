@@ -1,0 +1,52 @@
+# Every week, a check that the backups of backup.yaml can be restored.
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: cute-verify
+spec:
+  schedule: "0 4 * * 0"
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 0
+      template:
+        spec:
+          restartPolicy: Never
+          # The volume can be attached to one machine only, and the archiver may have it.
+          affinity:
+            podAffinity:
+              preferredDuringSchedulingIgnoredDuringExecution:
+                - weight: 100
+                  podAffinityTerm:
+                    topologyKey: kubernetes.io/hostname
+                    labelSelector: { matchLabels: { app: cute-archive } }
+          enableServiceLinks: false
+          automountServiceAccountToken: false
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 10001
+            runAsGroup: 10001
+            fsGroup: 10001
+            seccompProfile: { type: RuntimeDefault }
+          containers:
+            - name: verify
+              image: cute-logger
+              args: [--token-file, /secrets/root-token, backup, verify, /backups]
+              env:
+                - { name: CUTE_SERVER, value: "https://cute:8101" }
+                - { name: CUTE_CA, value: /secrets/ca.pem }
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: { drop: [ALL] }
+              volumeMounts:
+                - { name: backups, mountPath: /backups }
+                - { name: secrets, mountPath: /secrets, readOnly: true }
+          volumes:
+            - name: backups
+              persistentVolumeClaim: { claimName: cute-backups }
+            - name: secrets
+              secret:
+                secretName: cute-secrets
+                defaultMode: 0440
+                items: [{ key: ca.pem, path: ca.pem }, { key: root-token, path: root-token }]

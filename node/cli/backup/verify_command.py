@@ -1,0 +1,92 @@
+"""`cute backup verify`: prove that the backups can be restored, and tell the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cute_logger.common.defaults import DEFAULT_SERVERS
+from cute_logger.common.units import counted
+
+from ...backup.location import BackupLocation, location_at
+from ..connect import FIRST_CONTACT_S, client_of, json_option, server_option, urls_of
+from ..output import ByteBar, byte_progress, print_result
+from .options import told, url_argument
+from .owners import known_owner, owner_option
+
+if TYPE_CHECKING:
+    from ...backup.verify import Damage, Verification
+
+LOCAL_CONTACT_S = 0.5
+"""Time limit for reaching the nodes of `cute up`, which usually do not run."""
+
+
+@click.command(epilog="Example: cute backup verify /mnt/backups")
+@url_argument
+@owner_option
+@server_option
+@json_option
+def verify(url: str, cluster_id: str | None, server: str | None, as_json: bool) -> None:
+    """Read all backups at URL, and check that each can be restored.
+
+    Replays the archive from each backup to the next, and compares the result with that backup.
+    No cluster is needed. If the backups' cluster responds, it records the result for `cute doctor`
+    and the metrics, and its last backup must be at URL.
+
+    Exit status 1 if anything is damaged, or if there is no backup.
+    """
+    from ...backup import verify as library
+
+    with told():
+        location = location_at(url)
+        owners = [known_owner(location, cluster_id)] if cluster_id else []
+        with byte_progress("verifying") as bar:
+            show = partial(_print_damage, None if as_json else bar)
+            found = library.verify(location, owners, bar, show)
+        for damage in asyncio.run(_tell_cluster(server, location, owners, found)):
+            show(damage)
+    damages = [each._asdict() for each in found.damages]
+    facts: dict[str, Any] = {"sound": found.sound, "damages": damages}
+    text = f"{counted(found.sound, 'backup')} can be restored, {found.failed} cannot"
+    for archive in found.archives:
+        facts["replayed"] = facts.get("replayed", 0) + archive.entries
+        state = "is sound" if archive.is_sound else "is damaged"
+        text += f"\nthe archive of {archive.cluster_id} {state}: {archive.entries} entries replayed"
+    print_result(facts, text, as_json=as_json)
+    if damages or not found.sound:
+        raise click.exceptions.Exit(1)
+
+
+def _print_damage(bar: ByteBar | None, damage: Damage) -> None:
+    if bar is not None:
+        bar.print(f"damage\t{damage.backup}\t{damage.reason}")
+
+
+async def _tell_cluster(
+    server: str | None, location: BackupLocation, owners: list[str], found: Verification
+) -> list[Damage]:
+    """Record the result, and return what was added to its damages.
+
+    A failure is only a warning, and not even that if nobody named a cluster.
+    """
+    from cute_logger.client import CuteError
+    from cute_logger.client.api.backups import BackupCalls
+    from cute_logger.client.api.base import Calls
+    from cute_logger.client.transport.endpoints import split_urls
+
+    from ...backup.verify import report
+
+    is_named, known = urls_of(server) != split_urls(DEFAULT_SERVERS), len(found.damages)
+    try:
+        async with client_of(Calls, server) as client:
+            info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)
+            if owners and info.cluster_id not in owners:
+                return []
+            await report(BackupCalls(client), info.cluster_id, location, found)
+    except (CuteError, OSError, click.UsageError) as error:
+        if is_named:
+            click.echo(f"warning: the result is not recorded in the cluster: {error}", err=True)
+    return found.damages[known:]

@@ -1,0 +1,193 @@
+"""Backups and the archive after a rollback of the cluster's disk, or with a wrong clock."""
+
+from __future__ import annotations
+
+import shutil
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from cute_logger.client.api.backups import BackupCalls
+from cute_logger.node.backup import archiver, catalog, create
+from cute_logger.node.backup.progress import NO_PROGRESS
+from support.command import cute
+
+from .conftest import until
+from .test_archive import Site, open_site, site  # noqa: F401
+
+# ruff: noqa: F811
+
+YEAR_MS = 365 * 86_400_000
+
+
+async def save_disk(site: Site) -> None:
+    await site.node.replica.stop()
+    shutil.copytree(site.node.config.data, site.folder / "snapshot")
+    await site.node.restart()
+
+
+async def roll_back(site: Site) -> None:
+    """Return to the saved disk. The node then repeats the Raft indexes and the term."""
+    await site.node.replica.stop()
+    shutil.rmtree(site.node.config.data)
+    shutil.move(site.folder / "snapshot", site.node.config.data)
+    await site.node.restart()
+    site.client = type(site.client)(site.node.config.http_url)  # the old session is ahead
+
+
+async def append(site: Site, word: str, count: int) -> None:
+    """Append records that all have the same size, two to a segment."""
+    for number in range(count):
+        await site.client.produce("orders", f"{word:10}{number:2}".ljust(8000))
+
+
+async def words(site: Site) -> list[str]:
+    return [each.value[:12].decode() async for each in site.client.read_iter("orders")]
+
+
+async def check_restores_the_cluster(site: Site, *options: str) -> None:
+    async with site.restored(*options) as new:
+        assert await words(new) == await words(site)
+
+
+def drop_lineage(site: Site, ahead_ms: int = 0) -> None:
+    """Make the newest backup one of a release before 0.5.0."""
+    name = max(catalog.backups_in(site.location), key=lambda each: each.number).name
+    backup = catalog.load(site.location, name)
+    site.location.remove(name)
+    catalog.save(site.location, replace(backup, timestamp=backup.timestamp + ahead_ms))
+
+
+@pytest.fixture
+async def saved(site: Site):
+    await site.client.create_stream("orders", {"segment.bytes": "16KiB"})
+    await append(site, "shared", 3)
+    await save_disk(site)
+    yield site
+    await site.client.close()
+
+
+@pytest.mark.parametrize("count", [0, 2, 6, 12], ids="{} new records after 6 discarded".format)
+@pytest.mark.parametrize("is_archived", [False, True], ids=["backups", "archive"])
+async def test_backup_after_a_rollback_restores_the_clusters_records(
+    saved: Site, count: int, is_archived: bool
+) -> None:
+    await append(saved, "discarded", 2)
+    await saved.cute("create")
+    if is_archived:
+        async with saved.following():
+            await append(saved, "discarded", 4)
+    else:
+        await append(saved, "discarded", 4)
+        await saved.cute("create")
+    await roll_back(saved)
+    await append(saved, "kept", count)
+    assert "begins a new history" in await saved.cute("create")
+    await check_restores_the_cluster(saved)
+    async with saved.following():
+        await append(saved, "later", 2)
+    await check_restores_the_cluster(saved)
+    assert "warning" not in await saved.cute("create")
+    await check_restores_the_cluster(saved, "--no-archive")
+    assert not (await saved.cute("verify", "--json"))["damages"]
+
+
+async def test_rollback_of_archived_entries_alone_begins_a_new_history(site: Site) -> None:
+    await site.client.create_stream("orders")
+    await site.cute("create")
+    await save_disk(site)
+    async with site.following():
+        await append(site, "discarded", 3)
+    await roll_back(site)
+    async with site.client:
+        assert "begins a new history" in await site.cute("create")
+        await check_restores_the_cluster(site)
+
+
+async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: Site) -> None:
+    await append(saved, "discarded", 2)
+    await saved.cute("create")
+    await roll_back(saved)
+    await append(saved, "kept", 8)
+    async with saved.following():
+        await append(saved, "later", 1)
+    await check_restores_the_cluster(saved)
+
+
+async def test_running_archiver_moves_to_a_new_history(
+    saved: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without its record and its last entry, nothing proves that a backup is the cluster's."""
+    monkeypatch.setattr(archiver, "CHECK_S", 0.02)
+    async with saved.following():
+        await create.take(BackupCalls(saved.client), saved.location, NO_PROGRESS)
+        drop_lineage(saved)
+        assert "begins a new history" in await saved.cute("create")
+        await append(saved, "later", 1)
+        await until(lambda: bool(saved.archive().pieces))
+    await check_restores_the_cluster(saved)
+
+
+async def test_pieces_that_an_earlier_release_mixed_are_not_reused(saved: Site) -> None:
+    await append(saved, "discarded", 4)
+    await saved.cute("create")
+    discarded = catalog.newest(saved.location, saved.archive().cluster_id)
+    drop_lineage(saved)
+    await roll_back(saved)
+    await append(saved, "kept", 4)
+    await saved.cute("create")
+    name = catalog.names_in(saved.location)[-1]
+    mixed = replace(catalog.load(saved.location, name), pieces=discarded.pieces)
+    saved.location.remove(name)
+    catalog.save(saved.location, mixed)
+    assert "orders" in await saved.restore(f"--until={mixed.timestamp}", code=1)
+    await saved.cute("create")
+    await check_restores_the_cluster(saved)
+
+
+async def test_rollback_between_backups_of_an_earlier_release_keeps_their_order(
+    saved: Site,
+) -> None:
+    await append(saved, "discarded", 8)
+    await saved.cute("create")
+    drop_lineage(saved)
+    await roll_back(saved)
+    await append(saved, "kept", 1)
+    await saved.cute("create")
+    drop_lineage(saved)
+    await check_restores_the_cluster(saved)
+
+
+@pytest.mark.parametrize("is_later_one_old", [False, True])
+async def test_backup_that_an_earlier_release_dated_ahead_is_not_the_newest(
+    saved: Site, is_later_one_old: bool
+) -> None:
+    await saved.cute("create")
+    drop_lineage(saved, YEAR_MS)
+    await append(saved, "later", 2)
+    await saved.cute("create")
+    if is_later_one_old:
+        drop_lineage(saved)
+    await check_restores_the_cluster(saved)
+    stale, newest = catalog.backups_in(saved.location)
+    owner = saved.archive().cluster_id
+    assert catalog.prune(saved.location, [owner], 1, newest.timestamp + 2) == [stale.name]
+
+
+@pytest.mark.parametrize("offset_ms", [YEAR_MS, -YEAR_MS])
+async def test_backup_machines_clock_neither_dates_nor_removes_backups(
+    saved: Site, offset_ms: int
+) -> None:
+    (saved.folder / "sitecustomize.py").write_text(
+        f"import time\nreal = time.time_ns\ntime.time_ns = lambda: real() + {offset_ms} * 10**6\n"
+        "time.time = lambda: time.time_ns() / 1e9\n"
+    )
+    for _ in range(2):
+        await saved.cute("create")
+    began_ms = time.time_ns() // 1_000_000
+    variables = {"CUTE_SERVER": saved.node.config.http_url, "PYTHONPATH": str(saved.folder)}
+    done = await cute("backup", "create", str(saved.path), "--keep=1d", **variables)
+    assert done.code == 0, done.stderr
+    _, _, newest = catalog.backups_in(saved.location)
+    assert began_ms - 60_000 < newest.timestamp <= time.time_ns() // 1_000_000

@@ -1,0 +1,261 @@
+"""Backups and the archive at a location that damages, loses or refuses files."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from cute_logger.node.backup import archiver, catalog, reuse
+from cute_logger.node.backup.location import Folder, UnreachableLocation, UnreadableFile
+from cute_logger.node.cli.health.findings import Survey, diagnose, notes
+from support.command import cute_here
+from support.data_folders import flip
+
+from .conftest import until
+from .test_archive import Site, open_site, site  # noqa: F401
+
+# ruff: noqa: F811
+
+ORDERS = 12
+
+
+@pytest.fixture
+async def filled(site: Site) -> Site:
+    """A site with a stream of several segments, and one backup."""
+    await site.client.create_stream("orders", {"segment.bytes": "16KiB"})
+    for number in range(ORDERS):
+        await site.client.produce("orders", f"{number:04d}" * 2000)
+    await site.cute("create")
+    return site
+
+
+def segment_files(site: Site) -> list[Path]:
+    return sorted(site.path.glob("*/segments/0000000001/*"))
+
+
+def name_of(site: Site, path: Path) -> str:
+    return str(path.relative_to(site.path))
+
+
+def without_rotation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a backup's share as unlikely to hit a given piece as in a very large location."""
+    monkeypatch.setattr(reuse, "READ_BACK_BYTES", 0)
+    monkeypatch.setattr(reuse, "ROTATION_MAX", 1 << 30)
+
+
+def refuse(*_: object) -> None:
+    raise UnreachableLocation("access denied")
+
+
+@pytest.mark.parametrize("harm", ["flip", "cut", "remove"])
+async def test_next_backup_repairs_a_piece_for_earlier_backups_too(filled: Site, harm) -> None:
+    path = segment_files(filled)[2]
+    if harm == "flip":
+        flip(path, 500)
+    elif harm == "cut":
+        path.write_bytes(path.read_bytes()[:-1])
+    else:
+        path.unlink()
+    assert "1 stored piece" in await filled.cute("create")
+    assert await filled.cute("verify", "--json") == {"sound": 2, "damages": []}
+    assert await filled.count() == ORDERS
+    assert "warning" not in await filled.cute("create")
+
+
+@pytest.mark.parametrize("reader", ["restore", "verify", "verify without the right to write"])
+async def test_damage_that_a_reader_found_makes_the_next_backup_check_every_piece(
+    filled: Site, monkeypatch: pytest.MonkeyPatch, reader: str
+) -> None:
+    without_rotation(monkeypatch)
+    for path in segment_files(filled)[1:4]:
+        flip(path, 500)
+    if reader == "restore":
+        await filled.restore(code=1)
+    elif reader == "verify":
+        assert (await cute_here("backup", "verify", str(filled.path))).code == 1
+    else:
+        with monkeypatch.context() as read_only:
+            read_only.setattr(Folder, "write", refuse)
+            await filled.cute("verify", code=1)
+    assert "3 stored pieces" in await filled.cute("create")
+    assert await filled.count() == ORDERS
+
+
+async def test_marked_piece_that_only_an_earlier_backup_needs_is_repaired(filled: Site) -> None:
+    await filled.client.produce("orders", "small")
+    await filled.cute("create")
+    small = max(segment_files(filled), key=lambda path: path.stat().st_mtime_ns)
+    await filled.client.produce("orders", "sent again together with this one")
+    await filled.cute("create")
+    assert (
+        name_of(filled, small)
+        not in catalog.load(filled.location, filled.archive().backups[-1].name).pieces
+    )
+    flip(small, 50)
+    await filled.cute("verify", code=1)
+    await filled.cute("create")
+    await filled.cute("verify")
+
+
+async def test_consecutive_backups_read_back_every_piece_once(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reuse, "READ_BACK_BYTES", 0)
+    monkeypatch.setattr(reuse, "ROTATION_MAX", 4)
+    read, reads = Folder.read, Counter[str]()
+    monkeypatch.setattr(Folder, "read", lambda self, name: reads.update([name]) or read(self, name))
+    for _ in range(4):
+        await filled.cute("create")
+    assert [reads[name_of(filled, path)] for path in segment_files(filled)] == [1] * (ORDERS // 2)
+
+
+async def test_piece_that_cannot_be_read_or_replaced_gets_a_new_name(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frozen, read, write = name_of(filled, segment_files(filled)[1]), Folder.read, Folder.write
+
+    def read_unless_frozen(self: Folder, name: str) -> bytes:
+        if name == frozen:
+            raise UnreadableFile("not valid for the object's storage class")
+        return read(self, name)
+
+    monkeypatch.setattr(Folder, "read", read_unless_frozen)
+    monkeypatch.setattr(
+        Folder,
+        "write",
+        lambda self, name, data: (refuse if name == frozen else write)(self, name, data),
+    )
+    assert "cannot be read: not valid for" in await filled.cute("verify", code=1)
+    assert frozen in await filled.cute("create")
+    assert await filled.count() == ORDERS
+    assert "warning" not in await filled.cute("create")
+    assert await filled.count() == ORDERS
+
+
+async def test_leftover_of_an_interrupted_write_is_not_reused(filled: Site) -> None:
+    shutil.rmtree(filled.path / "backups")
+    for path in segment_files(filled):
+        path.rename(f"{path}.77.partial")
+    await filled.cute("create")
+    assert await filled.count() == ORDERS
+
+
+async def test_commands_report_an_emptied_location(filled: Site) -> None:
+    older = catalog.names_in(filled.location)
+    await filled.cute("create")
+    (newest,) = set(catalog.names_in(filled.location)) - {*older}
+    filled.location.remove(newest)
+    assert "last backup is missing" in await filled.cute("verify", code=1)
+    shutil.rmtree(filled.path)
+    assert "check that the location is mounted" in await filled.cute("create")
+    assert await filled.count() == ORDERS
+
+
+@pytest.mark.parametrize("lost", ["", "backups", "archive", "*/segments", "*/checkpoints"])
+async def test_running_archiver_reports_lost_files_and_takes_a_backup(
+    filled: Site, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    monkeypatch.setattr(archiver, "EXPIRY_S" if "*" in lost else "CHECK_S", 0.02)
+    async with filled.following():
+        await filled.produce("a")
+        before = catalog.names_in(filled.location)
+        (folder,) = filled.path.glob(lost) if lost else [filled.path]
+        folder.rename(filled.folder / "unmounted")
+        async with asyncio.timeout(60):
+            while (await filled.client.cluster()).archive_gap_at is None:
+                await asyncio.sleep(0.02)
+        await until(lambda: bool(set(catalog.names_in(filled.location)) - {*before}))
+        await filled.produce("b")
+    assert await filled.count() == ORDERS + 2
+
+
+async def test_archiver_takes_a_backup_after_a_reader_found_a_piece_damaged(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "EXPIRY_S", 0.02)
+    async with filled.following():
+        await filled.produce("a", "b")
+        flip(filled.path / filled.archive().pieces[0].name, 40)
+        await filled.cute("verify", code=1)
+        await until(lambda: len(filled.archive().backups) == 2)
+    assert await filled.count() == ORDERS + 2
+
+
+async def test_archiver_takes_its_backups_although_deletions_are_refused(
+    filled: Site, monkeypatch: pytest.MonkeyPatch, capsys
+) -> None:
+    refusals = []
+    monkeypatch.setattr(Folder, "remove", lambda *_: refusals.append(time.monotonic()) or refuse())
+    async with filled.following(keep_s=0.2):
+        await until(lambda: bool(refusals))
+        count = len(filled.archive().backups)
+        await until(lambda: len(filled.archive().backups) >= count + 2)
+    assert min(b - a for a, b in pairwise(refusals)) >= 0.1
+    assert capsys.readouterr().err.count("removing old pieces failed") == 1
+    await filled.cute("create", "--keep=forever")
+    assert await filled.count() == ORDERS
+
+
+async def test_repeated_failures_of_the_archiver_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses, outcomes = [], iter([refuse] * 6 + [tuple, refuse])
+
+    async def step() -> None:
+        next(outcomes, stop)()
+
+    def stop() -> None:
+        raise archiver.Diverged("the end")
+
+    async def pause(seconds: float) -> None:
+        pauses.append(seconds)
+
+    monkeypatch.setattr(archiver.asyncio, "sleep", pause)
+    with pytest.raises(archiver.Diverged):
+        await archiver._repeat(step, "archiving", 8, lambda _: None)
+    assert pauses == [1, 2, 4, 8, 8, 8, 1]
+
+
+async def test_pruning_removes_the_folder_of_a_deleted_stream(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await filled.client.delete_stream("orders")
+    await filled.cute("create")
+    later_ms = time.time() * 1000 + 3 * 86_400_000
+    monkeypatch.setattr(time, "time", lambda: later_ms / 1000)
+    catalog.prune(filled.location, [filled.archive().cluster_id], 86_400_000, later_ms)
+    assert [each.name for each in filled.path.glob("*/segments/*")] == ["0000000002"]
+
+
+async def test_doctor_says_when_the_backups_were_last_proven_restorable(filled: Site) -> None:
+    async def codes(**changes: int) -> tuple[list[str], list[str]]:
+        survey = Survey({"url": replace(await filled.client.cluster(), **changes)}, {})
+        return tuple(
+            [each.code for each in found if each.runbook == "backups"]
+            for found in (diagnose(survey), notes(survey))
+        )
+
+    assert await codes() == ([], ["never_verified"])
+    await filled.cute("verify")
+    assert await codes() == ([], ["verified"])
+    assert await codes(verified_at=1) == (["verification_old"], [])
+    flip(segment_files(filled)[0], 500)
+    await filled.cute("verify", code=1)
+    assert await codes() == (["backup_damaged"], [])
+    await filled.cute("create")
+    await filled.cute("verify")
+    assert await codes() == ([], ["verified"])
+
+
+async def test_verification_is_recorded_only_by_the_backups_own_cluster(filled: Site) -> None:
+    async with filled.restored() as new:
+        assert "warning" not in await new.cute("verify")
+        assert (await new.client.cluster()).verified_at is None
+        stopped = new.node.config.http_url
+    done = await cute_here("backup", "verify", str(filled.path), CUTE_SERVER=stopped)
+    assert (done.code, "not recorded in the cluster" in done.stderr) == (0, True)
