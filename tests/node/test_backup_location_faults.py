@@ -89,10 +89,10 @@ async def test_damage_that_a_reader_found_makes_the_next_backup_check_every_piec
 
 
 async def test_marked_piece_that_only_an_earlier_backup_needs_is_repaired(filled: Site) -> None:
-    await filled.client.produce("orders", "small")
+    await filled.client.produce("notes", "small", create=True)
     await filled.cute("create")
-    small = max(segment_files(filled), key=lambda path: path.stat().st_mtime_ns)
-    await filled.client.produce("orders", "sent again together with this one")
+    small = max(filled.path.glob("*/segments/*/*"))
+    await filled.client.produce("notes", "sent again together with this one")
     await filled.cute("create")
     assert (
         name_of(filled, small)
