@@ -1,15 +1,19 @@
 """The client, HTTP and command-line tests of the newest release pass on this build.
 
-`tests/builds/tests-0.3.0.tar.xz` has them, with their fixtures, made by
+`tests/builds/tests-0.4.0.tar.xz` has them, with their fixtures, made by
 
-    git archive e6792969 tests/conftest.py tests/cli tests/client tests/node tests/support \
+    git archive 059556b5 tests/{conftest.py,client,common,data_folders,node,support} \
+        tests/cluster/{conftest,test_archive,test_backups,test_crashes,test_restore_drill}.py \
         ':!tests/node/kafka' ':!tests/support/mutations' ':!tests/support/surface' | xz -9e
 
-`tests-0.3.0.toml` lists what they need to know about later changes. If one of them fails, a program
+`tests-0.4.0.toml` lists what they need to know about later changes. If one of them fails, a program
 written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
 quotes a message or expects a wrong result, add a line there.
 
-`make test` runs a fixed sample across the files, and `make test-all` runs all.
+`make test` runs a fixed sample across the files, and `make test-all` runs all. The variable
+`RELEASED` selects files or folders, and runs all of their tests:
+
+    RELEASED="tests/node/test_backups.py tests/client" pytest -s tests/test_released_tests.py
 """
 
 from __future__ import annotations
@@ -32,11 +36,14 @@ from support.extent import extent
 
 ROOT = Path(__file__).parents[1]
 BUILDS = ROOT / "tests/builds"
-ARCHIVE = BUILDS / "tests-0.3.0.tar.xz"
-CHANGES = BUILDS / "tests-0.3.0.toml"
+ARCHIVE = BUILDS / "tests-0.4.0.tar.xz"
+CHANGES = BUILDS / "tests-0.4.0.toml"
 TABLES = tomllib.loads(CHANGES.read_text())
-EVERY = extent(11, 1)
+SELECTED = os.environ.get("RELEASED", "").split()
+EVERY = 1 if SELECTED else extent(21, 1)
 """One test function in this many runs."""
+COSTLY = ("tests/cluster", "tests/node/ui")
+"""Folders outside the sample: their tests start clusters or browsers."""
 
 
 class WithoutWording(ast.NodeTransformer):
@@ -112,7 +119,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
             source = re.sub(rf"\b{old}\b", new, source)
         source = source.replace('shutil.which("chromium")', repr(browser.PROGRAM))
         path.write_text(sampled(source, counter) if path.name.startswith("test_") else source)
-    for name in ("deploy", "docs", "node", "pyproject.toml", "tests/data_folders", "tools"):
+    for name in ("deploy", "docs", "node", "pyproject.toml", "tests/builds", "tools"):
         (folder / name).symlink_to(ROOT / name)
     return folder
 
@@ -134,6 +141,7 @@ def test_released_tests_pass(release: Path) -> None:
         "TEST_ALL": "",  # their own long campaigns stay samples
     }
     command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-q", "--tb=short"]
+    command += SELECTED or extent([f"--ignore={name}" for name in COSTLY], [])
     # Released tests cannot be fixed, so one that depends on timing gets a second attempt.
     for options in ([], ["--last-failed"]):
         done = subprocess.run(
