@@ -15,8 +15,12 @@ from cute_logger.storage import LogState
 
 try:
     from cute_logger.replication.state.machine import StateMachine
-    from cute_logger.replication.state.recent import Recent
     from cute_logger.replication.state.sections import Snapshot, restore
+
+    try:
+        from cute_logger.replication.state.batch_cache import BatchCache as Recent
+    except ModuleNotFoundError:  # 0.2.0 and 0.3.0
+        from cute_logger.replication.state.recent import Recent
 except ModuleNotFoundError:  # 0.1.0
     from cute_logger.replication.machine import StateMachine
     from cute_logger.replication.recent import Recent

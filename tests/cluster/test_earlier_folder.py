@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from data_folders import busy, level_5, level_6
+from data_folders import busy, level_5, level_6, level_7
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -32,19 +32,26 @@ async def test_earlier_data_folder_keeps_all_its_data(
         node.stop()
 
 
-async def test_folder_of_0_3_0_keeps_its_indexes_kafka_group_and_open_transaction(
-    tmp_path: Path,
+@pytest.mark.parametrize(
+    ("name", "facts"), [("level-6", level_6.facts), ("level-7", level_7.facts)]
+)
+async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_transaction(
+    tmp_path: Path, name: str, facts: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
-    node, kept = ProcessCluster(tmp_path, 1), facts_of("level-6")
-    copied("level-6", tmp_path).rename(node.data_of("n1"))
+    node, kept = ProcessCluster(tmp_path, 1), facts_of(name)
+    copied(name, tmp_path).rename(node.data_of("n1"))
     assert any((node.data_of("n1") / "indexes").rglob("data.mdb"))
     node.start()
     try:
         await node.leader()
         async with AsyncClient(node.urls) as client, kafka(("127.0.0.1", node.http["n1"])) as end:
             assert (await end.ask("Heartbeat", **kept["member"]))["error"] == 0
-            assert await level_6.facts(client) == kept["said"]
-            found = await client.query("school", [("name", "eve")])  # the index was rebuilt
+            assert await facts(client) == kept["said"]
+            if "epoch" in kept:
+                member = level_7.member_at(end)
+                member.epoch = kept["epoch"]
+                assert await member.commit("topic", 1) == 0
+            found = await client.query("school", [("name", "eve")])  # 0.3.0's index is rebuilt
             assert [each.value for each in found.records] == [level_6.NAN_RECORD]
             await level_6.commit_large(end, kept["producer"])
             assert [each.value async for each in client.read_iter("open")] == level_6.LARGE

@@ -10,7 +10,8 @@ import pytest
 
 from cute_logger import Client, ConditionFailed, NoMatch, Record, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, command_of
+from support.extent import beyond_sample
 
 
 @pytest.fixture
@@ -26,7 +27,11 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
         cluster.stop()
 
 
-@pytest.mark.parametrize("build", [LEVEL_1, LEVEL_5, LEVEL_6], ids=["0.1.0", "0.2.0", "0.3.0"])
+@pytest.mark.parametrize(
+    "build",
+    [LEVEL_1, beyond_sample(LEVEL_5), LEVEL_6, LEVEL_7],
+    ids=["0.1.0", "0.2.0", "0.3.0", "0.4.0"],
+)
 def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
     assert log.create_stream("s").name == "s"
@@ -59,7 +64,7 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
             log.produce("orders", "{}", only_if=NoMatch("id", taken, -1))
     log.produce("orders", "{}", only_if=NoMatch("id", "9", -1))
 
-    # These nodes do not filter by time, so the client does.
+    # Nodes before 0.4.0 do not filter by time, so the client does.
     log.create_stream("timed")
     log.produce("timed", [Record(b"", b"\xff", timestamp=ms) for ms in (1, 9, 2, 5, 1, 3)])
     for order, step in (("asc", 1), ("desc", -1)):

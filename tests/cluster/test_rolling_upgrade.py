@@ -15,7 +15,7 @@ import pytest
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, command_of
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
@@ -99,7 +99,8 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
     [
         beyond_sample(LEVEL_1, FIRST_LEVEL, "0.1.0"),
         beyond_sample(LEVEL_5, 5, "0.2.0"),
-        (LEVEL_6, 6, "0.3.0"),
+        beyond_sample(LEVEL_6, 6, "0.3.0"),
+        (LEVEL_7, 7, "0.4.0"),
     ],
 )
 async def test_rolling_upgrade_rollback_and_second_upgrade(
@@ -174,11 +175,13 @@ async def test_number_like_text_stays_text_on_both_builds(
 @pytest.mark.parametrize(
     ("build", "leader", "behind"),
     [
-        (LEVEL_1, "n1", "n3"),
+        beyond_sample(LEVEL_1, "n1", "n3"),
         beyond_sample(LEVEL_1, "n3", "n1"),
-        (LEVEL_5, "n3", "n1"),
+        beyond_sample(LEVEL_5, "n3", "n1"),
         beyond_sample(LEVEL_6, "n3", "n1"),
         beyond_sample(LEVEL_6, "n1", "n3"),
+        (LEVEL_7, "n3", "n1"),
+        (LEVEL_7, "n1", "n3"),
     ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(

@@ -2,19 +2,22 @@
 
 `archive-VERSION.tar.xz` is a location with a backup of an empty cluster, the archive, and a backup
 at its end. `archive-VERSION.json` has two times, each with what the node said it held then.
+`archive-VERSION-node.tar.xz` is the folder of that node, with what it held at the end beside it.
 
     PYTHONPATH=tests python -m data_folders.archives VERSION
 
-makes both, with the current build. They stay as they are: every later build replays them, which
-shows that the rules of apply have not changed for the feature levels of that release.
+made them, with the build in `tests/builds`. They stay as they are: every later build replays them,
+which shows that the rules of apply have not changed for the feature levels of that release.
 """
 
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -63,25 +66,42 @@ async def change(client: AsyncClient, first: int) -> None:
     await asyncio.sleep(3)  # `vault` is sealed and compacted
 
 
-async def make(scratch: Path, version: str) -> None:
-    kept, said = scratch / "kept", []
-    async with (
-        ProcessCluster.running(scratch, "--compaction-period=100ms", count=1) as node,
-        AsyncClient(node.urls) as client,
-    ):
-        server = {"CUTE_SERVER": node.urls[0]}
-        with following(kept, scratch / "follow.log", server, "--every=1s"):
+async def record(node: ProcessCluster, kept: Path, variables: dict[str, str]) -> list[Any]:
+    """Write while `follow` runs with these variables; return two times with their facts."""
+    said = []
+    async with AsyncClient(node.urls) as client:
+        with following(kept, node.folder / "follow.log", variables, "--every=1s"):
             while (await client.cluster()).archived_at is None:
                 await asyncio.sleep(0.1)
             await fill(client, node)
             for first in (0, 10):
                 await change(client, first)
                 await client.commit_offset("marker", "orders", first)
-                said.append([time.time_ns() // 1_000_000, await facts(client)])
+                said.append([int((time.time() - backups.AGE_S) * 1000), await facts(client)])
             await client.revoke_token("till")
-            assert (await cute("backup", "create", str(kept), **server)).code == 0
+            assert (await cute("backup", "create", str(kept), **variables)).code == 0
             await until_archived(kept, client)
+    return said
+
+
+async def make(scratch: Path, version: str) -> None:
+    kept, node = scratch / "kept", ProcessCluster(scratch, 1, ("--compaction-period=100ms",))
+    earlier = backups.two_years_ago(version, scratch / "build")
+    node.sites["n1"] = replace(node.sites["n1"], prefix=earlier)
+    variables = {"CUTE_SERVER": node.urls[0], "PYTHONPATH": str(scratch / "build")}
+    assert version in (await cute("--version", **variables)).stdout.decode()
+    node.start()
+    try:
+        await node.leader()
+        said = await record(node, kept, variables)
+        async with AsyncClient(node.urls) as client:
+            at_end = await facts(client)
+        node.signal(signal.SIGTERM)
+        node.processes["n1"].wait(60)
+    finally:
+        node.stop()
     commit(f"archive-{version}", kept, said)
+    commit(f"archive-{version}-node", node.data_of("n1"), at_end)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 """Backups that the released builds made with their own `cute backup create`.
 
 `backups-VERSION.tar.xz` has two backups in `backups/`, and the folder of their node in `n1/`. In
-both backups the newest segment of `vault`, an idle compacted stream, is empty. For 0.3.0 so is that
-of `large`, which ends with a large Kafka transaction. `backups-VERSION.json` is what the node said
-it holds at each backup.
+both backups the newest segment of `vault`, an idle compacted stream, is empty. From 0.3.0 on so is
+that of `large`, which ends with a large Kafka transaction. `backups-VERSION.json` is what the node
+said it holds at each backup.
 
     PYTHONPATH=tests python -m data_folders.backups VERSION
 
@@ -23,20 +23,28 @@ from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import CUTE, ProcessCluster
-from support.builds import LEVEL_5, LEVEL_6, command_of
+from support.builds import LEVEL_5, LEVEL_6, LEVEL_7, command_of
 from support.data_folders import commit
 from support.kafka import kafka
 
 from . import busy, level_6
 
-BUILDS: Final = {"0.2.0": LEVEL_5, "0.3.0": LEVEL_6}
-TWO_YEARS_AGO: Final = """
+BUILDS: Final = {"0.2.0": LEVEL_5, "0.3.0": LEVEL_6, "0.4.0": LEVEL_7}
+AGE_S: Final = 730 * 86_400
+TWO_YEARS_AGO: Final = f"""
 import time
 now_ns = time.time_ns
-time.time_ns = lambda: now_ns() - 730 * 86_400 * 10**9
+time.time_ns = lambda: now_ns() - {AGE_S} * 10**9
 time.time = lambda: time.time_ns() / 10**9
 """
 """A `sitecustomize` that makes the backups old enough for `--keep` from the first day."""
+
+
+def two_years_ago(version: str, folder: Path) -> tuple[str, ...]:
+    """Return the prefix that runs a command with a release, whose clock is `AGE_S` behind."""
+    prefix = command_of(BUILDS[version], folder)
+    (folder / "sitecustomize.py").write_text(TWO_YEARS_AGO)
+    return prefix
 
 
 async def records_of(client: AsyncClient, stream: str) -> list[list[Any]]:
@@ -64,8 +72,7 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
 async def make(scratch: Path, version: str) -> None:
     kept = scratch / "kept"
     node = ProcessCluster(scratch, 1, busy.SETTINGS)
-    earlier = command_of(BUILDS[version], scratch / "build")
-    (scratch / "build" / "sitecustomize.py").write_text(TWO_YEARS_AGO)
+    earlier = two_years_ago(version, scratch / "build")
     node.sites["n1"] = replace(node.sites["n1"], prefix=earlier, data=kept)
     create = [*earlier, *CUTE, "backup", "create", str(kept / "backups"), "--server", node.urls[0]]
     said = []

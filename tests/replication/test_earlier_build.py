@@ -45,7 +45,8 @@ from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.state.tokens import Token
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
-from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, command_of
+from support.extent import beyond_sample
 
 HOUR_MS = 3_600_000
 APPLY = Path(__file__).parents[1] / "builds" / "apply.py"
@@ -220,7 +221,10 @@ class Life:
         return {name: self._random.choice(SETTINGS[name]) for name in names}
 
 
-@pytest.mark.parametrize(("build", "level"), [(LEVEL_1, FIRST_LEVEL), (LEVEL_5, 5), (LEVEL_6, 6)])
+@pytest.mark.parametrize(
+    ("build", "level"),
+    [(LEVEL_1, FIRST_LEVEL), beyond_sample(LEVEL_5, 5), (LEVEL_6, 6), (LEVEL_7, 7)],
+)
 def test_the_same_entries_make_the_same_state(build: Path, level: int) -> None:
     lives = [Life(seed, level) for seed in range(60)]
     packed = msgpack.packb([(life.entries, life.checkpoint()) for life in lives])

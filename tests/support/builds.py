@@ -6,8 +6,9 @@
         ':!*.md' ':!replication/sim' ':!node/cli/bench*' | xz -9e
 
 with `c6088e5` for 0.1.0, the last build before there were feature levels, `cd6838a` for 0.2.0,
-which has level 5, and `e6792969` for 0.3.0, which has level 6. From 0.2.0 on they are without
-`node/page` and `node/cli/{health,certs}`; from 0.3.0 on with `__init__.py` and `common`.
+which has level 5, `e6792969` for 0.3.0, which has level 6, and `059556b5` for 0.4.0, which has
+level 7. From 0.2.0 on they are without the web UI and `node/cli/{health,certs}`; from 0.3.0 on with
+`__init__.py` and `common`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ _UNPACKED = Path(__file__).parents[2] / "build" / "releases"
 LEVEL_1 = _BUILDS / "level-1.tar.xz"
 LEVEL_5 = _BUILDS / "level-5.tar.xz"
 LEVEL_6 = _BUILDS / "level-6.tar.xz"
-_CLAIMED_VERSIONS = {LEVEL_1: "0.1.0", LEVEL_5: "0.1.0", LEVEL_6: "0.3.0"}
+LEVEL_7 = _BUILDS / "level-7.tar.xz"
+_CLAIMED_VERSIONS = {LEVEL_1: "0.1.0", LEVEL_5: "0.1.0", LEVEL_6: "0.3.0", LEVEL_7: "0.4.0"}
 """The version in each build's package metadata."""
 
 

@@ -1,0 +1,102 @@
+"""A data folder with everything that 0.4.0 kept, `level-7.tar.xz`: beside what `level_6.py` writes,
+a stream with `delete.idle.ms`, one that this setting deleted, deletions that are remembered only by
+their prefix, a job that was assigned with its append, and a group of Kafka's consumer protocol.
+
+It is of a node that was killed, and has its index files. `level-7.json` is what the node said it
+holds.
+
+    PYTHONPATH=tests python -m data_folders.level_7
+
+made both, with the build in `tests/builds`. They stay as they are: every later build opens them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from pathlib import Path
+from typing import Any, Final
+
+from cute_logger.client import AsyncClient
+from cute_logger.replication.state.global_order.removals import DELETIONS_MAX
+from cute_logger.testing.cluster import ProcessCluster
+from support.builds import LEVEL_7, command_of
+from support.consumer_protocol import Member
+from support.data_folders import commit
+from support.kafka import KafkaEnd, kafka
+from support.processes import http
+
+from . import busy, level_5, level_6
+
+CENTURY_MS: Final = 100 * 365 * 86_400_000
+
+
+def member_at(end: KafkaEnd) -> Member:
+    """Return the only member of a group of the consumer protocol, before its first heartbeat."""
+    return Member(end.ask, "assigned", "m", topics=["topic"])
+
+
+async def delete_many(client: AsyncClient) -> None:
+    """Delete more streams than a node remembers by name."""
+
+    async def use(name: str) -> None:
+        await client.produce(name, "x", create=True)
+        await client.delete_stream(name)
+
+    for first in range(0, DELETIONS_MAX + 50, 50):
+        await asyncio.gather(*(use(f"chat-{number}") for number in range(first, first + 50)))
+
+
+async def change(client: AsyncClient, url: str, number: int) -> None:
+    """Let an idle stream be deleted, and append a job for which a worker waits."""
+    await client.create_stream("idle", {"delete.idle.ms": 300})
+    while "idle" in [each.name for each in await client.streams()]:
+        await asyncio.sleep(0.1)
+    take = {"member": f"m{number}", "take": 1, "ttl_ms": 3_600_000, "wait_ms": 30_000}
+    waiting = asyncio.create_task(http("POST", f"{url}/v1/groups/w/streams/queue/jobs", json=take))
+    await asyncio.sleep(0.5)
+    await client.produce("queue", "job")
+    assert (await waiting)[0] == 200
+
+
+async def facts(client: AsyncClient) -> dict[str, Any]:
+    """What the node says it holds."""
+    pages = [await client.read_log_page(name, after=1) for name in ("chat-1", "orders")]
+    return await level_6.facts(client) | {
+        "prefix_gaps": [[[gap.stream, gap.why, gap.through] for gap in p.gaps] for p in pages],
+        "queue": [[job.offset, job.state, job.attempts] for job in await client.jobs("queue", "w")],
+    }
+
+
+async def make(scratch: Path) -> None:
+    node = ProcessCluster(scratch, 1, (*busy.SETTINGS, "--retention-period=100ms"))
+    address = "127.0.0.1", node.http["n1"]
+    try:
+        await level_5.fill(node, command_of(LEVEL_7, scratch / "build"))
+        async with AsyncClient(node.urls) as client:
+            await delete_many(client)
+        async with AsyncClient(node.urls) as client, kafka(address) as end:
+            await level_6.fill(client)
+            for name in ("large", "open", "queue"):
+                await client.create_stream(name)
+            await client.create_stream("kept", {"delete.idle.ms": CENTURY_MS})
+            await level_6.commit_large(end, await level_6.write_large(end, "large"))
+            producer = await level_6.write_large(end, "open")
+            classic, member = await level_6.join(end), member_at(end)
+            while member.indexes != [0, 1]:
+                assert await member.heartbeat() == 0
+            await change(client, node.urls[0], 1)
+            await asyncio.sleep(2)  # a checkpoint
+            await change(client, node.urls[0], 2)
+            await busy.write(client, 20)
+            said = await facts(client)
+            node.kill()
+    finally:
+        node.stop()
+    kept = {"said": said, "producer": producer, "member": classic, "epoch": member.epoch}
+    commit("level-7", node.data_of("n1"), kept)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        asyncio.run(make(Path(scratch)))
