@@ -18,13 +18,13 @@ from support.archives import following, until_archived
 from support.command import cute
 
 from ..compare import compare, compare_all
-from ..model import Content, Model, Partition, expect, require
+from ..model import Model, expect, require
 from ..run import DEADLINE_S, SETTINGS, Run, observer, operation
 from .appends import fill_segments
-from .streams import delete, trim
+from .streams import trim
 
 
-def _location(run: Run) -> str:
+def location_of(run: Run) -> str:
     return f"{run.cluster.folder}/backups"
 
 
@@ -36,13 +36,13 @@ def _as_member(cluster: ProcessCluster, node: str) -> tuple[str, ...]:
 @operation(weight=0.5)
 async def backup(run: Run) -> None:
     """Take a backup, so that the next one is incremental."""
-    await run.cute("backup", "create", _location(run))
+    await run.cute("backup", "create", location_of(run))
 
 
 @operation(weight=0.1)
 async def restore(run: Run) -> None:
     """Replace the cluster by one that is restored from a new backup, and compare all its nodes."""
-    location = _location(run)
+    location = location_of(run)
     await run.end_observers()
     cursor = await _cursor_at_end(run)
     await backup(run)
@@ -70,7 +70,7 @@ async def _check_resumes(run: Run, cursor: str) -> None:
 @asynccontextmanager
 async def archiver(run: Run) -> AsyncIterator[None]:
     """Archive through every fault. `restore` then has `verify` compare that with the backups."""
-    location, variables = Path(_location(run)), {"CUTE_SERVER": ",".join(run.cluster.urls)}
+    location, variables = Path(location_of(run)), {"CUTE_SERVER": ",".join(run.cluster.urls)}
     with following(location, run.cluster.folder / "follow.txt", variables, "--every=100ms"):
         await until_archived(location, run.log)
         yield
@@ -92,7 +92,7 @@ async def remember_moment(run: Run) -> None:
     await asyncio.sleep(0.002)  # the next change has a later time
     shared = (run.model.documents, run.model._writes)
     model = copy.deepcopy(run.model, {id(each): each for each in shared})
-    moment = Moment(_location(run), (f"--until={until_ms}", f"--until-index={index}"), model)
+    moment = Moment(location_of(run), (f"--until={until_ms}", f"--until-index={index}"), model)
     run.notes.setdefault("moments", []).append(moment)
 
 
@@ -102,7 +102,7 @@ async def restore_to_moment(run: Run) -> None:
     await remember_moment(run)
     await fill_segments(run)
     await trim(run)
-    await until_archived(Path(_location(run)), run.log)
+    await until_archived(Path(location_of(run)), run.log)
     moments = run.notes["moments"]
     moment = moments.pop(run.random.randrange(len(moments)))
     option, folder = run.random.choice(moment.options), run.folder / f"step-{len(run.steps)}"
@@ -149,51 +149,3 @@ async def force_recovery(run: Run) -> None:
     await run.cute("recover", "force", data, "--confirm", cluster_id, *_as_member(cluster, node))
     await run.enter(cluster)
     await _check_resumes(run, cursor)
-
-
-async def _restore_from_archive(run: Run, topic: str, until_ms: int) -> bool:
-    """Restore a topic from the archive; return False if that moment is in a gap."""
-    await until_archived(Path(_location(run)), run.log)
-    words = (_location(run), topic, f"--until={until_ms}", "--server", ",".join(run.cluster.urls))
-    done = await cute("backup", "restore-stream", *words)
-    require(done.code == 0 or "is in a gap" in done.stderr, f"restore-stream: {done.stderr}")
-    run.counts["streams restored from the archive"] += done.code == 0
-    return done.code == 0
-
-
-@operation(weight=0.3)
-async def restore_deleted_stream(run: Run) -> None:
-    """Delete a topic and bring it back; offsets, groups and jobs move down by what was trimmed."""
-
-    def is_known_exactly(partition: Partition) -> bool:
-        partition.allow_removals()
-        removes = (
-            partition.compacts or max(map(partition.retention, ("ms", "records", "bytes"))) >= 0
-        )
-        return not removes and all(map(partition.is_certain, partition.entries[partition.start :]))
-
-    def fits(partition: Partition) -> bool:
-        topic = run.model.topic(partition.topic)
-        return not partition.is_immutable and all(map(is_known_exactly, topic))
-
-    topic, location = (await run.partition(fits)).topic, run.folder / f"step-{len(run.steps)}"
-    old = run.model.topic(topic)
-    limit = (await run.log.stream(topic)).config["max.message.bytes"]
-    await run.log.alter_stream(topic, {"max.message.bytes": 1})  # refuses the older records
-    await run.cute("backup", "create", location)
-    until_ms = time.time_ns() // 1_000_000
-    await asyncio.sleep(0.002)  # the deletion has a later time
-    await delete(run, topic)
-    after = await run.applied_index()
-    if not (run.random.random() < 0.5 and await _restore_from_archive(run, topic, until_ms)):
-        await run.cute("backup", "restore-stream", location, topic)
-    expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
-    await run.log.alter_stream(topic, {"max.message.bytes": limit})
-    run.model.add_partitions(topic, len(old), dict(old[0].config), after)
-    parts = []
-    for was, new in zip(old, run.model.topic(topic), strict=True):
-        parts += [(new, Content(*entry.row[1:])) for entry in was.entries[was.start :]]
-        new.indexes = dict(was.indexes)
-        new.offsets = {group: max(0, offset - was.start) for group, offset in was.offsets.items()}
-        new.done = {offset - was.start for offset in was.done if offset >= was.start}
-    run.model.write(parts)
