@@ -11,21 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from cute_logger.replication import levels
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from cute_logger.replication.engine.recovery import Recovered
-from cute_logger.replication.model.epochs import Epochs
-from cute_logger.replication.model.partitions import partitions_of, whole_of
-from cute_logger.replication.state.commands import (
-    AddPartitions,
-    AppendBatch,
-    Command,
-    CreateStream,
-    encode_commands,
-)
-from cute_logger.replication.state.dedupe import body_digest, kafka_digest
+from cute_logger.replication.model.partitions import whole_of
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.storage.batches.batch import NO_PRODUCER, Batch
+from cute_logger.replication.state.roll_forward import RollForward
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.segment_reference import is_reference
 from cute_logger.storage.segments.store import parse_all
@@ -212,49 +203,19 @@ class PointInTimeRestore:
         machine, end = recovered.machine, self._end()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
-        keys = {
-            (stream.id, appended.first_offset): key
-            for stream in self._then.streams.values()
-            for key, appended in stream.keys.dump()
-        }
-        ids = {stream.id: stream.name for stream in machine.streams.values()}
-        self.lacking = {name for number, name in ids.items() if number not in self._names}
+        rolling = RollForward(machine, self._then)
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
-        last = (machine.applied_index, machine.applied_term)
-        rechained: set[int] = set()
-        extended: set[str] = set()
         for number, batch, is_linked in self._batches():
             if end is not None and batch.index >= end:
                 unwanted.setdefault(number, batch.base_offset)
                 continue
-            if number not in ids:
-                self._create(machine, self._names[number], batch)
-                if self._names[number] not in machine.streams:
-                    continue
-                ids[number] = self._names[number]
-            stream = machine.streams[ids[number]]
-            is_chained = number in rechained or stream.chain == batch.chain
-            if stream.next_offset != batch.base_offset or not is_chained:
-                continue
-            if is_linked:
-                rechained.add(number)
-            key = keys.get((number, batch.base_offset))
-            command = _append(batch, stream.name, key)
-            machine.batch_number = batch.number
-            appended = machine.write(stream, command, batch.index, batch.term)
-            extended.add(stream.name)
-            if key is not None:
-                stream.keys.remember(key, appended, machine.log_time)
-            last = max(last, (batch.index, batch.term))
+            rolling.append(number, batch, is_linked=is_linked)
             if machine.backlog.unwritten_bytes >= WRITE_BYTES:
                 write_applied(recovered)
-        machine.applied_index, machine.applied_term = last
-        for number, name in self._names.items():
-            reached = machine.streams[name].next_offset if number in ids else 0
-            if reached < unwanted.get(number, self._then.streams[name].next_offset):
-                self.lacking.add(name)
-        self.differences = self._compare(machine, extended, end)
+        rolling.finish()
+        self.lacking = rolling.incomplete_streams(unwanted)
+        self.differences = self._compare(machine, rolling.extended, end)
 
     def _compare(self, machine: StateMachine, extended: set[str], end: int | None) -> Differences:
         """Compare the rolled-forward state with the later backup's."""
@@ -288,28 +249,6 @@ class PointInTimeRestore:
             _of_users(map(whole_of, altered)),
         )
 
-    def _create(self, machine: StateMachine, name: str, batch: Batch) -> None:
-        """Create a stream that is newer than the backup, with all partitions it has in the next.
-
-        An older stream of that name is left unchanged and gets no new partitions.
-        """
-        whole, then = whole_of(name), self._then.streams
-        names = partitions_of(then, whole)
-        new = [each for each in names if each not in machine.streams]
-        command: Command
-        if whole in new:
-            command = CreateStream(whole, then[whole].config, batch.timestamp, len(names))
-        elif name in new and machine.streams[whole].id == then[whole].id:
-            command = AddPartitions(whole, len(names), batch.timestamp)
-        else:
-            return
-        machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
-        if (
-            machine.feature_level >= levels.STREAM_EPOCHS
-        ):  # Kafka's consumers know the records by these epochs
-            for each in new:
-                machine.streams[each].epochs = Epochs(then[each].epochs.forks)
-
 
 def _of_users(streams: Iterable[str]) -> list[str]:
     """Return the sorted names, without system streams: they take part in no transaction."""
@@ -325,21 +264,3 @@ def _progress_in(machine: StateMachine) -> dict[tuple[str, str], object]:
         for group, stream, position in groups.position_table.rows()
         if position.offset is not None
     }
-
-
-def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
-    """Return the command that made the batch."""
-    stamp = (batch.producer_id, batch.producer_epoch, batch.sequence)
-    return AppendBatch(
-        stream,
-        bytes(batch.body),
-        batch.count,
-        0,
-        batch.timestamp,
-        batch.max_timestamp,
-        None,
-        None if batch.producer_id == NO_PRODUCER else stamp,
-        key,
-        kafka_digest(batch.count) if batch.codec == CODEC_KAFKA else body_digest(batch.unpacked()),
-        batch.codec,
-    )

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 
-from msgspec.structs import replace
-
-from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
+from cute_logger.replication.engine.forced_recovery import WRITE_BYTES
+from cute_logger.replication.engine.offline_replay import (
+    CompactionDiffers,
+    discard_backlog,
+    update_files,
+)
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.errors import BadEntry
 from cute_logger.replication.raft.upstream import COMMAND
@@ -20,13 +22,8 @@ from cute_logger.replication.state.commands import (
     TrimStream,
     decode_commands,
 )
-from cute_logger.replication.state.compacted_run import CompactedRun
 from cute_logger.replication.state.disk_backlog import PendingRun
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.segment_table import Segments
-from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
-from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
@@ -172,56 +169,15 @@ def _apply(machine: StateMachine, entry: Entry) -> None:
         raise _unsupported(entry, error) from None
 
 
+def _update_files(recovered: Recovered) -> None:
+    try:
+        update_files(recovered)
+    except CompactionDiffers as error:
+        raise BadBackup(str(error)) from None
+
+
 def _unsupported(entry: Entry, error: BadEntry) -> BadBackup:
     return BadBackup(f"archived entry {entry.index} requires a newer version of cute: {error}")
-
-
-# ---- the streams' files
-
-
-def _update_files(recovered: Recovered) -> None:
-    """Write the applied batches, run the pending compactions, and delete what was dropped."""
-    machine, files, backlog = recovered.machine, recovered.stream_files, recovered.machine.backlog
-    write_applied(recovered)
-    while backlog.compactions:
-        _compact_next(machine, files)
-        write_applied(recovered)
-    if backlog.dropped:
-        files.sync()  # no checkpoint is needed: an interrupted restore starts over
-        files.remove(backlog.deleted)
-        backlog.dropped, backlog.deleted = False, []
-
-
-def _compact_next(machine: StateMachine, files: StreamFiles) -> None:
-    stream_id, run = machine.backlog.compactions[0]
-    stream = next(each for each in machine.streams.values() if each.id == stream_id)
-    if stream.segments.row_at(run.base_offset) is not None:  # else it was trimmed since
-        work = RunWork(files, stream_id, run)
-        while (outcome := work.step()[1]) is not Outcome.DONE:
-            if outcome is not Outcome.CONTINUES:
-                work.run = _adopt(stream, work)
-    machine.compacted(stream_id, lambda each: each is run)
-
-
-def _adopt(stream: Stream, work: RunWork) -> CompactedRun:
-    """Accept a segment with the leader's records in other bytes, and return its run.
-
-    Another version of a compression library causes that. A node would fetch the leader's segment,
-    but here there is no peer, and the new cluster's other nodes will copy this one's.
-    """
-    made, run = work.made, work.run
-    is_repeated = made is not None and (made.size, made.digest) == (run.size_bytes, run.digest)
-    if made is None or is_repeated or made.records != run.records:
-        work.abandon()
-        raise BadBackup(f"cannot repeat a compaction of {stream.name} at offset {run.base_offset}")
-    stream.segments = Segments(
-        replace(row, size_bytes=made.size, digest=made.digest) if row.name == run.name else row
-        for row in stream.segments
-    )
-    return replace(run, size_bytes=made.size, digest=made.digest)
-
-
-# ---- in memory
 
 
 def replay_in_memory(
@@ -237,13 +193,9 @@ def replay_in_memory(
     """
     if machine.applied_index >= last_index:
         return
-    backlog = machine.backlog
     for entry in archive.entries(machine.applied_index, machine.applied_term, progress):
         _apply(machine, entry)
-        backlog.written(backlog.take_unwritten())
-        backlog.created.clear()
-        if backlog.compactions:
-            backlog.compactions = deque(run for run in backlog.compactions if run in pending)
+        discard_backlog(machine, pending)
         yield entry.index
         if entry.index == last_index:
             return

@@ -1,0 +1,115 @@
+"""Rolling a state forward with the stored batches of a later state, when the log is gone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...storage.batches.batch import NO_PRODUCER, Batch
+from ...storage.batches.codec import CODEC_KAFKA
+from .. import levels
+from ..model.epochs import Epochs
+from ..model.partitions import partitions_of, whole_of
+from .commands import AddPartitions, AppendBatch, Command, CreateStream, encode_commands
+from .dedupe import body_digest, kafka_digest
+from .machine import StateMachine
+
+
+class RollForward:
+    """Appends batches of the state `later` to `machine`, as apply did. Streams are named by their
+    ids in `later`.
+    """
+
+    def __init__(self, machine: StateMachine, later: StateMachine) -> None:
+        self.extended: set[str] = set()
+        """Names of the streams that got a batch."""
+        self._machine = machine
+        self._later = later
+        self._later_names = {stream.id: name for name, stream in later.streams.items()}
+        self._names = {stream.id: name for name, stream in machine.streams.items()}
+        self._keys = {
+            (stream.id, appended.first_offset): key
+            for stream in later.streams.values()
+            for key, appended in stream.keys.dump()
+        }
+        self._last = (machine.applied_index, machine.applied_term)
+        self._rechained: set[int] = set()
+
+    def append(self, stream_id: int, batch: Batch, *, is_linked: bool) -> None:
+        """Append the batch if it continues its stream, so that no gap arises.
+
+        `is_linked`: it may have come through a segment reference, and so has another chain.
+        """
+        machine = self._machine
+        if stream_id not in self._names:
+            name = self._later_names[stream_id]
+            self._create(name, batch)
+            if name not in machine.streams:
+                return
+            self._names[stream_id] = name
+        stream = machine.streams[self._names[stream_id]]
+        is_chained = stream_id in self._rechained or stream.chain == batch.chain
+        if stream.next_offset != batch.base_offset or not is_chained:
+            return
+        if is_linked:
+            self._rechained.add(stream_id)
+        key = self._keys.get((stream_id, batch.base_offset))
+        machine.batch_number = batch.number
+        appended = machine.write(stream, _append(batch, stream.name, key), batch.index, batch.term)
+        self.extended.add(stream.name)
+        if key is not None:
+            stream.keys.remember(key, appended, machine.log_time)
+        self._last = max(self._last, (batch.index, batch.term))
+
+    def finish(self) -> None:
+        """Make the newest appended batch's entry the last applied one."""
+        self._machine.applied_index, self._machine.applied_term = self._last
+
+    def incomplete_streams(self, ends: Mapping[int, int]) -> set[str]:
+        """Return the streams that `later` lacks, or that end before their offset in `ends`.
+
+        A stream that is not in `ends` should end where it does in `later`.
+        """
+        names = {name for number, name in self._names.items() if number not in self._later_names}
+        for number, name in self._later_names.items():
+            reached = self._machine.streams[name].next_offset if number in self._names else 0
+            if reached < ends.get(number, self._later.streams[name].next_offset):
+                names.add(name)
+        return names
+
+    def _create(self, name: str, batch: Batch) -> None:
+        """Create a stream that only `later` has, with all its partitions.
+
+        An older stream of that name is left unchanged and gets no new partitions.
+        """
+        machine, whole, later = self._machine, whole_of(name), self._later.streams
+        names = partitions_of(later, whole)
+        new = [each for each in names if each not in machine.streams]
+        command: Command
+        if whole in new:
+            command = CreateStream(whole, later[whole].config, batch.timestamp, len(names))
+        elif name in new and machine.streams[whole].id == later[whole].id:
+            command = AddPartitions(whole, len(names), batch.timestamp)
+        else:
+            return
+        machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
+        if machine.feature_level >= levels.STREAM_EPOCHS:
+            for each in new:  # Kafka's consumers know the records by these epochs
+                machine.streams[each].epochs = Epochs(later[each].epochs.forks)
+
+
+def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
+    """Return the command that made the batch."""
+    stamp = (batch.producer_id, batch.producer_epoch, batch.sequence)
+    return AppendBatch(
+        stream,
+        bytes(batch.body),
+        batch.count,
+        0,
+        batch.timestamp,
+        batch.max_timestamp,
+        None,
+        None if batch.producer_id == NO_PRODUCER else stamp,
+        key,
+        kafka_digest(batch.count) if batch.codec == CODEC_KAFKA else body_digest(batch.unpacked()),
+        batch.codec,
+    )
