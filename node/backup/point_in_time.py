@@ -33,6 +33,7 @@ from .catalog import (
     with_links_resolved,
 )
 from .location import BackupLocation
+from .restore_plan import RestorePlan
 
 
 class RestorePoint(NamedTuple):
@@ -60,7 +61,7 @@ class RestorePoint(NamedTuple):
         return self.stream == stream and batch.next_offset > self.offset
 
 
-def around(
+def backups_around(
     location: BackupLocation, cluster_id: str, point: RestorePoint
 ) -> tuple[Backup, Backup | None]:
     """Return the cluster's newest backup from before the point, and the next one, if any.
@@ -128,7 +129,7 @@ class Differences(NamedTuple):
         return lines + changes
 
 
-class PointInTimeRestore:
+class BackupRollForward(RestorePlan):
     """Rolls a restored backup forward to a restore point, using the next backup's records.
 
     Owns the later backup's state and the list of its new pieces. Only Raft entries before the first
@@ -139,12 +140,12 @@ class PointInTimeRestore:
     def __init__(
         self, location: BackupLocation, backup: Backup, later: Backup, point: RestorePoint
     ) -> None:
+        super().__init__(location, backup)
         self.lacking: set[str] = set()
         """Names of the streams that may end too early."""
         self.differences = Differences([], [], [], [], [], [])
-        """The comparison with the later backup, once `append_to` has returned."""
-        self._location = location
-        self._backup = backup
+        """The comparison with the later backup, once `apply` has returned."""
+        self._state_ms = backup.timestamp
         self._later = later
         self._point = point
         self._then = state_of(location, later).machine
@@ -153,10 +154,11 @@ class PointInTimeRestore:
         parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
         self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
 
-    @property
-    def is_partial(self) -> bool:
-        """True if records from before the last appended one may be missing."""
-        return bool(self.lacking or self.differences.incomplete_streams)
+    def state_time_ms(self, machine: StateMachine) -> int:
+        return self._state_ms  # the jobs are still the backup's
+
+    def shared_index(self) -> int | None:
+        return self.backup.index if self.lacking or self.differences.incomplete_streams else None
 
     def _has_appends(self, piece: Piece) -> bool:
         """Return whether the piece is not staged and its segment lacks no record."""
@@ -177,18 +179,18 @@ class PointInTimeRestore:
         for piece, name in self._pieces:
             is_settled = piece.segment.generation > 0
             start = self._then.streams[self._names[piece.stream]].log_start_offset
-            for stored in parse_all(read_checked(self._location, name))[0]:
+            for stored in parse_all(read_checked(self.location, name))[0]:
                 # Compaction merges non-Kafka batches; a trimmed link has lost its staging stream.
                 is_merged = is_settled and stored.codec != CODEC_KAFKA
                 is_lost = is_reference(stored) and stored.next_offset <= start
-                if stored.index > self._backup.index and not (is_merged or is_lost):
-                    for batch in with_links_resolved(self._location, self._later, [stored]):
+                if stored.index > self.backup.index and not (is_merged or is_lost):
+                    for batch in with_links_resolved(self.location, self._later, [stored]):
                         yield piece.stream, batch, is_settled or is_reference(stored)
 
     def _end(self) -> int | None:
         """Return the Raft index of the first excluded entry; None if all are included."""
-        if self._point == RestorePoint(self._backup.timestamp):
-            return self._backup.index + 1  # not even the appends that were in flight
+        if self._point == RestorePoint(self.backup.timestamp):
+            return self.backup.index + 1  # not even the appends that were in flight
         return min(
             (
                 batch.index
@@ -198,11 +200,12 @@ class PointInTimeRestore:
             default=None,
         )
 
-    def append_to(self, recovered: Recovered) -> None:
+    def apply(self, recovered: Recovered) -> None:
         """Append the records up to the restore point. Blocks; raises BadBackup, OSError."""
         machine, end = recovered.machine, self._end()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
+        self._state_ms = super().state_time_ms(machine)
         rolling = RollForward(machine, self._then)
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
@@ -219,11 +222,11 @@ class PointInTimeRestore:
 
     def _compare(self, machine: StateMachine, extended: set[str], end: int | None) -> Differences:
         """Compare the rolled-forward state with the later backup's."""
-        if self._point == RestorePoint(self._backup.timestamp):
+        if self._point == RestorePoint(self.backup.timestamp):
             return self.differences  # the earlier backup alone
         ours, theirs = machine.streams, self._then.streams
         # Neither backup has a stream that was created and deleted between them.
-        deleted = self._then.removals.deletions_after(self._backup.index)
+        deleted = self._then.removals.deletions_after(self.backup.index)
         incomplete = self.lacking | {
             each.name for each in deleted if end is None or each.since < end
         }
@@ -233,7 +236,7 @@ class PointInTimeRestore:
             new.name
             for old, new in both
             if old.config != new.config
-            or (new.name not in self._backup.streams and new.first_config not in (None, new.config))
+            or (new.name not in self.backup.streams and new.first_config not in (None, new.config))
         }
         return Differences(
             _of_users(extended),

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES
+from cute_logger.replication.engine.job_delays import wall_time_of
 from cute_logger.replication.engine.offline_replay import (
     CompactionDiffers,
     discard_backlog,
@@ -30,12 +31,13 @@ from cute_logger.storage.wal.wal import Entry
 from .archive import Archive, BackupFile
 from .catalog import BadBackup, load, state_of, time_text
 from .progress import Progress
+from .restore_plan import RestorePlan
 
 _STEP_BACK_MS = 60_000
 """Decrease of the entries' wall times beyond which the cause is a clock, not a slow request."""
 
 
-class Replay:
+class ArchiveReplay(RestorePlan):
     """Rolls a restored backup forward to a Raft index or a time, whichever comes first."""
 
     def __init__(
@@ -47,7 +49,7 @@ class Replay:
         last_index: int | None = None,
         until_ms: int | None = None,
     ) -> None:
-        self.backup = load(archive.location, base.name)
+        super().__init__(archive.location, load(archive.location, base.name))
         self.range = archive.range_from(base)
         self.timestamp = self.backup.timestamp
         """Wall time of the newest change applied so far, ms since the epoch."""
@@ -58,18 +60,17 @@ class Replay:
         is_later = until_ms is None or until_ms > self.range.last_timestamp
         self.is_at_end = last_index is None and is_later
         """True if the archive may end before the moment that was asked for."""
-        self.holes = [
-            archive.describe_hole(first, last)
-            for first, last in archive.holes()
-            if first > self.range.last_index
-        ]
+        holes = archive.holes() if self.is_at_end else []
+        self.holes = [archive.describe_hole(*at) for at in holes if at[0] > self.range.last_index]
         """Descriptions of missing pieces that hide later ones."""
+        self.warnings += self.holes
         self.deleted_at: int | None = None
         """Wall time of the deletion that the replay stops before, if it was planned so."""
-        self.clock_warning: str | None = None
-        """Set by `append_to` if entries after the last applied one claim to precede `until_ms`."""
 
-    def append_to(self, recovered: Recovered) -> None:
+    def state_time_ms(self, machine: StateMachine) -> int:
+        return wall_time_of(machine, self.timestamp)
+
+    def apply(self, recovered: Recovered) -> None:
         """Apply the entries. Blocks; raises BadBackup, StorageError, OSError."""
         machine = recovered.machine
         self._progress.restart("replaying", self._bytes())
@@ -80,7 +81,7 @@ class Replay:
         _update_files(recovered)
 
     def end_index(self) -> int:
-        """Return the Raft index of the last entry that `append_to` applies. Raises BadBackup."""
+        """Return the Raft index of the last entry that `apply` applies. Raises BadBackup."""
         term = state_of(self._archive.location, self.backup).machine.applied_term
         return max((entry.index for entry in self._entries(term)), default=self.backup.index)
 
@@ -120,15 +121,18 @@ class Replay:
         chain = self._archive.chain(index)
         at = max((n for n, each in enumerate(chain) if each.complete_until <= until_ms), default=0)
         limit_ms = min(until_ms, timestamp - _STEP_BACK_MS)
+        later = None
         for file in chain[max(0, at - 1) : at + 2]:
             with suppress(BadBackup):  # the restore does not need this piece
                 for entry in self._archive.read(file).numbered():
                     if entry.index > index and (wall_time(entry) or timestamp) <= limit_ms:
-                        self.clock_warning = (
-                            f"the cluster's clock was set back: the restore ends before index"
-                            f" {index}, of {time_text(timestamp)}, but later entries have earlier"
-                            f" times. --until-index {entry.index} includes them"
-                        )
+                        later = entry.index
+        if later is not None:
+            self.warnings.append(
+                f"the cluster's clock was set back: the restore ends before index {index}, of"
+                f" {time_text(timestamp)}, but later entries have earlier times."
+                f" --until-index {later} includes them"
+            )
 
 
 def wall_time(entry: Entry) -> int | None:

@@ -50,11 +50,11 @@ repeated command that the settings are not an operator's."""
 _HEADER_FRAMING_BYTES = 10
 
 
-class NotBrought(StorageError):
+class RestoreError(StorageError):
     """The stream cannot be restored; the message says why."""
 
 
-class Occupied(NotBrought):
+class Occupied(RestoreError):
     """The stream to fill has records that are not the backup's."""
 
 
@@ -66,7 +66,7 @@ class GroupProgress(NamedTuple):
     open: Sequence[int]
 
 
-class Brought(NamedTuple):
+class RestoredPartition(NamedTuple):
     """One restored stream or partition."""
 
     name: str
@@ -99,7 +99,7 @@ class _NewOffsets:
         return GroupProgress(progress.group, offset, opened)
 
 
-class StreamReturn:
+class StreamRestorer:
     """Restores one stream's records and group offsets through the client.
 
     Holds the groups' leases until their offsets are committed. Every batch is appended
@@ -126,10 +126,10 @@ class StreamReturn:
         self._relaxed: dict[str, int | str] = {}
         """The settings that the records seen so far need, where the backup's would refuse them."""
 
-    async def bring(self, partitions: Mapping[str, str]) -> list[Brought]:
+    async def restore(self, partitions: Mapping[str, str]) -> list[RestoredPartition]:
         """Fill streams that have passed `check_free`: empty ones, or those an earlier run began.
 
-        `partitions`: the streams to fill, by their names in the backup. Raises NotBrought,
+        `partitions`: the streams to fill, by their names in the backup. Raises RestoreError,
         BadBackup, and what the client raises: LeaseLost if a consumer is already active.
         """
         groups = _progress(self._machine)
@@ -154,7 +154,9 @@ class StreamReturn:
                     async with self._renewing:
                         await self._set(leases.pop((progress.group, target)), progress)
                 kept = [each.group for each in groups[name] if each not in left[name]]
-                found.append(Brought(target, count, moved, kept, counts[name] is not None))
+                found.append(
+                    RestoredPartition(target, count, moved, kept, counts[name] is not None)
+                )
         return found
 
     async def check_free(self, partitions: Mapping[str, str]) -> None:
@@ -274,7 +276,7 @@ class StreamReturn:
                 reason = (
                     f"another client is appending to {target}: stop it, delete the stream, retry"
                 )
-                raise NotBrought(reason) from error
+                raise RestoreError(reason) from error
             at += len(batch)
         offsets.passes(float("inf"), at)
         return at, [offsets.of(each) for each in groups]

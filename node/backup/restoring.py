@@ -14,7 +14,6 @@ from tempfile import TemporaryDirectory
 
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import Recovery, rebootstrap
-from cute_logger.replication.engine.job_delays import wall_time_of
 from cute_logger.replication.engine.recovery import Recovered, open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
@@ -27,13 +26,21 @@ from cute_logger.storage.wal.wal import Wal
 from .catalog import Backup, state_of
 from .contents import contents
 from .location import BackupLocation
-from .point_in_time import PointInTimeRestore
 from .progress import Progress
-from .replaying import Replay
+from .replaying import ArchiveReplay
+from .restore_plan import BackupOnly, RestorePlan
 
 BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
 """Parts of a data folder, in the order in which they are moved into place."""
+
+
+def restore(
+    plan: RestorePlan, path: str, node: str, cluster: Mapping[str, Address], progress: Progress
+) -> Recovery:
+    """Carry out `plan`, which then has all its warnings. Blocks; raises as `build` does."""
+    progress.restart("restoring", plan.backup.bytes)
+    return build(plan.location, plan.backup, path.rstrip("/"), node, cluster, progress, plan)
 
 
 def build(
@@ -43,16 +50,17 @@ def build(
     node: str,
     cluster: Mapping[str, Address],
     progress: Progress,
-    roll_forward: PointInTimeRestore | Replay | None = None,
+    plan: RestorePlan | None = None,
     *,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Make the folder `path` the data of `node`, which begins a new cluster with the others.
 
-    `roll_forward` adds what came after the backup.
+    `plan` adds what came after the backup.
 
     Blocks. Raises WrongFormat if something is there, BadBackup, StorageError, OSError.
     """
+    plan = plan or BackupOnly(location, backup)
     building = f"{path}/{BUILDING}"
     files.make_folder(path)
     files.sync_folder(posixpath.dirname(posixpath.normpath(path)) or ".")
@@ -61,13 +69,8 @@ def build(
         with closing(
             _unpack(location, backup, building, node, cluster[node], progress, files)
         ) as recovered:
-            state_ms = wall_time_of(recovered.machine, backup.timestamp)
-            if roll_forward is not None:
-                roll_forward.append_to(recovered)
-            if isinstance(roll_forward, Replay):  # otherwise the jobs are still the backup's
-                state_ms = wall_time_of(recovered.machine, roll_forward.timestamp)
-            is_partial = isinstance(roll_forward, PointInTimeRestore) and roll_forward.is_partial
-            shared = backup.index if is_partial else None
+            plan.apply(recovered)
+            state_ms, shared = plan.state_time_ms(recovered.machine), plan.shared_index()
             kept_in = f"{location.url}/{backup.label}"
             done = rebootstrap(
                 recovered, cluster, kept_in, state_ms=state_ms, shared=shared, files=files
@@ -80,14 +83,16 @@ def build(
 
 
 @contextmanager
-def replayed(location: BackupLocation, replay: Replay, progress: Progress) -> Iterator[Recovered]:
+def replayed(
+    location: BackupLocation, replay: ArchiveReplay, progress: Progress
+) -> Iterator[Recovered]:
     """Restore into a temporary folder, which is open during the block. Raises as `build` does."""
     with TemporaryDirectory(prefix="cute-restore-") as path:
         progress.restart("unpacking", replay.backup.bytes)
         unused = ("127.0.0.1", 0)
         opened = _unpack(location, replay.backup, f"{path}/data", "n1", unused, progress, OS_FILES)
         with closing(opened) as recovered:
-            replay.append_to(recovered)
+            replay.apply(recovered)
             yield recovered
 
 

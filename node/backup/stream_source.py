@@ -19,7 +19,7 @@ from .contents import contents
 from .deletion_search import LastMoment
 from .location import BackupLocation
 from .progress import Progress
-from .replaying import Replay
+from .replaying import ArchiveReplay
 from .restoring import replayed
 
 _READ_BYTES = 1 << 20
@@ -53,7 +53,7 @@ def archive_source(archive: Archive, moment: LastMoment, progress: Progress) -> 
     """Provide the state at `moment`, in a temporary folder unless it is a backup's."""
     location, replay = (
         archive.location,
-        Replay(archive, moment.base, progress, last_index=moment.raft_index),
+        ArchiveReplay(archive, moment.base, progress, last_index=moment.raft_index),
     )
     if moment.raft_index == moment.base.raft_index:
         yield backup_source(location, replay.backup, state_of(location, replay.backup), progress)

@@ -248,7 +248,7 @@ async def test_interrupted_restore_resumes(
 
     for patch in (
         mock.patch.object(restore_stream, "_sent", sent_until_c),
-        mock.patch.object(restore_stream.StreamReturn, "_set", side_effect=OSError("broken off")),
+        mock.patch.object(restore_stream.StreamRestorer, "_set", side_effect=OSError("broken off")),
     ):
         with patch, pytest.raises(AssertionError, match="broken off"):
             await backup("restore-stream", "orders")
@@ -276,7 +276,9 @@ async def test_records_that_the_later_settings_refuse_are_restored(
     await backup("create")
     await client.delete_stream("orders")
     if is_interrupted:  # after the last append
-        broken = mock.patch.object(restore_stream, "Brought", side_effect=[None, OSError("broken")])
+        broken = mock.patch.object(
+            restore_stream, "RestoredPartition", side_effect=[None, OSError("broken")]
+        )
         with broken, pytest.raises(AssertionError, match="broken"):
             await backup("restore-stream", "orders")
     assert (await backup("restore-stream", "orders"))["records"] == 2

@@ -7,27 +7,21 @@ import os
 import shlex
 import sys
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import Any
 
 import click
 
 from cute_logger.common.moments import moment_text
 
-from ...backup.archive import Archive
-from ...backup.catalog import newest, time_text
+from ...backup.catalog import time_text
 from ...backup.location import location_at
-from ...backup.point_in_time import PointInTimeRestore, RestorePoint, around
+from ...backup.point_in_time import BackupRollForward, RestorePoint
 from ..connect import json_option
-from ..output import ByteBar, byte_progress, print_json
+from ..output import byte_progress, print_json
 from ..positions import LocalPath
 from ..recover_command import cluster_of, cluster_option, print_recovery
 from .options import RestorePointType, backup_facts, told, url_argument
-from .owners import known_owner, one_owner, owner_option
-
-if TYPE_CHECKING:
-    from cute_logger.replication.engine.forced_recovery import Recovery
-
-    from ...backup.replaying import Replay
+from .owners import chosen_owner, owner_option
 
 
 @click.command(
@@ -89,7 +83,8 @@ def restore(
     records up to that point. Group offsets and settings come from the earlier backup, and anything
     deleted or trimmed since then reappears. A warning names what may be inconsistent.
     """
-    from ...backup.restoring import build
+    from ...backup import planning, restoring
+    from ...backup.replaying import ArchiveReplay
 
     _check_one_end(until, until_index, until_deleted, no_archive=no_archive)
     addresses = cluster_of(cluster, node)
@@ -100,58 +95,56 @@ def restore(
         print(f"restoring up to {moment_text(until.timestamp, exact=True)}", file=sys.stderr)
     with told():
         location = location_at(url)
-        owner = known_owner(location, cluster_id) if cluster_id else one_owner(location)
+        owner = chosen_owner(location, cluster_id)
+    target = planning.RestoreTarget(until, until_index, until_deleted)
     with told(), byte_progress("restoring") as bar:
-        ends = until, until_index, until_deleted
-        replay = None if no_archive else _plan(Archive(location, owner), *ends, bar)
-        if replay is not None:
-            bar.restart("restoring", replay.backup.bytes)
-            done = build(location, replay.backup, data.rstrip("/"), node, addresses, bar, replay)
-    if replay is not None:
-        if replay.deleted_at is not None:
-            _warn([f"{until_deleted} was deleted at {time_text(replay.deleted_at)}"])
-        _print_replay(replay, done, data, others, as_json=as_json)
-        return
-    with told(), byte_progress("restoring") as bar:
-        if until is not None:
-            backup, later = around(location, owner, until)
-        else:
-            backup, later = newest(location, owner), None
-        roll_forward = None
-        if until is not None and later is not None:
-            roll_forward = PointInTimeRestore(location, backup, later, until)
-        done = build(location, backup, data.rstrip("/"), node, addresses, bar, roll_forward)
-    lacking = sorted(roll_forward.lacking) if roll_forward is not None else []
-    facts = asdict(done) | {"backup": backup_facts(backup), "lacking": lacking}
-    warnings = []
-    if roll_forward is not None and (warnings := roll_forward.differences.warnings()):
-        words = ["cute", "backup", "restore", location.url, "--data", data, "--id", node]
-        words += ["--cluster", cluster, "--cluster-id", owner, "--no-archive"]
-        command = shlex.join([*words, "--until", time_text(backup.timestamp)])
-        warnings += [
-            f"to restore the earlier backup alone, which is consistent, empty {data} and run:"
-        ]
-        warnings += [
-            f"  {command}",
-            "with `cute backup follow`, any moment can be restored exactly",
-        ]
-        facts["differences"] = roll_forward.differences._asdict() | {
-            "may_be_torn": roll_forward.differences.may_be_torn,
-            "command": command,
+        plan = planning.plan_restore(location, owner, target, bar, use_archive=not no_archive)
+        done = restoring.restore(plan, data, node, addresses, bar)
+    backup = plan.backup
+    facts: dict[str, Any] = asdict(done) | {"backup": backup_facts(backup), "lacking": []}
+    lines = [f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}"]
+    lines += [f"to {os.path.abspath(data)}"]
+    warnings = [f"cute: {each}" for each in plan.warnings]
+    if isinstance(plan, ArchiveReplay):
+        if plan.deleted_at is not None:
+            _warn([f"{until_deleted} was deleted at {time_text(plan.deleted_at)}"])
+        end_ms = plan.range.last_timestamp
+        facts["archive"] = {
+            "timestamp": plan.timestamp,
+            "is_at_end": plan.is_at_end,
+            "complete_until": end_ms,
         }
+        lines += [f"and the archive up to index {done.last_index}, {time_text(plan.timestamp)}"]
+        if plan.is_at_end:
+            lines += [f"the archive ends there: changes after {time_text(end_ms)} may be missing"]
+    elif isinstance(plan, BackupRollForward):
+        facts["lacking"] = sorted(plan.lacking)
+        lines += [f"and the records up to {until}, from the next backup"]
+        lines += [
+            f"{name} may lack records: it was deleted, trimmed or compacted before that backup"
+            for name in facts["lacking"]
+        ]
+        if differences := plan.differences.warnings():
+            words = ["cute", "backup", "restore", location.url, "--data", data, "--id", node]
+            words += ["--cluster", cluster, "--cluster-id", owner, "--no-archive"]
+            command = shlex.join([*words, "--until", time_text(backup.timestamp)])
+            warnings += [
+                *differences,
+                f"to restore the earlier backup alone, which is consistent, empty {data} and run:",
+                f"  {command}",
+                "with `cute backup follow`, any moment can be restored exactly",
+            ]
+            facts["differences"] = plan.differences._asdict() | {
+                "may_be_torn": plan.differences.may_be_torn,
+                "command": command,
+            }
+    elif until is not None:
+        lines += ["that cluster has no later backup, so later changes are not restored"]
     if as_json:
         print_json(facts)
-        _warn(warnings)
-        return
-    print(f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}")
-    print(f"to {os.path.abspath(data)}")
-    if roll_forward is not None:
-        print(f"and the records up to {until}, from the next backup")
-    elif until is not None:
-        print("that cluster has no later backup, so later changes are not restored")
-    for name in lacking:
-        print(f"{name} may lack records: it was deleted, trimmed or compacted before that backup")
-    print_recovery(done, others)
+    else:
+        print("\n".join(lines))
+        print_recovery(done, others)
     _warn(warnings)
 
 
@@ -172,43 +165,3 @@ def _warn(lines: list[str]) -> None:
     sys.stdout.flush()
     for line in lines:
         click.echo(line, err=True)
-
-
-def _plan(
-    archive: Archive,
-    until: RestorePoint | None,
-    until_index: int | None,
-    until_deleted: str | None,
-    bar: ByteBar,
-) -> Replay | None:
-    from ...backup.planning import plan_replay, plan_replay_to_deletion, plan_replay_to_index
-
-    if until_deleted is not None:
-        return plan_replay_to_deletion(archive, until_deleted, bar)
-    if until_index is not None:
-        return plan_replay_to_index(archive, until_index, bar)
-    return plan_replay(archive, until, bar)
-
-
-def _print_replay(
-    replay: Replay, done: Recovery, data: str, others: list[str], *, as_json: bool
-) -> None:
-    backup, is_at_end = replay.backup, replay.is_at_end
-    for hole in replay.holes if is_at_end else ():
-        click.echo(f"cute: {hole}", err=True)
-    if replay.clock_warning is not None:
-        click.echo(f"cute: {replay.clock_warning}", err=True)
-    if as_json:
-        archive = {"timestamp": replay.timestamp, "is_at_end": is_at_end}
-        archive["complete_until"] = replay.range.last_timestamp
-        print_json(
-            asdict(done) | {"backup": backup_facts(backup), "lacking": [], "archive": archive}
-        )
-        return
-    print(f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}")
-    print(f"to {os.path.abspath(data)}")
-    print(f"and the archive up to index {done.last_index}, {time_text(replay.timestamp)}")
-    if is_at_end:
-        until = time_text(replay.range.last_timestamp)
-        print(f"the archive ends there: changes after {until} may be missing")
-    print_recovery(done, others)
