@@ -43,7 +43,7 @@ from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, change
 from .engine.assembly import assemble
 from .engine.engine import Engine, Host
-from .engine.recovery import recover
+from .engine.forced_recovery import recover_to_start
 from .errors import ReplicationError
 from .model.measures import Measures
 from .runtime import clock, descriptors
@@ -126,7 +126,7 @@ class Replica:
     async def _open(self) -> None:
         """Recover from the data folder, build the engine, and attach the APIs to it."""
         loop = asyncio.get_running_loop()
-        recovered = await loop.run_in_executor(None, recover, self._config, self._disk)
+        recovered = await loop.run_in_executor(None, recover_to_start, self._config, self._disk)
         self._runtime = AsyncioRuntime()
         self._peers.follow(recovered.members)
         self._engine = assemble(

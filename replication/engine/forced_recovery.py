@@ -14,7 +14,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, dataclass
 
 import msgspec
@@ -36,7 +36,7 @@ from ..state.machine import StateMachine
 from ..state.sections import Snapshot
 from ..streams.inspection.survey import StreamExtent, Survey, extents, replay, survey
 from .job_delays import correct_delays, wall_time_of
-from .recovery import Recovered, open_folder
+from .recovery import Recovered, open_folder, recover
 
 EVENTS = "_recoveries"
 """Name of the system stream that has one record for each forced recovery or restore."""
@@ -169,12 +169,48 @@ def rebootstrap(
     state_ms = wall_time_of(machine) if state_ms is None else state_ms
     correct_delays(machine, recovered.stream_files, state_ms, done.timestamp)
     _bootstrap(recovered, cluster, done)
-    snapshot = Snapshot(machine)
-    write_applied(recovered)
-    sections = snapshot.sections(recovered.stream_files.sync())
-    checkpoint.save(files, folder.path, sections)
+    _save(recovered, files)
     folder.keep_cluster_id(done.new_cluster_id)
     return done
+
+
+def recover_to_start(config: ReplicaConfig, files: FileSystem) -> Recovered:
+    """Like `recover`; at a new cluster's first start, also correct job delays for the wait.
+
+    The correction counts as an entry, so it is made once, and before any node has a copy.
+    """
+    recovered = recover(config, files)
+    made_ms, now_ms = _unstarted_since(recovered), time.time_ns() // 1_000_000
+    if made_ms is None or made_ms >= now_ms:
+        return recovered
+    machine = recovered.machine
+    with ExitStack() as opened:
+        opened.callback(recovered.close)
+        if not correct_delays(machine, recovered.stream_files, made_ms, now_ms):
+            opened.pop_all()
+            return recovered
+        machine.apply(machine.applied_index + 1, machine.applied_term, None)
+        _save(recovered, files)
+    return recover(config, files)
+
+
+def _unstarted_since(recovered: Recovered) -> int | None:
+    """Return the time at which `rebootstrap` made this folder, if no node has run on it since."""
+    machine, wal, events = recovered.machine, recovered.wal, recovered.machine.streams.get(EVENTS)
+    if events is None or machine.members is None or wal.term > machine.applied_term:
+        return None
+    indexes = {events.segments.last_index, machine.members_index, machine.applied_index}
+    voters = [each.disk_id for each in machine.members.members if each.is_voter]
+    is_new = indexes == {wal.last_index} and voters == [recovered.folder.disk_id]
+    return events.last_timestamp if is_new else None
+
+
+def _save(recovered: Recovered, files: FileSystem) -> None:
+    """Write the applied state as the folder's checkpoint."""
+    snapshot = Snapshot(recovered.machine)
+    write_applied(recovered)
+    sections = snapshot.sections(recovered.stream_files.sync())
+    checkpoint.save(files, recovered.folder.path, sections)
 
 
 def apply_all(recovered: Recovered) -> None:

@@ -34,13 +34,15 @@ def wall_time_of(machine: StateMachine, at_least_ms: int = 0) -> int:
     return max(at_least_ms, wall_ms + machine.log_time - log_ms)
 
 
-def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now_ms: int) -> None:
+def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now_ms: int) -> bool:
     """Reschedule delayed jobs for the time that passed between `state_ms` and `now_ms`.
 
     A job that was never handed out gets the time in its record. A retry has none, so its wait is
     shortened by the state's age. `files` must have all applied batches. Blocks.
+    Return whether there was such a job.
     """
     clock, age_ms = machine.groups.now(machine.log_time), max(0, now_ms - state_ms)
+    has_changed = False
     for group, stream, _, jobs in machine.groups.jobs.dump():
         waiting = {at: job for at, job in jobs.items() if not job.lease and job.free_at > clock}
         times = {at: max(clock, job.free_at - age_ms) for at, job in waiting.items()}
@@ -50,6 +52,8 @@ def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now
         queue = machine.groups.jobs.find(group, stream)
         if times and queue is not None:
             queue.reschedule(times)
+            has_changed = True
+    return has_changed
 
 
 def _due_times(

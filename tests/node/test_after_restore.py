@@ -15,6 +15,8 @@ import pytest
 from cute_logger.client import AsyncClient, Gap, SessionLost, TxAppend, TxCommit
 from cute_logger.replication.engine import forced_recovery
 from cute_logger.replication.state.commands import Tick
+from cute_logger.node.replica_settings import replica_config
+from cute_logger.storage.filesystem import OS_FILES
 from support.command import cute_here
 from support.data_folders import copy_running
 
@@ -74,6 +76,27 @@ async def test_delayed_jobs_keep_their_time_in_an_old_copy(
         assert hours == [10, 0, 10, 0]
         taken = await new.node.call("POST", JOBS, status=200, json={"take": 9})
         assert [job["record"]["offset"] for job in taken["jobs"]][:2] == [1, 3]
+
+
+async def test_delayed_jobs_keep_their_time_if_the_restored_node_starts_much_later(
+    old: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It starts 20 hours after the restore, and restarts at once."""
+    await old.client.produce("jobs", "retried", create=True)
+    await old.client.produce("jobs", "delayed", delay=30 * 3600)
+    taken = await old.node.call("POST", JOBS, status=200, json={"take": 1})
+    failed = {"lease": taken["lease"], "offsets": [0], "delay_ms": 50 * HOUR_MS}
+    await old.node.call("POST", JOBS, status=200, json={"failed": [failed]})
+    await old.cute("create")
+    config, words = old._target()
+    await old.cute("restore", *words)
+    later = SimpleNamespace(time_ns=lambda: time.time_ns() + 20 * HOUR_MS * 10**6)
+    monkeypatch.setattr(forced_recovery, "time", later)
+    forced_recovery.recover_to_start(replica_config(config, None), OS_FILES).close()
+    for _ in range(2):
+        async with leading(config) as new:
+            jobs = new.replica.jobs.open("g", "jobs", 0, 2)
+            assert [round(each.free_in_ms / HOUR_MS, 1) for each in jobs] == [30, 10]
 
 
 # ---- cursors
