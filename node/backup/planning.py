@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from cute_logger.replication.state.machine import StateMachine
 
-from .archive import Archive, BackupFile
-from .catalog import BadBackup, load, newest, state_of, time_text
+from .archive import Archive
+from .catalog import BackupFile, BadBackup, load, newest, state_of, time_text
 from .deletion_search import last_moments
 from .location import BackupLocation
 from .point_in_time import BackupRollForward, RestorePoint, backups_around

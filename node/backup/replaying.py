@@ -28,8 +28,8 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
-from .archive import Archive, BackupFile
-from .catalog import BadBackup, load, state_of, time_text
+from .archive import Archive
+from .catalog import BackupFile, BadBackup, load, state_of, time_text
 from .progress import Progress
 from .restore_plan import RestorePlan
 
