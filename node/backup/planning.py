@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
 from typing import NamedTuple
 
 from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
-from .catalog import BackupFile, BadBackup, load, newest, state_of, time_text
-from .deletion_search import last_moments
+from .catalog import BackupFile, BadBackup, load, time_text
+from .deletion_search import LastMoment, deletion_runs, is_pattern, last_moments, matcher
+from .expiry import listed
+from .fallback import DISCARDED_HISTORY, naming_alternative, newest_first, sound_states
 from .location import BackupLocation
 from .point_in_time import BackupRollForward, RestorePoint, backups_around
 from .progress import NO_PROGRESS, Progress
@@ -17,6 +21,8 @@ from .replaying import ArchiveReplay, replay_in_memory, time_at
 from .restore_plan import BackupOnly, RestorePlan
 
 _APPROXIMATE = ". --no-archive restores it approximately, from the backups alone"
+_RUN_MS_MAX = 3_600_000
+"""How far back the other deletions of one command are looked for."""
 
 
 class RestoreTarget(NamedTuple):
@@ -25,7 +31,7 @@ class RestoreTarget(NamedTuple):
     point: RestorePoint | None = None
     raft_index: int | None = None
     deletion_of: str | None = None
-    """The stream before whose last deletion the restore ends."""
+    """The stream or pattern before whose last deletion the restore ends."""
 
 
 def plan_restore(
@@ -40,19 +46,34 @@ def plan_restore(
 
     Blocks; raises BadBackup.
     """
-    point = target.point
+    archive, point = Archive(location, cluster_id), target.point
     if target.deletion_of is not None:
-        return plan_replay_to_deletion(Archive(location, cluster_id), target.deletion_of, progress)
+        return plan_replay_to_deletion(archive, target.deletion_of, progress)
     if target.raft_index is not None:
-        return plan_replay_to_index(Archive(location, cluster_id), target.raft_index, progress)
-    if use_archive and (replay := plan_replay(Archive(location, cluster_id), point, progress)):
-        return replay
+        return plan_replay_to_index(archive, target.raft_index, progress)
+    history = archive if point is None else point.history_in(archive)
+    plan: RestorePlan | None = plan_replay(history, point, progress) if use_archive else None
+    plan = plan or _from_backups(history, point)
+    if history.history != archive.history:
+        plan.warnings.append(DISCARDED_HISTORY)
+    return plan
+
+
+def _from_backups(archive: Archive, point: RestorePoint | None) -> RestorePlan:
+    location = archive.location
+    if not archive.backups:
+        raise BadBackup(f"there is no backup of cluster {archive.cluster_id} at {location.url}")
+    newest = archive.backups[-1]
     if point is None:
-        return BackupOnly(location, newest(location, cluster_id))
-    backup, later = backups_around(location, cluster_id, point)
-    if later is None:
-        return BackupOnly(location, backup)
-    return BackupRollForward(location, backup, later, point)
+        with naming_alternative(archive, newest):
+            return BackupOnly(location, load(location, newest.name))
+    backup, later = backups_around(location, archive.cluster_id, point)
+    if later is not None:
+        return BackupRollForward(location, backup, later, point)
+    plan = BackupOnly(location, backup)
+    if point.timestamp > newest.timestamp:
+        plan.warnings.append(f"changes after {time_text(newest.timestamp)} may be missing")
+    return plan
 
 
 def plan_replay(
@@ -85,19 +106,69 @@ def plan_replay_to_index(archive: Archive, index: int, progress: Progress) -> Ar
     raise BadBackup(f"index {index} is not archived: the last restorable moment is {reached.end}")
 
 
-def plan_replay_to_deletion(archive: Archive, stream: str, progress: Progress) -> ArchiveReplay:
-    """Plan a restore that ends just before the stream's last deletion. Raises BadBackup."""
-    if not (archive.pieces and archive.backups):
+def plan_replay_to_deletion(archive: Archive, streams: str, progress: Progress) -> ArchiveReplay:
+    """Plan a restore that ends just before the last deletion of a stream. Raises BadBackup.
+
+    For a pattern, it ends before the first deletion of the last of the `deletion_runs`.
+    """
+    histories = [each for each in newest_first(archive) if each.pieces and each.backups]
+    if not histories:
         raise BadBackup(f"{archive.location.url} has no archive, which --until-deleted requires")
-    for moment in last_moments(archive, stream, progress):
-        if moment.is_exact:
-            replay = ArchiveReplay(archive, moment.base, progress, last_index=moment.raft_index)
-            replay.deleted_at = moment.timestamp
-            return replay
-        if later := [each for each in archive.backups if each > moment.base]:
-            raise _in_gap(archive, f"the deletion of {stream}", moment.base, later[0])
-    end = archive.range_from(archive.backups[-1]).end
-    raise BadBackup(f"the archive has no deletion of {stream} up to its end at {end}")
+    for history in histories:
+        warnings = [] if history.history == archive.history else [DISCARDED_HISTORY]
+        deletions = _deletions(history, streams, progress, warnings)
+        runs = deletion_runs(deletions) if is_pattern(streams) else ([each] for each in deletions)
+        if (run := next(runs, None)) is None:
+            continue
+        first = run[-1]
+        if first.deletion is None:
+            later = next(each for each in history.backups if each > first.base)
+            raise _in_gap(history, f"the deletion of {first.name}", first.base, later)
+        if names := [each.name for each in run if each.appended_index > first.raft_index]:
+            warnings.append(
+                f"{listed(names)} got records after {first.name} was deleted, which are not"
+                " restored; `cute backup restore-stream` restores each stream up to its deletion"
+            )
+        with suppress(BadBackup):  # the restore does not need older files
+            warnings += _about_earlier_deletions(history, run, progress)
+            if is_pattern(streams) and (earlier := next(runs, None)):
+                warnings.append(_left_out(earlier))
+        replay = ArchiveReplay(history, first.base, progress, last_index=first.raft_index)
+        replay.deleted_at = first.timestamp
+        replay.warnings += warnings
+        return replay
+    end = histories[0].range_from(histories[0].backups[-1]).end
+    raise BadBackup(f"the archive has no deletion of {streams} up to its end at {end}")
+
+
+def _deletions(
+    archive: Archive, streams: str, progress: Progress, warnings: list[str]
+) -> Iterator[LastMoment]:
+    """Yield the deletions, also those in a gap, newest first."""
+    end = archive.range_from(archive.backups[-1]).last_index
+    moments = last_moments(archive, matcher(streams), progress, warnings)
+    return (each for each in moments if each.raft_index < end)
+
+
+def _about_earlier_deletions(
+    archive: Archive, run: list[LastMoment], progress: Progress
+) -> list[str]:
+    """Return a warning if the command that made `run` seems to have deleted others before."""
+    first = run[-1]
+    moments = last_moments(
+        archive, matcher("*"), progress, [], first.raft_index, first.timestamp - _RUN_MS_MAX
+    )
+    whole = next(deletion_runs(chain(run, (each for each in moments if each.deletion))), [])
+    earlier = [each for each in whole if each.raft_index < first.raft_index]
+    return [_left_out(earlier)] if earlier and first in whole else []
+
+
+def _left_out(run: list[LastMoment]) -> str:
+    return (
+        f"not restored, since deleted earlier: {listed([each.name for each in run])}."
+        f" --until-index {run[-1].raft_index} restores the state before that, at"
+        f" {time_text(run[-1].timestamp)}"
+    )
 
 
 def _to_time(archive: Archive, until_ms: int, progress: Progress) -> ArchiveReplay | None:
@@ -128,22 +199,24 @@ def _to_offset(
     """Stop before the entry that wrote the record, in the newest stream of that name with one."""
     later: BackupFile | None = None
     wanted: int | None = None  # the id of the stream that has the record in `later`
-    for base in reversed(archive.backups):
-        machine = state_of(archive.location, load(archive.location, base.name)).machine
+    warnings = list[str]()
+    for base, machine in sound_states(archive, warnings):
         holder = _holder(machine, stream, point.offset)
         if wanted is None or holder != wanted:
             end = archive.range_from(base).last_index
             end = end if later is None else min(end, later.raft_index)
-            chain = archive.chain(base.raft_index)
-            progress.restart("searching", sum(each.size for each in chain if each.first <= end))
+            pieces = archive.chain(base.raft_index)
+            progress.restart("searching", sum(each.size for each in pieces if each.first <= end))
             entries = replay_in_memory(archive, machine, end, progress)
-            holders = ((index, _holder(machine, stream, point.offset)) for index in entries)
+            holders = ((each.index, _holder(machine, stream, point.offset)) for each in entries)
             if wanted is None:
                 written_at = _last_change(holders, holder)
             else:
                 written_at = next((index for index, each in holders if each == wanted), None)
             if written_at is not None:
-                return ArchiveReplay(archive, base, progress, last_index=written_at - 1)
+                replay = ArchiveReplay(archive, base, progress, last_index=written_at - 1)
+                replay.warnings += warnings
+                return replay
             if later is not None and wanted is not None:
                 if _has_gap_after(archive, base):
                     raise _in_gap(archive, str(point), base, later, _APPROXIMATE)

@@ -9,6 +9,7 @@ ends there and is reported. So transactions may be torn: `Differences` says wher
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
@@ -21,17 +22,19 @@ from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.segment_reference import is_reference
 from cute_logger.storage.segments.store import parse_all
 
+from .archive import Archive
 from .catalog import (
     Backup,
+    BackupFile,
     BadBackup,
     Piece,
     load,
-    names_in,
     read_checked,
     state_of,
     time_text,
     with_links_resolved,
 )
+from .fallback import naming_alternative, newest_first
 from .location import BackupLocation
 from .restore_plan import RestorePlan
 
@@ -48,12 +51,19 @@ class RestorePoint(NamedTuple):
     def __str__(self) -> str:
         return f"{self.stream}:{self.offset}" if self.stream else time_text(self.timestamp)
 
-    def is_behind(self, location: BackupLocation, name: str) -> bool:
-        """Return whether everything in the backup `name` lies before this point."""
+    def is_behind(self, location: BackupLocation, file: BackupFile) -> bool:
+        """Return whether everything in the backup lies before this point. Raises BadBackup."""
         if self.stream is None:
-            return name < f"backups/{time_text(self.timestamp + 1)}"
-        stream = state_of(location, load(location, name)).machine.streams.get(self.stream)
+            return file.timestamp <= self.timestamp
+        stream = state_of(location, load(location, file.name)).machine.streams.get(self.stream)
         return stream is None or stream.next_offset <= self.offset
+
+    def history_in(self, archive: Archive) -> Archive:
+        """Return the newest history that had begun by this time; for an offset, the newest."""
+        for each in newest_first(archive) if self.stream is None else ():
+            if each.backups and each.backups[0].timestamp <= self.timestamp:
+                return each
+        return archive
 
     def is_before(self, stream: str, batch: Batch) -> bool:
         if self.stream is None:
@@ -66,14 +76,26 @@ def backups_around(
 ) -> tuple[Backup, Backup | None]:
     """Return the cluster's newest backup from before the point, and the next one, if any.
 
-    Raises BadBackup.
+    Both are of one history. The next is not needed at the time of the first, so there it is None
+    if it is damaged. Raises BadBackup.
     """
-    later: str | None = None
-    for name in reversed(names_in(location, cluster_id)):
-        if not point.is_behind(location, name):
-            later = name
-        elif later is not None or point.stream is None:
-            return load(location, name), load(location, later) if later is not None else None
+    archive = point.history_in(Archive(location, cluster_id))
+    later: BackupFile | None = None
+    for file in reversed(archive.backups):
+        with naming_alternative(archive, file):
+            if not point.is_behind(location, file):
+                later = file
+                continue
+            if later is None and point.stream is not None:
+                continue
+            backup = load(location, file.name)
+        if later is None:
+            return backup, None
+        is_needed = point != RestorePoint(file.timestamp)
+        with naming_alternative(archive, later) if is_needed else suppress(BadBackup):
+            state_of(location, following := load(location, later.name))
+            return backup, following
+        return backup, None
     if later is None and point.stream is not None:
         raise BadBackup(f"no backup at {location.url} has the record {point}")
     raise BadBackup(f"{location.url} has no backup from before {point}")
@@ -189,8 +211,6 @@ class BackupRollForward(RestorePlan):
 
     def _end(self) -> int | None:
         """Return the Raft index of the first excluded entry; None if all are included."""
-        if self._point == RestorePoint(self.backup.timestamp):
-            return self.backup.index + 1  # not even the appends that were in flight
         return min(
             (
                 batch.index
@@ -202,10 +222,14 @@ class BackupRollForward(RestorePlan):
 
     def apply(self, recovered: Recovered) -> None:
         """Append the records up to the restore point. Blocks; raises BadBackup, OSError."""
-        machine, end = recovered.machine, self._end()
+        machine = recovered.machine
+        self._state_ms = super().state_time_ms(machine)
+        if self._point == RestorePoint(self.backup.timestamp):
+            return  # the earlier backup alone: not even the appends that were in flight
+        with self._reading(self._later):
+            end = self._end()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
-        self._state_ms = super().state_time_ms(machine)
         rolling = RollForward(machine, self._then)
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
@@ -222,8 +246,6 @@ class BackupRollForward(RestorePlan):
 
     def _compare(self, machine: StateMachine, extended: set[str], end: int | None) -> Differences:
         """Compare the rolled-forward state with the later backup's."""
-        if self._point == RestorePoint(self.backup.timestamp):
-            return self.differences  # the earlier backup alone
         ours, theirs = machine.streams, self._then.streams
         # Neither backup has a stream that was created and deleted between them.
         deleted = self._then.removals.deletions_after(self.backup.index)

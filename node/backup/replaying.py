@@ -30,6 +30,7 @@ from cute_logger.storage.wal.wal import Entry
 
 from .archive import Archive
 from .catalog import BackupFile, BadBackup, load, state_of, time_text
+from .fallback import substitute
 from .progress import Progress
 from .restore_plan import RestorePlan
 
@@ -49,9 +50,16 @@ class ArchiveReplay(RestorePlan):
         last_index: int | None = None,
         until_ms: int | None = None,
     ) -> None:
-        super().__init__(archive.location, load(archive.location, base.name))
+        warnings = list[str]()
         self.range = archive.range_from(base)
-        self.timestamp = self.backup.timestamp
+        try:
+            backup = load(archive.location, base.name)
+        except BadBackup as damage:
+            base, backup = substitute(archive, base, damage, warnings)
+        super().__init__(archive.location, backup)
+        self.warnings += warnings
+        self._base = base
+        self.timestamp = base.timestamp
         """Wall time of the newest change applied so far, ms since the epoch."""
         self._archive = archive
         self._progress = progress
@@ -66,6 +74,10 @@ class ArchiveReplay(RestorePlan):
         self.warnings += self.holes
         self.deleted_at: int | None = None
         """Wall time of the deletion that the replay stops before, if it was planned so."""
+
+    def replace_backup(self, damage: BadBackup) -> None:
+        self._base, self.backup = substitute(self._archive, self._base, damage, self.warnings)
+        self.timestamp = self._base.timestamp
 
     def state_time_ms(self, machine: StateMachine) -> int:
         return wall_time_of(machine, self.timestamp)
@@ -82,7 +94,11 @@ class ArchiveReplay(RestorePlan):
 
     def end_index(self) -> int:
         """Return the Raft index of the last entry that `apply` applies. Raises BadBackup."""
-        term = state_of(self._archive.location, self.backup).machine.applied_term
+        try:
+            term = state_of(self.location, self.backup).machine.applied_term
+        except BadBackup as damage:
+            self.replace_backup(damage)
+            return self.end_index()
         return max((entry.index for entry in self._entries(term)), default=self.backup.index)
 
     def _bytes(self) -> int:
@@ -190,8 +206,8 @@ def replay_in_memory(
     last_index: int,
     progress: Progress,
     pending: Collection[PendingRun] = (),
-) -> Iterator[int]:
-    """Apply entries up to `last_index` without files, and yield the index of each.
+) -> Iterator[Entry]:
+    """Apply entries up to `last_index` without files, and yield each.
 
     Compaction runs count as done at once, except those in `pending`. Raises BadBackup.
     """
@@ -200,6 +216,6 @@ def replay_in_memory(
     for entry in archive.entries(machine.applied_index, machine.applied_term, progress):
         _apply(machine, entry)
         discard_backlog(machine, pending)
-        yield entry.index
+        yield entry
         if entry.index == last_index:
             return

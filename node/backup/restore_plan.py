@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from cute_logger.replication.engine.job_delays import wall_time_of
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.state.machine import StateMachine
 
-from .catalog import Backup
+from .catalog import Backup, BadBackup
+from .fallback import locate, naming_alternative
 from .location import BackupLocation
 
 
@@ -21,6 +25,22 @@ class RestorePlan:
 
     def apply(self, recovered: Recovered) -> None:
         """Add what came after the backup. Blocks; raises StorageError, OSError."""
+
+    def replace_backup(self, damage: BadBackup) -> None:
+        """Switch to a backup that gives the same result, or raise BadBackup with what is left."""
+        with self._reading(self.backup):
+            raise damage
+
+    @contextmanager
+    def _reading(self, backup: Backup) -> Iterator[None]:
+        """Add the options that avoid `backup` to a BadBackup."""
+        try:
+            yield
+        except BadBackup:
+            if (found := locate(self.location, backup)) is None:
+                raise
+            with naming_alternative(*found):
+                raise
 
     def state_time_ms(self, machine: StateMachine) -> int:
         """Return the wall time of the jobs in `machine`, after `apply`."""

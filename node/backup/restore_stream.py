@@ -8,8 +8,8 @@ that found the stream half restored would start from the beginning.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -23,9 +23,9 @@ from cute_logger.client import (
 )
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.common.headers import from_stored
-from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.model.partitions import partition_name
+from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.state import settings as policy
-from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.parts import size_of
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
@@ -34,7 +34,7 @@ from cute_logger.storage.errors import StorageError
 
 from ..stream_settings import whole_stream_config
 from .catalog import digest
-from .stream_source import Source
+from .stream_source import GroupProgress, SavedStream
 
 BATCH_RECORDS = 1_000
 BATCH_BYTES = 1 << 20
@@ -56,14 +56,6 @@ class RestoreError(StorageError):
 
 class Occupied(RestoreError):
     """The stream to fill has records that are not the backup's."""
-
-
-class GroupProgress(NamedTuple):
-    """A group's progress: all below `offset` is done, except the records at `open`."""
-
-    group: str
-    offset: int
-    open: Sequence[int]
 
 
 class RestoredPartition(NamedTuple):
@@ -105,80 +97,85 @@ class StreamRestorer:
     Holds the groups' leases until their offsets are committed. Every batch is appended
     conditionally on its offset, with a deterministic idempotency key, so a rerun adds no duplicates
     and a concurrent writer is detected.
-
-    `below` maps each partition name to the first offset that still exists; only earlier records are
-    restored.
     """
 
     def __init__(
-        self,
-        client: AsyncClient,
-        source: Source,
-        *,
-        below: Mapping[str, int],
+        self, client: AsyncClient, saved: SavedStream, target: str, config: StreamConfig
     ) -> None:
+        """`config` has the settings that the stream `target` gets."""
         self._client = client
-        self._source = source
-        self._machine = source.machine
-        self._below = below
+        self._label = saved.label
+        self._target = target
+        self._config = config
+        self._partitions = {
+            partition_name(target, number): each for number, each in enumerate(saved.partitions)
+        }
+        """The source of each partition to fill, by the latter's name."""
         self._renewing = asyncio.Lock()
         """The lock for renewing or ending a lease: one that was ended must not come back."""
         self._relaxed: dict[str, int | str] = {}
         """The settings that the records seen so far need, where the backup's would refuse them."""
 
-    async def restore(self, partitions: Mapping[str, str]) -> list[RestoredPartition]:
-        """Fill streams that have passed `check_free`: empty ones, or those an earlier run began.
+    async def create(self) -> list[str]:
+        """Create the stream and its indexes, unless an earlier run did; return its partitions.
 
-        `partitions`: the streams to fill, by their names in the backup. Raises RestoreError,
-        BadBackup, and what the client raises: LeaseLost if a consumer is already active.
+        Raises StreamExists, and Occupied if it has records that no run of this restore appended.
         """
-        groups = _progress(self._machine)
-        counts = {old: await self._count_if_filled(old, new) for old, new in partitions.items()}
-        left = {name: groups[name] for name in partitions}
-        for name, target in partitions.items():
-            if counts[name] is not None:
+        count = len(self._partitions) if len(self._partitions) > 1 else None
+        await self._client.create_stream(self._target, self._config, partitions=count)
+        for target in self._partitions:  # first: another stream gets no index
+            there = await self._client.stream(target)
+            if there.high_watermark and not await self._has_batch(target, 0):
+                raise Occupied(f"{target} already exists with other records")
+        for target, saved in self._partitions.items():
+            for name, index in saved.stream.indexes.items():
+                await self._client.create_index(target, name, index.on, kind=index.kind)
+        return [*self._partitions]
+
+    async def restore(self) -> list[RestoredPartition]:
+        """Fill the stream, after `create`.
+
+        Raises StorageError, and what the client raises: LeaseLost if a consumer is already active.
+        """
+        counts = {target: await self._count_if_filled(target) for target in self._partitions}
+        left = {target: saved.groups for target, saved in self._partitions.items()}
+        for target, count in counts.items():
+            if count is not None:
                 # These groups may be consuming again, or rewound on purpose: leave them alone.
-                left[name] = [
+                left[target] = [
                     each
-                    for each in groups[name]
+                    for each in left[target]
                     if await self._client.committed_offset(each.group, target) is None
                 ]
-        wanted = [(each.group, new) for old, new in partitions.items() for each in left[old]]
-        async with self._held(wanted) as leases, self._resetting(*next(iter(partitions.items()))):
+        wanted = [(each.group, target) for target, groups in left.items() for each in groups]
+        async with self._held(wanted) as leases, self._resetting():
             found = []
-            for name, target in partitions.items():
-                count, moved = counts[name], list[GroupProgress]()
-                if count is None or left[name]:
-                    count, moved = await self._copy(name, target, left[name])
+            for target, saved in self._partitions.items():
+                count, moved = counts[target], list[GroupProgress]()
+                if count is None or left[target]:
+                    count, moved = await self._copy(target, left[target])
                 for progress in moved:
                     async with self._renewing:
                         await self._set(leases.pop((progress.group, target)), progress)
-                kept = [each.group for each in groups[name] if each not in left[name]]
-                found.append(
-                    RestoredPartition(target, count, moved, kept, counts[name] is not None)
-                )
+                kept = [each.group for each in saved.groups if each not in left[target]]
+                was_there = counts[target] is not None
+                found.append(RestoredPartition(target, count, moved, kept, was_there))
         return found
 
-    async def check_free(self, partitions: Mapping[str, str]) -> None:
-        """Raise Occupied if a stream to fill has records that no run of this restore appended."""
-        for name, target in partitions.items():
-            there = await self._client.stream(target)
-            if there.high_watermark and not await self._has_batch(name, target, 0):
-                raise Occupied(f"{target} already exists with other records")
-
-    async def _count_if_filled(self, name: str, target: str) -> int | None:
+    async def _count_if_filled(self, target: str) -> int | None:
         """Return the count of records if `target` has them all, else None."""
-        stream = self._machine.streams[name]
+        saved = self._partitions[target]
         if not (await self._client.stream(target)).high_watermark:
-            end = min(stream.next_offset, self._below.get(name, stream.next_offset))
-            return 0 if end <= stream.log_start_offset else None
+            return 0 if saved.end <= saved.start else None
 
         def size_of_noted(batch: Sequence[StoredRecord]) -> int:
-            self._note_needs(stream, batch)  # an interrupted run may have left settings relaxed
+            self._note_needs(
+                saved.stream, batch
+            )  # an interrupted run may have left settings relaxed
             return len(batch)
 
-        sizes = await asyncio.to_thread(list, map(size_of_noted, batches(self._records(stream))))
-        return sum(sizes) if await self._has_batch(name, target, sum(sizes[:-1])) else None
+        sizes = await asyncio.to_thread(list, map(size_of_noted, batches(saved.records())))
+        return sum(sizes) if await self._has_batch(target, sum(sizes[:-1])) else None
 
     def _note_needs(self, stream: Stream, batch: Sequence[StoredRecord]) -> bool:
         """Note the settings that `batch` needs; return whether the backup's would refuse it.
@@ -199,25 +196,28 @@ class StreamRestorer:
         return is_large or lacks_key
 
     @asynccontextmanager
-    async def _resetting(self, name: str, target: str) -> AsyncIterator[None]:
-        """Set the relaxed settings back to the backup's after the block, unless it fails."""
+    async def _resetting(self) -> AsyncIterator[None]:
+        """Set the relaxed settings back after the block, unless it fails."""
         yield
         if self._relaxed:
-            there = (await self._client.stream(target)).config
+            there = (await self._client.stream(self._target)).config
             if all(there.get(key) == value for key, value in self._relaxed.items()):
-                config = whole_stream_config(self._machine.streams[name].config)
-                await self._client.alter_stream(target, {key: config[key] for key in self._relaxed})
+                config = whole_stream_config(self._config)
+                await self._client.alter_stream(
+                    self._target, {key: config[key] for key in self._relaxed}
+                )
 
-    async def _has_batch(self, name: str, target: str, offset: int) -> bool:
+    async def _has_batch(self, target: str, offset: int) -> bool:
         try:
-            await self._client.idempotency_receipt(target, self._key(name, offset))
+            await self._client.idempotency_receipt(target, self._key(target, offset))
         except UnknownIdempotencyKey:
             return False
         return True
 
-    def _key(self, name: str, offset: int) -> str:
+    def _key(self, target: str, offset: int) -> str:
         """Return the key under which the records from a new offset on are appended."""
-        said = f"{self._source.backup.label} {name} {self._below.get(name)} {offset}"
+        saved = self._partitions[target]
+        said = f"{self._label} {saved.stream.name} {saved.below} {offset}"
         return f"returned-{digest(said.encode())}"
 
     @asynccontextmanager
@@ -252,25 +252,25 @@ class StreamRestorer:
                     await self._client.release_lease(lease)
 
     async def _copy(
-        self, name: str, target: str, groups: Sequence[GroupProgress]
+        self, target: str, groups: Sequence[GroupProgress]
     ) -> tuple[int, list[GroupProgress]]:
         """Append the records; return how many, and where the groups are among them."""
         offsets = _NewOffsets(offset for each in groups for offset in (each.offset, *each.open))
-        stream = self._machine.streams[name]
-        at, left = 0, batches(self._records(stream))
+        saved = self._partitions[target]
+        at, left = 0, batches(saved.records())
         applied: dict[str, int | str] = {}
         while batch := await asyncio.to_thread(next, left, None):
             for number, record in enumerate(batch, at):
                 offsets.passes(record.offset, number)
-            if self._note_needs(stream, batch) and applied != self._relaxed:
+            if self._note_needs(saved.stream, batch) and applied != self._relaxed:
                 applied = dict(self._relaxed)
-                await self._client.alter_stream(whole_of(target), applied)
+                await self._client.alter_stream(self._target, applied)
             try:
                 await self._client.produce(
                     target,
                     [_sent(record) for record in batch],
                     if_offset=at,
-                    idempotency_key=self._key(name, at),
+                    idempotency_key=self._key(target, at),
                 )
             except ConditionFailed as error:
                 reason = (
@@ -280,15 +280,6 @@ class StreamRestorer:
             at += len(batch)
         offsets.passes(float("inf"), at)
         return at, [offsets.of(each) for each in groups]
-
-    def _records(self, stream: Stream) -> Iterator[StoredRecord]:
-        """Yield the stream's wanted records, in order. Blocks; raises BadBackup."""
-        end = self._below.get(stream.name, stream.next_offset)
-        for batch in self._source.batches(stream):
-            if batch.base_offset < end:
-                for record in batch.records():
-                    if stream.log_start_offset <= record.offset < end:
-                        yield record
 
     async def _set(self, lease: Lease, progress: GroupProgress) -> None:
         """Commit the group's progress, unless it has advanced since, and release the lease."""
@@ -300,19 +291,6 @@ class StreamRestorer:
                     progress.group, lease.stream, progress.offset, lease=lease
                 )
         await self._client.release_lease(lease)
-
-
-def _progress(machine: StateMachine) -> Mapping[str, list[GroupProgress]]:
-    """Return the groups' progress in the backup, by stream."""
-    groups = machine.groups
-    jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
-    found = defaultdict[str, list[GroupProgress]](list)
-    for group, stream, position in groups.position_table.rows():
-        if position.offset is not None:
-            found[stream].append(
-                GroupProgress(group, *jobs.get((group, stream), (position.offset, [])))
-            )
-    return found
 
 
 def batches(records: Iterable[StoredRecord]) -> Iterator[list[StoredRecord]]:

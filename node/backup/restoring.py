@@ -7,13 +7,15 @@ over.
 
 from __future__ import annotations
 
+import errno
 import posixpath
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir
 
+from cute_logger.common.units import about_size
 from cute_logger.replication.config import Address, ReplicaConfig
-from cute_logger.replication.engine.forced_recovery import Recovery, rebootstrap
+from cute_logger.replication.engine.forced_recovery import NoSpace, Recovery, rebootstrap
 from cute_logger.replication.engine.recovery import Recovered, open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
@@ -23,11 +25,11 @@ from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.storage.segments.store import Store
 from cute_logger.storage.wal.wal import Wal
 
-from .catalog import Backup, state_of
+from .catalog import Backup, BadBackup, state_of
 from .contents import contents
+from .expiry import imminent_removals
 from .location import BackupLocation
 from .progress import Progress
-from .replaying import ArchiveReplay
 from .restore_plan import BackupOnly, RestorePlan
 
 BUILDING = "restoring"
@@ -66,12 +68,14 @@ def build(
     files.sync_folder(posixpath.dirname(posixpath.normpath(path)) or ".")
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
         _clear(files, path)
+        _check_space(files, path, backup.bytes, "choose a folder on a larger disk")
         with closing(
-            _unpack(location, backup, building, node, cluster[node], progress, files)
+            _unpack_base(plan, building, node, cluster[node], progress, files)
         ) as recovered:
             plan.apply(recovered)
+            plan.warnings += imminent_removals(recovered.machine)
             state_ms, shared = plan.state_time_ms(recovered.machine), plan.shared_index()
-            kept_in = f"{location.url}/{backup.label}"
+            kept_in = f"{location.url}/{plan.backup.label}"
             done = rebootstrap(
                 recovered, cluster, kept_in, state_ms=state_ms, shared=shared, files=files
             )
@@ -83,17 +87,46 @@ def build(
 
 
 @contextmanager
-def replayed(
-    location: BackupLocation, replay: ArchiveReplay, progress: Progress
-) -> Iterator[Recovered]:
-    """Restore into a temporary folder, which is open during the block. Raises as `build` does."""
+def unpacked(plan: RestorePlan, size_bytes: int, progress: Progress) -> Iterator[Recovered]:
+    """Open the plan's backup in a temporary folder, which will grow to `size_bytes`.
+
+    Raises as `build` does.
+    """
     with TemporaryDirectory(prefix="cute-restore-") as path:
-        progress.restart("unpacking", replay.backup.bytes)
+        progress.restart("unpacking", plan.backup.bytes)
+        advice = "set TMPDIR to a folder on a larger disk, or use --no-archive, which needs none"
+        _check_space(OS_FILES, gettempdir(), max(size_bytes, plan.backup.bytes), advice)
         unused = ("127.0.0.1", 0)
-        opened = _unpack(location, replay.backup, f"{path}/data", "n1", unused, progress, OS_FILES)
-        with closing(opened) as recovered:
-            replay.apply(recovered)
-            yield recovered
+        try:
+            opened = _unpack_base(plan, f"{path}/data", "n1", unused, progress, OS_FILES)
+            with closing(opened) as recovered:
+                yield recovered
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            raise NoSpace(f"not enough disk space in {gettempdir()}: {advice}") from None
+
+
+def _check_space(files: FileSystem, path: str, needed: int, advice: str) -> None:
+    """Raise NoSpace unless `needed` bytes fit into the folder `path`."""
+    if (free := files.free_bytes(path)) < needed:
+        raise NoSpace(
+            f"not enough disk space in {path}: the restore needs"
+            f" {about_size(needed)}, and {about_size(free)} is free; {advice}"
+        )
+
+
+def _unpack_base(
+    plan: RestorePlan, path: str, node: str, address: Address, progress: Progress, files: FileSystem
+) -> Recovered:
+    """Unpack the plan's backup, or the one that replaces it if it is damaged."""
+    while True:
+        try:
+            return _unpack(plan.location, plan.backup, path, node, address, progress, files)
+        except BadBackup as damage:
+            plan.replace_backup(damage)
+        files.remove_folder(path)
+        progress.restart("unpacking", plan.backup.bytes)
 
 
 def _unpack(

@@ -1,158 +1,362 @@
-"""Choosing the state from which a stream is restored, and restoring it from there."""
+"""Planning the restore of single streams: which ones, and as of which moment.
+
+A name or a pattern selects streams as they were at `until`. Without that, it selects what the
+cluster has lost: deleted streams, or the trimmed records of a stream that exists.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
 from functools import cache, partial
+from itertools import groupby, islice
 
-from cute_logger.client import AsyncClient, LeaseLost, StreamExists, UnknownStream
-from cute_logger.replication.model.partitions import partition_name, partitions_of
-from cute_logger.replication.model.patterns import is_order, patterns_of
-from cute_logger.replication.state.machine import StateMachine
+from cute_logger.client import AsyncClient, CuteError, StreamInfo
+from cute_logger.replication.model.partitions import partitions_of, whole_of
 
 from .archive import Archive
-from .catalog import Backup, BadBackup, State, load, names_in, state_of, time_text
-from .deletion_search import LastMoment, last_moments
+from .catalog import Backup, BackupFile, BadBackup, State, load, state_of, time_text
+from .deletion_search import (
+    Existing,
+    LastMoment,
+    deletion_runs,
+    find_trims,
+    is_pattern,
+    last_moments,
+    matcher,
+)
+from .expiry import listed
+from .fallback import DISCARDED_HISTORY, naming_alternative, newest_first
 from .location import BackupLocation
 from .owners import InvalidChoice, owners_with
 from .planning import plan_replay
 from .point_in_time import RestorePoint
-from .progress import Progress
-from .restore_stream import Occupied, RestoredPartition, RestoreError, StreamRestorer
-from .stream_source import Source, archive_source, backup_source
+from .progress import NO_PROGRESS, Progress
+from .stream_source import SavedStream, from_backup, from_moments, from_trims
 
 ARCHIVE_WAIT_S = 15.0
 """Time to wait for a recent deletion to be archived; by default that takes up to 10 s."""
 
 
+@dataclass
+class StreamPlan:
+    """The streams to restore, and where to read them."""
+
+    new_name: str
+    """The name that each stream gets; `*` stands for its own."""
+    existing: set[str]
+    """The ids of the matching streams that the cluster has."""
+    sources: list[Callable[[], AbstractContextManager[list[SavedStream]]]] = field(
+        default_factory=list
+    )
+    """One for each replay or backup. Entering one blocks, and may add warnings."""
+    warnings: list[str] = field(default_factory=list)
+
+    def target_of(self, name: str) -> str:
+        return self.new_name.replace("*", name)
+
+
 async def plan_stream_restore(
     client: AsyncClient,
     location: BackupLocation,
-    owner: str,
-    stream: str,
-    target: str | None,
-    until: RestorePoint | None,
-    stack: ExitStack,
-    bar: Progress,
-    warn: Callable[[str], None],
+    cluster_id: str,
+    streams: str,
+    progress: Progress = NO_PROGRESS,
     *,
-    use_archive: bool,
-) -> tuple[Source, Mapping[str, int]]:
-    """Return the source, which `stack` closes, and the offsets below which it is restored."""
-    identity, starts = await _found(client, stream)
-    lacks = partial(_has_missing_records, name=stream, identity=identity, starts=starts)
-    archive, moment = Archive(location, owner) if use_archive else None, None
-    if archive is not None and archive.pieces:
-        moment = _last_moment(archive, until, stream, lacks, bar)
-        if moment and not moment.is_exact and await _await_archive(client, archive):
-            archive = Archive(location, owner)
-            moment = _last_moment(archive, until, stream, lacks, bar)
-    if archive is not None and moment is not None:
-        if not moment.is_exact:
-            warn(
-                f"the archive does not reach the deletion or trim of {stream}:"
-                f" changes after {time_text(moment.timestamp)} may be missing"
-            )
-        source = stack.enter_context(archive_source(archive, moment, bar))
-    else:
-        backup, state = _newest_with(location, owner, until, stream, lacks, starts)
-        if until is None:
-            _check_only_one(location, backup, state, stream)
-        source = backup_source(location, backup, state, bar)
-    is_trimmed = identity == source.machine.streams[stream].identity
-    if is_trimmed and target in (None, stream):
-        reason = f"{stream} exists and is missing only trimmed records"
-        raise InvalidChoice(f"{reason}: use --as NAME to restore them as a new stream")
-    return source, starts if is_trimmed else {}
+    new_name: str | None = None,
+    until: RestorePoint | None = None,
+    use_archive: bool = True,
+) -> StreamPlan:
+    """Plan the restore of a stream, or of those that match a pattern. Changes nothing.
 
-
-async def restore_into(
-    client: AsyncClient,
-    source: Source,
-    stream: str,
-    target: str,
-    below: Mapping[str, int],
-    warn: Callable[[str], None],
-) -> tuple[list[RestoredPartition], list[tuple[str, str]]]:
-    """Create and fill `target`; return its partitions, and the groups on a matching pattern."""
-    machine = source.machine
-    names = partitions_of(machine.streams, stream)
-    partitions = {name: partition_name(target, at) for at, name in enumerate(names)}
-    restorer = StreamRestorer(client, source, below=below)
-    try:
-        await _create(client, machine, names, target)
-        await restorer.check_free(partitions)  # first: another stream gets no index
-        await _create_indexes(client, machine, partitions)
-        repeating = await _pattern_groups(client, [*partitions.values()])
-        for group, position in repeating:  # now: they may be running
-            warn(
-                f"group {group} reads {position[1:]} in the global order, so"
-                f" it gets all restored records of {target} as new ones, even those"
-                " that it has processed (docs/runbooks/wrong-deletion.md)"
-            )
-        return await restorer.restore(partitions), repeating
-    except LeaseLost as error:
-        reason = f"{error}: stop the consumers of {target}, then rerun this command"
-        raise RestoreError(reason) from error
-    except (Occupied, StreamExists) as error:
-        raise RestoreError(
-            f"{error}\n--as NAME restores the backup's records as another stream. Or"
-            f" save the new ones with `cute export`, delete {target}, and restore with"
-            f" --until {time_text(source.backup.timestamp)} (docs/runbooks/wrong-deletion.md)"
-        ) from error
-
-
-async def _found(client: AsyncClient, stream: str) -> tuple[str | None, dict[str, int]]:
-    """Return the id of the existing stream, and the first offset of each of its partitions."""
-
-    try:
-        there = await client.stream(stream)
-    except UnknownStream:
-        return None, {}
-    names = there.partitions or [stream]
-    return there.id, {name: (await client.stream(name)).log_start_offset for name in names}
-
-
-def _has_missing_records(
-    machine: StateMachine, *, name: str, identity: str | None, starts: Mapping[str, int]
-) -> bool:
-    """Return whether `machine` has another stream `name` than the existing one, or older records.
-
-    The existing stream has the id `identity`, and its partitions begin at `starts`.
+    Blocks while it searches. Raises BadBackup, InvalidChoice, and what the client raises.
     """
-    streams = machine.streams
-    return identity != streams[name].identity or any(
-        streams[each].log_start_offset < starts.get(each, 0)
-        for each in partitions_of(streams, name)
+    if is_pattern(streams) and "*" not in (new_name or "*"):
+        raise InvalidChoice("--as: with a pattern, expected * for each name, as in '*.restored'")
+    is_wanted = matcher(streams)
+    with suppress(CuteError):  # so that the list has all that was acknowledged
+        await client.read_log_page("_none", consistency="linearizable")
+    found = [each for each in await client.streams() if is_wanted(whole_of(each.name))]
+    plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
+    planner = _Planner(client, streams, until, found, plan, progress)
+    newest = Archive(location, cluster_id)
+    for archive in newest_first(newest) if until is None else [until.history_in(newest)]:
+        is_current = archive.history == newest.history
+        await planner.search(archive, use_archive=use_archive, is_current=is_current)
+        if plan.sources:
+            plan.warnings += [] if is_current else [DISCARDED_HISTORY]
+            return plan
+    when = f" from before {until}" if until is not None else ""
+    reason = f"no backup of cluster {cluster_id} at {location.url}{when} has records of {streams}"
+    reason += " that the cluster does not have now" if found else ""
+    if found and until is None:
+        reason += "; --until TIME --as NAME restores an earlier state"
+    for other in owners_with(location, streams, besides=cluster_id):
+        reason += f"; cluster {other} has backups of {streams} there: --cluster-id {other}"
+    raise BadBackup(". ".join([reason, *dict.fromkeys(plan.warnings)]))
+
+
+class _Planner:
+    """Adds the sources that one history has to a plan."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        streams: str,
+        until: RestorePoint | None,
+        found: Sequence[StreamInfo],
+        plan: StreamPlan,
+        progress: Progress,
+    ) -> None:
+        self._client = client
+        self._streams = streams
+        self._is_wanted = matcher(streams)
+        self._until = until
+        self._names = {each.name for each in found}
+        self._plan = plan
+        self._progress = progress
+        self._trimmed: Existing | None = None
+        """The existing stream, if its trimmed records are what the user may want."""
+        starts = {each.name: each.log_start_offset for each in found}
+        if until is None and not is_pattern(streams) and any(starts.values()):
+            first = next(each for each in found if each.name == streams)
+            self._trimmed = Existing(streams, first.id or "", first.config, starts)
+        self._commit_index: int | None = None
+        """The cluster's commit index, if the history is that of the running cluster."""
+
+    async def search(self, archive: Archive, *, use_archive: bool, is_current: bool) -> None:
+        info = await self._client.cluster()
+        is_own = is_current and info.cluster_id == archive.cluster_id
+        self._commit_index = info.commit_index if is_own else None
+        self._trimmed = self._trimmed if is_own else None
+        if use_archive and archive.pieces and archive.backups:
+            await self._in_archive(archive)
+        if not self._plan.sources:
+            await self._in_backups(archive)
+
+    async def _has_changed(self, index: int, *, by_appends: bool) -> bool:
+        """Return False if the streams are known to have lost no record that followed `index`.
+
+        With `by_appends`, they must not have got one either.
+        """
+        if self._commit_index is None or index > self._commit_index:
+            return True
+        try:
+            page = await self._client.read_log_page(self._streams, index, limit=1)
+        except CuteError:
+            return True
+        return bool(page.gaps or (by_appends and page.records))
+
+    # ---- from the archive
+
+    async def _in_archive(self, archive: Archive) -> None:
+        """Search the archive; again after a wait, if it has yet to get the last changes."""
+        plan, until = self._plan, self._until
+        for may_wait in (self._commit_index is not None, False):
+            known, reached = len(plan.warnings), archive.range_from(archive.backups[-1])
+            if until is None:
+                moments = self._lost_in_archive(archive)
+                is_behind = self._commit_index is not None and await self._has_changed(
+                    reached.last_index, by_appends=False
+                )
+            else:
+                moments, is_at_end = self._earlier_in_archive(archive, until)
+                is_behind = is_at_end and await self._has_changed(
+                    reached.last_index, by_appends=True
+                )
+            is_cut = any(not m.is_exact and m.raft_index == reached.last_index for m in moments)
+            if may_wait and (is_behind or is_cut) and await _await_archive(self._client, archive):
+                archive = Archive(archive.location, archive.cluster_id)
+                del plan.warnings[known:], plan.sources[:]
+                continue
+            if is_behind and all(each.is_exact for each in moments):
+                plan.warnings.append(_not_reached(self._streams, reached.last_timestamp))
+            self._add_moments(archive, moments)
+            return
+
+    def _earlier_in_archive(
+        self, archive: Archive, until: RestorePoint
+    ) -> tuple[list[LastMoment], bool]:
+        """Return the streams at `until`, and whether the archive may end before that."""
+        replay = plan_replay(archive, until, self._progress)
+        if replay is None:
+            return [], False
+        index, warnings = replay.end_index(), self._plan.warnings
+        warnings += replay.warnings
+        search = partial(last_moments, archive, self._is_wanted, self._progress, warnings, index)
+        if is_pattern(self._streams):
+            present = (each for each in search(since_ms=sys.maxsize) if each.deletion is None)
+            chosen = [each for each in present if self._is_restorable(each.name, each.identity)]
+        else:
+            chosen = [*islice(moments := search(), 1)]
+            if chosen and not (chosen[0].records or chosen[0].deletion):
+                # It may have been created in the millisecond that selects its predecessor.
+                with suppress(BadBackup):
+                    older = islice(moments, 1)
+                    chosen = [e for e in older if e.timestamp == until.timestamp] or chosen
+            for each in chosen:
+                self._check_name(each.identity)
+                if each.raft_index < index and each.timestamp != until.timestamp:
+                    warnings.append(
+                        f"{each.name} did not exist at {until}: this is the stream that had the"
+                        f" name until {time_text(each.timestamp)}"
+                    )
+        return chosen, replay.is_at_end
+
+    def _lost_in_archive(self, archive: Archive) -> list[LastMoment]:
+        plan = self._plan
+        moments = last_moments(archive, self._is_wanted, self._progress, plan.warnings)
+        lost = (each for each in moments if each.identity not in plan.existing)
+        return self._last_run(lost) if is_pattern(self._streams) else self._only_one(archive, lost)
+
+    def _last_run(self, lost: Iterator[LastMoment]) -> list[LastMoment]:
+        runs = deletion_runs(lost)
+        run = next(runs, [])
+        with suppress(BadBackup):  # the restore does not need older files
+            if earlier := next(runs, None):
+                self._note_left_out([each.name for each in earlier], earlier[-1].timestamp - 1)
+        return run
+
+    def _only_one(self, archive: Archive, lost: Iterator[LastMoment]) -> list[LastMoment]:
+        """Return the stream's one deletion, or else add its trims. Raises InvalidChoice."""
+        plan, existing = self._plan, self._trimmed
+        trims = existing and find_trims(archive, existing, self._progress, plan.warnings)
+        found = [] if trims else [*islice(lost, 1)]
+        with suppress(BadBackup):  # a damaged old piece must not stop the restore of a newer stream
+            found.extend(each for each in lost if each.records)
+        choices = [(trims.before_ms, trims.records)] if trims else []
+        _refuse_several(self._streams, choices + [(each.timestamp, each.records) for each in found])
+        if existing and trims:
+            self._check_name(existing.identity)
+            plan.sources.append(
+                partial(from_trims, archive, trims, existing, self._progress, plan.warnings)
+            )
+        return found
+
+    def _add_moments(self, archive: Archive, moments: Sequence[LastMoment]) -> None:
+        warnings = self._plan.warnings
+        if inexact := [each for each in moments if not each.is_exact]:
+            names = listed([each.name for each in inexact])
+            warnings.append(_not_reached(names, min(each.timestamp for each in inexact)))
+        for each in moments:
+            if each.emptied_ms is not None and self._until is None:
+                warnings.append(
+                    f"trims had emptied {each.name} before it was deleted: to get its records, use"
+                    f" --until {time_text(each.emptied_ms)}, or an earlier time"
+                )
+        ends = {base: archive.range_from(base).last_index for base in {m.base for m in moments}}
+        for _, group in groupby(moments, lambda each: ends[each.base]):
+            self._plan.sources.append(
+                partial(from_moments, archive, [*group], self._progress, warnings)
+            )
+
+    # ---- from the backups alone
+
+    async def _in_backups(self, archive: Archive) -> None:
+        """Add the newest backup before `until` that has something to restore."""
+        location, until, plan = archive.location, self._until, self._plan
+        is_newest = True
+        for at, file in reversed([*enumerate(archive.backups)]):
+            with naming_alternative(archive, file):
+                if until is not None and not until.is_behind(location, file):
+                    continue
+                backup = load(location, file.name)
+                names = [*filter(self._is_wanted, backup.streams)]
+                state = state_of(location, backup) if names else None
+            if state is None or not (names := [n for n in names if self._is_lost(state, n)]):
+                is_newest = False
+                continue
+            below = self._trimmed.starts if self._is_trimmed(state) and self._trimmed else {}
+            if is_pattern(self._streams):
+                self._check_previous(archive, at, backup)
+            else:
+                self._check_name(state.machine.streams[self._streams].identity)
+                if until is None:
+                    _check_only_one(archive, file, backup, state, self._streams)
+            when = time_text(file.timestamp)
+            if below:
+                self._check_trims(archive, at, state)
+            elif until is not None and not is_newest:
+                plan.warnings.append(
+                    f"the last backup before {until} lacks {self._streams}: this is as of {when}"
+                )
+            elif until != RestorePoint(file.timestamp) and await self._has_changed(
+                file.raft_index, by_appends=until is not None
+            ):
+                plan.warnings.append(f"this is from a backup: changes after {when} may be missing")
+            plan.sources.append(
+                partial(from_backup, archive, file, backup, state, names, below, self._progress)
+            )
+            return
+
+    def _is_lost(self, state: State, name: str) -> bool:
+        """Return whether the backup's stream is one to restore."""
+        identity = state.machine.streams[name].identity
+        if self._until is not None:
+            return not is_pattern(self._streams) or self._is_restorable(name, identity)
+        return identity not in self._plan.existing or self._is_trimmed(state)
+
+    def _is_trimmed(self, state: State) -> bool:
+        """Return whether the backup has the existing stream, with records that it has lost."""
+        existing, streams = self._trimmed, state.machine.streams
+        if existing is None or not existing.is_in(state.machine):
+            return False
+        known = (name for name in existing.starts if name in streams)
+        return any(streams[name].oldest_offset < existing.starts[name] for name in known)
+
+    def _check_trims(self, archive: Archive, at: int, state: State) -> None:
+        """Warn if the previous backup has more trimmed records than backup number `at`."""
+        if (
+            self._trimmed is None
+            or not at
+            or not any(self._trimmed.starts_in(state.machine).values())
+        ):
+            return
+        file = archive.backups[at - 1]
+        self._plan.warnings.append(
+            f"earlier trims of {self._streams} are not undone: --until {time_text(file.timestamp)}"
+            " restores the stream as of the previous backup"
+        )
+
+    def _check_previous(self, archive: Archive, at: int, backup: Backup) -> None:
+        """Warn if the previous backup has matching streams that are gone, and not in `backup`."""
+        if at and self._until is None:
+            file = archive.backups[at - 1]
+            with suppress(BadBackup):
+                names = {*filter(self._is_wanted, load(archive.location, file.name).streams)}
+                if names := names - backup.streams.keys() - self._names:
+                    self._note_left_out([*names], file.timestamp)
+
+    # ---- both
+
+    def _is_restorable(self, name: str, identity: str) -> bool:
+        """Return False for a stream that exists, unless it is restored under another name."""
+        return identity not in self._plan.existing or self._plan.target_of(name) != name
+
+    def _check_name(self, identity: str) -> None:
+        if not self._is_restorable(self._streams, identity):
+            what = " and is missing only trimmed records: use --as NAME to restore them"
+            if self._until is not None:
+                what = ": use --as NAME to restore its earlier state"
+            raise InvalidChoice(f"{self._streams} exists{what} as a new stream")
+
+    def _note_left_out(self, names: Sequence[str], timestamp: int) -> None:
+        self._plan.warnings.append(
+            f"not restored, since deleted earlier: {listed(names)}. --until {time_text(timestamp)}"
+            " restores the streams as they were before that"
+        )
+
+
+def _not_reached(names: str, timestamp: int) -> str:
+    return (
+        f"the archive does not reach the last change of {names}: changes after"
+        f" {time_text(timestamp)} may be missing"
     )
-
-
-def _last_moment(
-    archive: Archive,
-    until: RestorePoint | None,
-    name: str,
-    lacks: Callable[[StateMachine], bool],
-    bar: Progress,
-) -> LastMoment | None:
-    """Return the moment to restore; None if the archive has none. Raises BadBackup, InvalidChoice."""
-
-    if until is not None:
-        if (replay := plan_replay(archive, until, bar)) is None:
-            return None
-        last_index = None if replay.is_at_end else replay.end_index()
-        return next(last_moments(archive, name, bar, lacks, last_index), None)
-    moments = last_moments(archive, name, bar, lacks)
-    if (newest := next(moments, None)) is None:
-        return None
-    choices = [newest]
-    with suppress(BadBackup):  # a damaged old piece must not stop the restore of a newer stream
-        choices.extend(each for each in moments if each.records)
-    _refuse_several(name, [(each.timestamp, each.records) for each in choices])
-    return newest
 
 
 async def _await_archive(client: AsyncClient, archive: Archive) -> bool:
@@ -168,36 +372,17 @@ async def _await_archive(client: AsyncClient, archive: Archive) -> bool:
     return end > first_end
 
 
-def _newest_with(
-    location: BackupLocation,
-    owner: str,
-    until: RestorePoint | None,
-    name: str,
-    lacks: Callable[[StateMachine], bool],
-    starts: Mapping[str, int],
-) -> tuple[Backup, State]:
-    """Return the newest backup with records that the existing stream lacks. Raises BadBackup."""
-    for each in reversed(names_in(location, owner)):
-        if until is not None and not until.is_behind(location, each):
-            continue
-        backup = load(location, each)
-        if name in backup.streams:
-            state = state_of(location, backup)
-            if lacks(state.machine):
-                return backup, state
-    more = " that it does not have now" if starts else ""
-    when = f" from before {until}" if until is not None else ""
-    reason = f"no backup of cluster {owner} at {location.url}{when} has records of {name}{more}"
-    for other in owners_with(location, name, besides=owner):
-        reason += f"; cluster {other} has backups of {name} there: --cluster-id {other}"
-    raise BadBackup(reason)
-
-
-def _check_only_one(location: BackupLocation, backup: Backup, state: State, name: str) -> None:
+def _check_only_one(
+    archive: Archive, file: BackupFile, backup: Backup, state: State, name: str
+) -> None:
     """Raise InvalidChoice if older backups have records of another stream of that name."""
-    older = _of_older_streams(location, backup, name, state.machine.streams[name].id)
+    older = _of_older_streams(archive, file, name, state.machine.streams[name].id)
     choices = [backup, *(each for each in older if _count_in(each, name))]
-    _refuse_several(name, [(each.timestamp, _count_in(each, name)) for each in choices])
+    _refuse_several(name, [(_time_of(archive, each), _count_in(each, name)) for each in choices])
+
+
+def _time_of(archive: Archive, backup: Backup) -> int:
+    return next(each.timestamp for each in archive.backups if each.name.startswith(backup.label))
 
 
 def _refuse_several(name: str, choices: Sequence[tuple[int, int]]) -> None:
@@ -216,10 +401,10 @@ def _count_in(backup: Backup, name: str) -> int:
 
 
 def _of_older_streams(
-    location: BackupLocation, backup: Backup, name: str, number: int
+    archive: Archive, newest: BackupFile, name: str, number: int
 ) -> Iterator[Backup]:
     """Yield the last readable backup of each stream that had the name before stream `number`."""
-    files = [each for each in names_in(location, backup.cluster_id) if each < backup.label]
+    location, files = archive.location, [each.name for each in archive.backups if each < newest]
 
     @cache
     def number_in(file: str) -> int:
@@ -239,29 +424,3 @@ def _of_older_streams(
         number, file = last_until(end - 1)
         if file:
             yield load(location, file)
-
-
-async def _create(
-    client: AsyncClient, machine: StateMachine, names: Sequence[str], target: str
-) -> None:
-    """Create the stream with its original settings and partitions."""
-    count = len(names) if len(names) > 1 else None
-    await client.create_stream(target, machine.streams[names[0]].config, partitions=count)
-
-
-async def _create_indexes(
-    client: AsyncClient, machine: StateMachine, partitions: Mapping[str, str]
-) -> None:
-    for old, new in partitions.items():
-        for name, index in machine.streams[old].indexes.items():
-            await client.create_index(new, name, index.on, kind=index.kind)
-
-
-async def _pattern_groups(client: AsyncClient, streams: Sequence[str]) -> list[tuple[str, str]]:
-    """Return the groups and their positions in the global order that match any of `streams`."""
-    return [
-        (group.name, each.stream)
-        for group in await client.groups()
-        for each in group.streams
-        if is_order(each.stream) and any(map(patterns_of(each.stream[1:]).match, streams))
-    ]

@@ -1,75 +1,263 @@
-"""Where `cute backup restore-stream` reads a stream: in a backup, or in the replayed archive."""
+"""Reading the streams that `cute backup restore-stream` restores: from a backup, or a replay."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
+from tempfile import TemporaryFile
+from typing import IO, NamedTuple
 
 from msgspec.structs import replace
 
+from cute_logger.replication.engine.offline_replay import update_files
+from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.model.partitions import partitions_of
+from cute_logger.replication.state.commands import DeleteStream, TrimStream
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
-from .catalog import Backup, BadBackup, State, state_of, with_links_resolved
+from .catalog import Backup, BackupFile, BadBackup, Piece, State, with_links_resolved
 from .contents import contents
-from .deletion_search import LastMoment
-from .location import BackupLocation
+from .deletion_search import Existing, LastMoment, Trims
+from .fallback import naming_alternative
 from .progress import Progress
 from .replaying import ArchiveReplay
-from .restoring import replayed
+from .restoring import unpacked
 
 _READ_BYTES = 1 << 20
 
 
-class Source(NamedTuple):
-    """A cluster's state at one Raft index."""
+class GroupProgress(NamedTuple):
+    """A group's progress: all below `offset` is done, except the records at `open`."""
 
-    backup: Backup
-    """Its time and index identify the state."""
-    machine: StateMachine
-    batches: Callable[[Stream], Iterator[Batch]]
-    """Yields a stream's batches in order. Blocks; raises StorageError."""
+    group: str
+    offset: int
+    open: Sequence[int]
 
 
-def backup_source(
-    location: BackupLocation, backup: Backup, state: State, progress: Progress
-) -> Source:
-    def batches(stream: Stream) -> Iterator[Batch]:
-        for _, _, data in contents(
-            location, backup, {stream.id: state.logs[stream.id]}, progress, {}
-        ):
-            kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
-            yield from with_links_resolved(location, backup, kept)
+class SavedPartition(NamedTuple):
+    """The records of one partition that are to be restored, and its groups."""
 
-    return Source(backup, state.machine, batches)
+    stream: Stream
+    start: int
+    end: int
+    below: int | None
+    """If only trimmed records are restored, the first offset that still exists."""
+    groups: list[GroupProgress]
+    batches: Callable[[], Iterable[Batch]]
+
+    def records(self) -> Iterator[StoredRecord]:
+        """Yield the records in `[start, end)`, each once. Blocks; raises StorageError."""
+        start = self.start
+        for batch in self.batches() if start < self.end else ():
+            if batch.base_offset < self.end and start < batch.next_offset:
+                yield from (each for each in batch.records() if start <= each.offset < self.end)
+                start = batch.next_offset
+
+
+class SavedStream(NamedTuple):
+    """A stream as it was at one Raft index."""
+
+    partitions: list[SavedPartition]
+    label: str
+    """A name of that state, the same in every run."""
+    timestamp: int
+
+    @property
+    def stream(self) -> Stream:
+        """The first partition, which has the stream's name, id and settings."""
+        return self.partitions[0].stream
+
+
+def _saved(
+    machine: StateMachine,
+    name: str,
+    batches: Callable[[Stream], Iterable[Batch]],
+    below: Mapping[str, int],
+) -> list[SavedPartition]:
+    found = []
+    for each in partitions_of(machine.streams, name):
+        stream, end = machine.streams[each], below.get(each)
+        offsets = stream.log_start_offset, min(stream.next_offset, below.get(each, 1 << 63))
+        groups = _progress(machine, each)
+        found.append(SavedPartition(stream, *offsets, end, groups, partial(batches, stream)))
+    return found
+
+
+def _progress(machine: StateMachine, name: str) -> list[GroupProgress]:
+    """Return the progress of the groups that have an offset in the partition `name`."""
+    found = []
+    for group in machine.groups.position_table.groups_in(name):
+        position, queue = machine.groups.find(group, name), machine.groups.jobs.find(group, name)
+        if position is not None and position.offset is not None:
+            at = (queue.read_to, [*queue.open]) if queue is not None else (position.offset, [])
+            found.append(GroupProgress(group, *at))
+    return found
+
+
+# ---- from a backup
 
 
 @contextmanager
-def archive_source(archive: Archive, moment: LastMoment, progress: Progress) -> Iterator[Source]:
-    """Provide the state at `moment`, in a temporary folder unless it is a backup's."""
-    location, replay = (
-        archive.location,
-        ArchiveReplay(archive, moment.base, progress, last_index=moment.raft_index),
-    )
-    if moment.raft_index == moment.base.raft_index:
-        yield backup_source(location, replay.backup, state_of(location, replay.backup), progress)
-        return
-    with replayed(location, replay, progress) as recovered:
+def from_backup(
+    archive: Archive,
+    file: BackupFile,
+    backup: Backup,
+    state: State,
+    names: Sequence[str],
+    below: Mapping[str, int],
+    progress: Progress,
+) -> Iterator[list[SavedStream]]:
+    """Provide the streams `names`; of a partition in `below`, the records before that offset."""
+    pieces = defaultdict[int, list[str]](list)
+    for name in backup.pieces:
+        if (piece := Piece.parse(name)) is not None:
+            pieces[piece.stream].append(name)
 
-        def batches(stream: Stream) -> Iterator[Batch]:
-            progress.restart("restoring", sum(row.size_bytes for row in stream.segments))
-            offset = stream.log_start_offset
-            while offset < stream.next_offset:
-                found = recovered.stream_files.read(stream.id, offset, _READ_BYTES)
-                if not found:
-                    raise BadBackup(f"the replayed {stream.name} ends early, at offset {offset}")
-                yield from found
-                progress.advance(sum(len(batch.body) for batch in found))
-                offset = found[-1].next_offset
+    def batches(stream: Stream) -> Iterator[Batch]:
+        own, logs = replace(backup, pieces=pieces[stream.id]), {stream.id: state.logs[stream.id]}
+        with naming_alternative(archive, file):
+            for _, _, data in contents(archive.location, own, logs, progress, {}):
+                kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
+                yield from with_links_resolved(archive.location, backup, kept)
 
-        backup = replace(replay.backup, index=moment.raft_index, timestamp=moment.timestamp)
-        yield Source(backup, recovered.machine, batches)
+    yield [
+        SavedStream(_saved(state.machine, name, batches, below), backup.label, file.timestamp)
+        for name in names
+    ]
+
+
+# ---- from a replay of the archive, in a temporary folder
+
+
+class _Replayed(Exception):
+    """The replay has reached the last deletion, and ends before it."""
+
+
+class _Spool:
+    """A temporary file with the batches that a replay is about to remove."""
+
+    def __init__(self, file: IO[bytes], recovered: Recovered, progress: Progress) -> None:
+        self._file = file
+        self._recovered = recovered
+        self._progress = progress
+        self._extents = defaultdict[int, list[tuple[int, int]]](list)
+        """Position and size of each run of batches, by stream id."""
+
+    def save(self, stream: Stream, end: int) -> None:
+        """Keep the stream's batches from its start up to offset `end`."""
+        for found in self._read(stream, end):
+            data = b"".join(batch.data for batch in found)
+            self._extents[stream.id].append((self._file.tell(), len(data)))
+            self._file.write(data)
+        self._file.flush()
+
+    def saved(self, stream: Stream) -> Iterator[Batch]:
+        """Yield the batches that were kept. One that a trim has split comes twice."""
+        for position, size in self._extents[stream.id]:
+            self._file.seek(position)
+            batches, _, error = parse_all(self._file.read(size))
+            if error is not None:
+                raise BadBackup(f"the temporary copy of {stream.name} is damaged: {error}")
+            self._progress.advance(size)
+            yield from batches
+
+    def remaining(self, stream: Stream, end: int | None = None) -> Iterator[Batch]:
+        """Yield the batches that the replayed stream still has, up to offset `end`."""
+        for found in self._read(stream, stream.next_offset if end is None else end):
+            self._progress.advance(sum(batch.size for batch in found))
+            yield from found
+
+    def _read(self, stream: Stream, end: int) -> Iterator[list[Batch]]:
+        offset = stream.log_start_offset
+        while offset < min(end, stream.next_offset):
+            found = self._recovered.stream_files.read(stream.id, offset, _READ_BYTES)
+            if not found:
+                raise BadBackup(f"the replayed {stream.name} ends early, at offset {offset}")
+            yield [batch for batch in found if batch.base_offset < end]
+            offset = found[-1].next_offset
+
+
+@contextmanager
+def from_moments(
+    archive: Archive, moments: Sequence[LastMoment], progress: Progress, warnings: list[str]
+) -> Iterator[list[SavedStream]]:
+    """Provide each stream as of its moment, by one replay. The moments are of one range."""
+    left = {each.stream_id: each for each in moments}
+    last_index = max(each.raft_index + (each.deletion is not None) for each in moments)
+    base = min(each.base for each in moments)
+    replay = ArchiveReplay(archive, base, progress, last_index=last_index)
+    size, found = max(each.cluster_bytes for each in moments), list[SavedStream]()
+    with unpacked(replay, size, progress) as recovered, TemporaryFile() as file:
+        machine, spool = recovered.machine, _Spool(file, recovered, progress)
+
+        def add(moment: LastMoment, batches: Callable[[Stream], Iterable[Batch]]) -> None:
+            label = replace(
+                replay.backup, index=moment.raft_index, timestamp=moment.timestamp
+            ).label
+            partitions = _saved(machine, moment.name, batches, {})
+            found.append(SavedStream(partitions, label, moment.timestamp))
+
+        def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
+            if isinstance(command, DeleteStream) and stream.id in left:
+                update_files(recovered)
+                if len(left) == 1:
+                    raise _Replayed
+                add(left.pop(stream.id), spool.saved)
+                for each in found[-1].partitions:
+                    spool.save(each.stream, each.end)
+
+        machine.before_removal = before_removal
+        with suppress(_Replayed):
+            replay.apply(recovered)
+        for moment in left.values():
+            add(moment, spool.remaining)
+        warnings += replay.warnings
+        sizes = (each.stream.size_bytes for saved in found for each in saved.partitions)
+        progress.restart("restoring", sum(sizes))
+        yield found
+
+
+@contextmanager
+def from_trims(
+    archive: Archive, trims: Trims, existing: Existing, progress: Progress, warnings: list[str]
+) -> Iterator[list[SavedStream]]:
+    """Provide the records that the trims removed, with each group where they overtook it."""
+    replay = ArchiveReplay(archive, trims.base, progress, last_index=trims.last_index)
+    starts, overtaken = dict[str, int](), defaultdict[str, dict[str, GroupProgress]](dict)
+    with unpacked(replay, trims.cluster_bytes, progress) as recovered, TemporaryFile() as file:
+        machine, spool = recovered.machine, _Spool(file, recovered, progress)
+
+        def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
+            is_ours = stream.name in existing.starts and existing.is_in(machine)
+            if is_ours and isinstance(command, TrimStream):
+                update_files(recovered)
+                starts.setdefault(stream.name, stream.log_start_offset)
+                spool.save(stream, command.before)
+                for each in _progress(machine, stream.name):
+                    if min((each.offset, *each.open)) < command.before:
+                        overtaken[stream.name].setdefault(each.group, each)
+
+        def batches(stream: Stream) -> Iterable[Batch]:
+            end = existing.starts.get(stream.name, 0)
+            return chain(spool.saved(stream), spool.remaining(stream, end))
+
+        machine.before_removal = before_removal
+        replay.apply(recovered)
+        partitions = []
+        for each in _saved(machine, existing.name, batches, existing.starts):
+            name = each.stream.name
+            groups = {one.group: one for one in each.groups} | overtaken[name]
+            start = starts.get(name, each.start)
+            partitions.append(each._replace(start=start, groups=[*groups.values()]))
+        warnings += replay.warnings
+        progress.restart("restoring", trims.cluster_bytes)
+        label = replace(replay.backup, index=trims.last_index, timestamp=trims.timestamp).label
+        yield [SavedStream(partitions, label, trims.timestamp)]

@@ -22,6 +22,7 @@ from ..positions import LocalPath
 from ..recover_command import cluster_of, cluster_option, print_recovery
 from .options import RestorePointType, backup_facts, told, url_argument
 from .owners import chosen_owner, owner_option
+from .stream_option import checked_streams
 
 
 @click.command(
@@ -53,7 +54,9 @@ from .owners import chosen_owner, owner_option
 @click.option(
     "--until-deleted",
     metavar="STREAM",
-    help="Restore all streams to just before the last deletion of STREAM in the archive.",
+    callback=checked_streams,
+    help="Restore all streams to just before the last deletion of STREAM in the archive; for a"
+    " pattern, to before the last `cute stream rm` of such streams.",
 )
 @click.option("--no-archive", is_flag=True, help="Ignore the archive, and use only the backups.")
 @owner_option
@@ -104,7 +107,7 @@ def restore(
     facts: dict[str, Any] = asdict(done) | {"backup": backup_facts(backup), "lacking": []}
     lines = [f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}"]
     lines += [f"to {os.path.abspath(data)}"]
-    warnings = [f"cute: {each}" for each in plan.warnings]
+    warnings = [f"warning: {each}" for each in dict.fromkeys(plan.warnings)]
     if isinstance(plan, ArchiveReplay):
         if plan.deleted_at is not None:
             _warn([f"{until_deleted} was deleted at {time_text(plan.deleted_at)}"])

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cute_logger.common.units import counted
+from cute_logger.storage.errors import StorageError
 
-from ...backup.catalog import Backup, time_text
+from ...backup.catalog import time_text
 from ...backup.location import location_at
 from ...backup.owners import InvalidChoice
 from ...backup.point_in_time import RestorePoint
-from ..connect import connected, json_option, on_loop, server_option
+from ..connect import connected, is_pattern, json_option, on_loop, server_option
 from ..output import byte_progress, print_json, print_table
 from .options import RestorePointType, told, url_argument
 from .owners import chosen_owner, owner_option
+from .stream_option import checked_streams
 
 if TYPE_CHECKING:
-    from cute_logger.client import AsyncClient
+    from cute_logger.client import GroupPosition
 
-    from ...backup.restore_stream import RestoredPartition
+    from ...backup.stream_restoring import RestoredStream
+
+    _Positions = Mapping[tuple[str, str], GroupPosition]
 
 
 @click.command(
@@ -31,8 +34,13 @@ if TYPE_CHECKING:
     epilog="Example: cute backup restore-stream /mnt/backups orders",
 )
 @url_argument
-@click.argument("stream")
-@click.option("target", "--as", metavar="NAME", help="The stream to create. Default: STREAM.")
+@click.argument("stream", callback=checked_streams)
+@click.option(
+    "target",
+    "--as",
+    metavar="NAME",
+    help="The stream to create; * stands for the old name, as in '*.restored'. Default: STREAM.",
+)
 @click.option(
     "--until",
     type=RestorePointType(),
@@ -60,79 +68,93 @@ async def restore_stream(
     Restores all partitions, settings, indexes and group positions. Groups on a pattern get the
     records again: a warning names them.
 
-    If the stream exists but was trimmed too far, --as restores the missing records under another
-    name. To resume an interrupted restore, run the same command again.
+    A pattern, such as 'chat-*', undoes the last `cute stream rm` of such streams.
+
+    If the stream exists, --as restores its trimmed records under another name, or with --until
+    all that it had then. To resume an interrupted restore, run the same command again.
 
     If several streams had that name, they are listed and you must choose one with --until.
     """
-    from ...backup.stream_planning import plan_stream_restore, restore_into
+    from ...backup.stream_planning import plan_stream_restore
+    from ...backup.stream_restoring import restore_streams
 
     logging.getLogger("cute_logger").setLevel(logging.ERROR)  # as in `restore`
     async with connected(server) as client:
-        with told(), ExitStack() as stack:
+        with told(), byte_progress("restoring") as bar:
             location = location_at(url)
             owner = chosen_owner(location, cluster_id, (await client.cluster()).cluster_id)
-            bar = stack.enter_context(byte_progress("restoring"))
             try:
-                source, below = await plan_stream_restore(
+                plan = await plan_stream_restore(
                     client,
                     location,
                     owner,
                     stream,
-                    target,
-                    until,
-                    stack,
                     bar,
-                    _warn,
+                    new_name=target,
+                    until=until,
                     use_archive=not no_archive,
                 )
             except InvalidChoice as error:
                 raise click.UsageError(str(error)) from None
-            target = target or stream
-            found, repeating = await restore_into(client, source, stream, target, below, _warn)
-        await _tell(client, source.backup, target, found, repeating, as_json=as_json)
+            results = [each async for each in restore_streams(client, plan, _warn)]
+        groups = await client.groups()
+    positions = {(group.name, each.stream): each for group in groups for each in group.streams}
+    restored = [each for each in results if not isinstance(each, StorageError)]
+    errors = [str(each) for each in results if isinstance(each, StorageError)]
+    if not as_json:
+        for each in restored:
+            _print(each, positions)
+    elif is_pattern(stream):
+        print_json({"streams": [_facts(each, positions) for each in restored], "errors": errors})
+    elif restored:
+        print_json(_facts(restored[0], positions))
+    if errors:
+        raise click.ClickException("\n".join(errors))
 
 
 def _warn(text: str) -> None:
     click.echo(f"warning: {text}", err=True)
 
 
-async def _tell(
-    client: AsyncClient,
-    backup: Backup,
-    target: str,
-    found: Sequence[RestoredPartition],
-    repeating: Sequence[tuple[str, str]],
-    *,
-    as_json: bool,
-) -> None:
-    """Print what was restored, and where the backup's groups are in the cluster."""
-    count, when = sum(each.records for each in found), time_text(backup.timestamp)
-    placed = {(one.group, each.name): one for each in found for one in each.groups}
-    wanted = placed.keys() | {(group, each.name) for each in found for group in each.kept}
-    positions = [
-        (group.name, each)
-        for group in (await client.groups() if wanted else [])
-        for each in group.streams
-        if (group.name, each.stream) in wanted
-    ]
-    if as_json:
-        groups = []
-        for group, each in positions:
-            one = placed.get((group, each.stream))
-            offset, opened = (one.offset, one.open) if one else (each.offset, ())
-            groups.append({"group": group, "stream": each.stream, "offset": offset, "open": opened})
-        again = [{"group": group, "stream": position} for group, position in repeating]
-        facts = {"stream": target, "records": count, "backup": when, "groups": groups}
-        print_json(facts | {"pattern_groups": again})
-        return
-    is_repeat = count and not placed and all(each.was_there for each in found)
+def _groups(restored: RestoredStream, positions: _Positions) -> list[tuple[str, GroupPosition]]:
+    """Return the restored stream's groups, each with its position in the cluster."""
+    keys = (
+        (group, each.name)
+        for each in restored.partitions
+        for group in (*(one.group for one in each.groups), *each.kept)
+    )
+    return [(key[0], positions[key]) for key in sorted(keys) if key in positions]
+
+
+def _facts(restored: RestoredStream, positions: _Positions) -> dict[str, Any]:
+    placed = {(one.group, each.name): one for each in restored.partitions for one in each.groups}
+    groups = []
+    for group, each in _groups(restored, positions):
+        one = placed.get((group, each.stream))
+        offset, opened = (one.offset, one.open) if one else (each.offset, ())
+        groups.append({"group": group, "stream": each.stream, "offset": offset, "open": opened})
+    return {
+        "stream": restored.name,
+        "records": sum(each.records for each in restored.partitions),
+        "backup": time_text(restored.timestamp),
+        "groups": groups,
+        "pattern_groups": [{"group": group, "stream": at} for group, at in restored.pattern_groups],
+        "reset_settings": restored.lifted,
+    }
+
+
+def _print(restored: RestoredStream, positions: _Positions) -> None:
+    """Print what was restored, and where its groups are in the cluster."""
+    count, when = sum(each.records for each in restored.partitions), time_text(restored.timestamp)
+    is_repeat = count and all(each.was_there and not each.groups for each in restored.partitions)
     records = counted(count, "record")
     if is_repeat:
-        print(f"{target} already has the {records} as of {when}: nothing was changed")
+        print(f"{restored.name} already has the {records} as of {when}: nothing was changed")
     else:
-        print(f"restored {records} to {target}, as of {when}")
-    if positions:
+        print(f"restored {records} to {restored.name}, as of {when}")
+    if restored.lifted:
+        print(f"unlike the original, it has no {' or '.join(restored.lifted)}")
+    if groups := _groups(restored, positions):
         print("groups are at:" if is_repeat else "groups resume at:")
-        rows = [(group, each.stream, each.offset, each.lag) for group, each in positions]
+        rows = [(group, each.stream, each.offset, each.lag) for group, each in groups]
         print_table(("GROUP", "STREAM", "OFFSET", "BEHIND"), rows)
