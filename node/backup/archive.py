@@ -157,6 +157,15 @@ class Archive:
         """The number for a new history: no backup or piece has it, or a higher one."""
         return max(self.history, *self._files) + 1
 
+    def describe_lost_history(self) -> str | None:
+        """Return a message if a later history has pieces, but has lost all its backups."""
+        if self._backups[-1:] != self.backups[-1:] or self.unused_history == self.history + 1:
+            return None
+        return (
+            f"{self.location.url} has lost all backups from after the cluster's last rollback: the"
+            " remaining ones may have records that the cluster discarded, and lack later ones"
+        )
+
     def chain(self, index: int) -> list[PieceFile]:
         """Return the pieces that continue from Raft index `index` without a gap."""
         chain = []

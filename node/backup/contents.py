@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
 
+from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.segments.names import SegmentName
 
 from .catalog import Backup, BadBackup, Piece, State, read_checked, state_of
@@ -34,12 +35,13 @@ def contents(
     state: State,
     progress: Progress,
     known: dict[str, tuple[Link, Link]],
+    only: Stream | None = None,
 ) -> Iterator[tuple[int, SegmentName, bytes]]:
-    """Yield the checked bytes of all segments in `state.logs`, in order. Raises BadBackup.
+    """Yield the checked bytes of all segments, or of one stream's, in order. Raises BadBackup.
 
     Pieces in `known` are skipped; it has the links before and after each piece that was checked.
     """
-    logs = state.logs
+    logs = state.logs if only is None else {only.id: state.logs[only.id]}
     pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
     for name in backup.pieces:
         piece = Piece.parse(name)
@@ -78,7 +80,7 @@ def contents(
     for stream, chain in chains.items():
         if chain.link.next_offset != logs[stream].log_end_offset:
             raise BadBackup(f"stream {stream} does not end where the backup's state says")
-    for each in state.machine.with_staging_streams():
+    for each in state.machine.with_staging_streams() if only is None else [only]:
         if each.id in chains and chains[each.id].link.digest not in (None, each.chain):
             raise BadBackup(f"the stored records of {each.name} are from another history")
 

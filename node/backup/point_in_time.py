@@ -9,39 +9,34 @@ ends there and is reported. So transactions may be torn: `Differences` says wher
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
-from cute_logger.replication import levels
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from cute_logger.replication.engine.recovery import Recovered
-from cute_logger.replication.model.epochs import Epochs
-from cute_logger.replication.model.partitions import partitions_of, whole_of
-from cute_logger.replication.state.commands import (
-    AddPartitions,
-    AppendBatch,
-    Command,
-    CreateStream,
-    encode_commands,
-)
-from cute_logger.replication.state.dedupe import body_digest, kafka_digest
+from cute_logger.replication.model.partitions import whole_of
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.storage.batches.batch import NO_PRODUCER, Batch
+from cute_logger.replication.state.roll_forward import RollForward
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.segment_reference import is_reference
 from cute_logger.storage.segments.store import parse_all
 
+from .archive import Archive
 from .catalog import (
     Backup,
+    BackupFile,
     BadBackup,
     Piece,
     load,
-    names_in,
     read_checked,
     state_of,
     time_text,
     with_links_resolved,
 )
+from .fallback import naming_alternative, newest_first
 from .location import BackupLocation
+from .restore_plan import RestorePlan
 
 
 class RestorePoint(NamedTuple):
@@ -56,12 +51,19 @@ class RestorePoint(NamedTuple):
     def __str__(self) -> str:
         return f"{self.stream}:{self.offset}" if self.stream else time_text(self.timestamp)
 
-    def is_behind(self, location: BackupLocation, name: str) -> bool:
-        """Return whether everything in the backup `name` lies before this point."""
+    def is_behind(self, location: BackupLocation, file: BackupFile) -> bool:
+        """Return whether everything in the backup lies before this point. Raises BadBackup."""
         if self.stream is None:
-            return name < f"backups/{time_text(self.timestamp + 1)}"
-        stream = state_of(location, load(location, name)).machine.streams.get(self.stream)
+            return file.timestamp <= self.timestamp
+        stream = state_of(location, load(location, file.name)).machine.streams.get(self.stream)
         return stream is None or stream.next_offset <= self.offset
+
+    def history_in(self, archive: Archive) -> Archive:
+        """Return the newest history that had begun by this time; for an offset, the newest."""
+        for each in newest_first(archive) if self.stream is None else ():
+            if each.backups and each.backups[0].timestamp <= self.timestamp:
+                return each
+        return archive
 
     def is_before(self, stream: str, batch: Batch) -> bool:
         if self.stream is None:
@@ -69,19 +71,31 @@ class RestorePoint(NamedTuple):
         return self.stream == stream and batch.next_offset > self.offset
 
 
-def around(
+def backups_around(
     location: BackupLocation, cluster_id: str, point: RestorePoint
 ) -> tuple[Backup, Backup | None]:
     """Return the cluster's newest backup from before the point, and the next one, if any.
 
-    Raises BadBackup.
+    Both are of one history. The next is not needed at the time of the first, so there it is None
+    if it is damaged. Raises BadBackup.
     """
-    later: str | None = None
-    for name in reversed(names_in(location, cluster_id)):
-        if not point.is_behind(location, name):
-            later = name
-        elif later is not None or point.stream is None:
-            return load(location, name), load(location, later) if later is not None else None
+    archive = point.history_in(Archive(location, cluster_id))
+    later: BackupFile | None = None
+    for file in reversed(archive.backups):
+        with naming_alternative(archive, file):
+            if not point.is_behind(location, file):
+                later = file
+                continue
+            if later is None and point.stream is not None:
+                continue
+            backup = load(location, file.name)
+        if later is None:
+            return backup, None
+        is_needed = point != RestorePoint(file.timestamp)
+        with naming_alternative(archive, later) if is_needed else suppress(BadBackup):
+            state_of(location, following := load(location, later.name))
+            return backup, following
+        return backup, None
     if later is None and point.stream is not None:
         raise BadBackup(f"no backup at {location.url} has the record {point}")
     raise BadBackup(f"{location.url} has no backup from before {point}")
@@ -137,7 +151,7 @@ class Differences(NamedTuple):
         return lines + changes
 
 
-class PointInTimeRestore:
+class BackupRollForward(RestorePlan):
     """Rolls a restored backup forward to a restore point, using the next backup's records.
 
     Owns the later backup's state and the list of its new pieces. Only Raft entries before the first
@@ -148,12 +162,12 @@ class PointInTimeRestore:
     def __init__(
         self, location: BackupLocation, backup: Backup, later: Backup, point: RestorePoint
     ) -> None:
+        super().__init__(location, backup)
         self.lacking: set[str] = set()
         """Names of the streams that may end too early."""
         self.differences = Differences([], [], [], [], [], [])
-        """The comparison with the later backup, once `append_to` has returned."""
-        self._location = location
-        self._backup = backup
+        """The comparison with the later backup, once `apply` has returned."""
+        self._state_ms = backup.timestamp
         self._later = later
         self._point = point
         self._then = state_of(location, later).machine
@@ -162,10 +176,11 @@ class PointInTimeRestore:
         parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
         self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
 
-    @property
-    def is_partial(self) -> bool:
-        """True if records from before the last appended one may be missing."""
-        return bool(self.lacking or self.differences.incomplete_streams)
+    def state_time_ms(self, machine: StateMachine) -> int:
+        return self._state_ms  # the jobs are still the backup's
+
+    def shared_index(self) -> int | None:
+        return self.backup.index if self.lacking or self.differences.incomplete_streams else None
 
     def _has_appends(self, piece: Piece) -> bool:
         """Return whether the piece is not staged and its segment lacks no record."""
@@ -186,18 +201,16 @@ class PointInTimeRestore:
         for piece, name in self._pieces:
             is_settled = piece.segment.generation > 0
             start = self._then.streams[self._names[piece.stream]].log_start_offset
-            for stored in parse_all(read_checked(self._location, name))[0]:
+            for stored in parse_all(read_checked(self.location, name))[0]:
                 # Compaction merges non-Kafka batches; a trimmed link has lost its staging stream.
                 is_merged = is_settled and stored.codec != CODEC_KAFKA
                 is_lost = is_reference(stored) and stored.next_offset <= start
-                if stored.index > self._backup.index and not (is_merged or is_lost):
-                    for batch in with_links_resolved(self._location, self._later, [stored]):
+                if stored.index > self.backup.index and not (is_merged or is_lost):
+                    for batch in with_links_resolved(self.location, self._later, [stored]):
                         yield piece.stream, batch, is_settled or is_reference(stored)
 
     def _end(self) -> int | None:
         """Return the Raft index of the first excluded entry; None if all are included."""
-        if self._point == RestorePoint(self._backup.timestamp):
-            return self._backup.index + 1  # not even the appends that were in flight
         return min(
             (
                 batch.index
@@ -207,62 +220,35 @@ class PointInTimeRestore:
             default=None,
         )
 
-    def append_to(self, recovered: Recovered) -> None:
+    def apply(self, recovered: Recovered) -> None:
         """Append the records up to the restore point. Blocks; raises BadBackup, OSError."""
-        machine, end = recovered.machine, self._end()
+        machine = recovered.machine
+        self._state_ms = super().state_time_ms(machine)
+        if self._point == RestorePoint(self.backup.timestamp):
+            return  # the earlier backup alone: not even the appends that were in flight
+        with self._reading(self._later):
+            end = self._end()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
-        keys = {
-            (stream.id, appended.first_offset): key
-            for stream in self._then.streams.values()
-            for key, appended in stream.keys.dump()
-        }
-        ids = {stream.id: stream.name for stream in machine.streams.values()}
-        self.lacking = {name for number, name in ids.items() if number not in self._names}
+        rolling = RollForward(machine, self._then)
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
-        last = (machine.applied_index, machine.applied_term)
-        rechained: set[int] = set()
-        extended: set[str] = set()
         for number, batch, is_linked in self._batches():
             if end is not None and batch.index >= end:
                 unwanted.setdefault(number, batch.base_offset)
                 continue
-            if number not in ids:
-                self._create(machine, self._names[number], batch)
-                if self._names[number] not in machine.streams:
-                    continue
-                ids[number] = self._names[number]
-            stream = machine.streams[ids[number]]
-            is_chained = number in rechained or stream.chain == batch.chain
-            if stream.next_offset != batch.base_offset or not is_chained:
-                continue
-            if is_linked:
-                rechained.add(number)
-            key = keys.get((number, batch.base_offset))
-            command = _append(batch, stream.name, key)
-            machine.batch_number = batch.number
-            appended = machine.write(stream, command, batch.index, batch.term)
-            extended.add(stream.name)
-            if key is not None:
-                stream.keys.remember(key, appended, machine.log_time)
-            last = max(last, (batch.index, batch.term))
+            rolling.append(number, batch, is_linked=is_linked)
             if machine.backlog.unwritten_bytes >= WRITE_BYTES:
                 write_applied(recovered)
-        machine.applied_index, machine.applied_term = last
-        for number, name in self._names.items():
-            reached = machine.streams[name].next_offset if number in ids else 0
-            if reached < unwanted.get(number, self._then.streams[name].next_offset):
-                self.lacking.add(name)
-        self.differences = self._compare(machine, extended, end)
+        rolling.finish()
+        self.lacking = rolling.incomplete_streams(unwanted)
+        self.differences = self._compare(machine, rolling.extended, end)
 
     def _compare(self, machine: StateMachine, extended: set[str], end: int | None) -> Differences:
         """Compare the rolled-forward state with the later backup's."""
-        if self._point == RestorePoint(self._backup.timestamp):
-            return self.differences  # the earlier backup alone
         ours, theirs = machine.streams, self._then.streams
         # Neither backup has a stream that was created and deleted between them.
-        deleted = self._then.removals.deletions_after(self._backup.index)
+        deleted = self._then.removals.deletions_after(self.backup.index)
         incomplete = self.lacking | {
             each.name for each in deleted if end is None or each.since < end
         }
@@ -272,7 +258,7 @@ class PointInTimeRestore:
             new.name
             for old, new in both
             if old.config != new.config
-            or (new.name not in self._backup.streams and new.first_config not in (None, new.config))
+            or (new.name not in self.backup.streams and new.first_config not in (None, new.config))
         }
         return Differences(
             _of_users(extended),
@@ -287,28 +273,6 @@ class PointInTimeRestore:
             ),
             _of_users(map(whole_of, altered)),
         )
-
-    def _create(self, machine: StateMachine, name: str, batch: Batch) -> None:
-        """Create a stream that is newer than the backup, with all partitions it has in the next.
-
-        An older stream of that name is left unchanged and gets no new partitions.
-        """
-        whole, then = whole_of(name), self._then.streams
-        names = partitions_of(then, whole)
-        new = [each for each in names if each not in machine.streams]
-        command: Command
-        if whole in new:
-            command = CreateStream(whole, then[whole].config, batch.timestamp, len(names))
-        elif name in new and machine.streams[whole].id == then[whole].id:
-            command = AddPartitions(whole, len(names), batch.timestamp)
-        else:
-            return
-        machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
-        if (
-            machine.feature_level >= levels.STREAM_EPOCHS
-        ):  # Kafka's consumers know the records by these epochs
-            for each in new:
-                machine.streams[each].epochs = Epochs(then[each].epochs.forks)
 
 
 def _of_users(streams: Iterable[str]) -> list[str]:
@@ -325,21 +289,3 @@ def _progress_in(machine: StateMachine) -> dict[tuple[str, str], object]:
         for group, stream, position in groups.position_table.rows()
         if position.offset is not None
     }
-
-
-def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
-    """Return the command that made the batch."""
-    stamp = (batch.producer_id, batch.producer_epoch, batch.sequence)
-    return AppendBatch(
-        stream,
-        bytes(batch.body),
-        batch.count,
-        0,
-        batch.timestamp,
-        batch.max_timestamp,
-        None,
-        None if batch.producer_id == NO_PRODUCER else stamp,
-        key,
-        kafka_digest(batch.count) if batch.codec == CODEC_KAFKA else body_digest(batch.unpacked()),
-        batch.codec,
-    )

@@ -105,6 +105,16 @@ async def test_rollback_of_archived_entries_alone_begins_a_new_history(site: Sit
         await check_restores_the_cluster(site)
 
 
+async def test_restore_warns_if_the_new_history_has_lost_its_backups(saved: Site) -> None:
+    await append(saved, "discarded", 2)
+    await saved.cute("create")
+    await roll_back(saved)
+    async with saved.following():
+        await append(saved, "kept", 1)
+    saved.location.remove(saved.archive().backups[0].name)
+    assert "lost all backups from after the cluster's last rollback" in await saved.restore()
+
+
 async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: Site) -> None:
     await append(saved, "discarded", 2)
     await saved.cute("create")

@@ -21,7 +21,7 @@ from cute_logger.node.backup import catalog, create
 from cute_logger.node.backup.catalog import Backup, BadBackup
 from cute_logger.node.backup.contents import check
 from cute_logger.node.backup.location import Folder, InvalidLocation, ObjectStorage, location_at
-from cute_logger.node.backup.point_in_time import PointInTimeRestore, RestorePoint, around
+from cute_logger.node.backup.point_in_time import BackupRollForward, RestorePoint, backups_around
 from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.backup.restoring import build
 from cute_logger.storage.errors import WrongFormat
@@ -353,7 +353,7 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         await asyncio.sleep(0.002)
         latest = (await create.take(calls, place, NO_PROGRESS)).backup
         moment = RestorePoint(stream="orders", offset=12)
-        assert around(place, first.cluster_id, moment) == (first, latest)
+        assert backups_around(place, first.cluster_id, moment) == (first, latest)
         assert catalog.newest(place, made[0].cluster_id) == made[1]
         place.write("notes.txt", b"not ours")
         await check_choices(place, first, made[1], tmp_path / "third")
@@ -391,8 +391,8 @@ async def restored(
     """A node of what was there at a moment, and the streams that end earlier."""
     config = node_config(folder)
     owner = catalog.owner_of(catalog.names_in(place)[0]) or ""
-    backup, later = around(place, owner, moment)
-    roll_forward = PointInTimeRestore(place, backup, later, moment) if later is not None else None
+    backup, later = backups_around(place, owner, moment)
+    roll_forward = BackupRollForward(place, backup, later, moment) if later is not None else None
     build(place, backup, config.data, "n1", config.cluster, NO_PROGRESS, roll_forward)
     return leading(config), roll_forward.lacking if roll_forward is not None else set()
 
@@ -482,14 +482,14 @@ async def test_restore_picks_the_newest_backup_before_a_time(
     second = (await create.take(calls, place, NO_PROGRESS)).backup
     owner = first.cluster_id
     assert catalog.newest(place, owner) == second
-    assert around(place, owner, RestorePoint(second.timestamp)) == (second, None)
-    assert around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
-    assert around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)
+    assert backups_around(place, owner, RestorePoint(second.timestamp)) == (second, None)
+    assert backups_around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
+    assert backups_around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)
     for moment in (RestorePoint(first.timestamp - 1), RestorePoint(stream="orders", offset=11)):
         with pytest.raises(BadBackup, match="no backup from before"):
-            around(place, owner, moment)
+            backups_around(place, owner, moment)
     with pytest.raises(BadBackup, match="has the record orders:13"):
-        around(place, owner, RestorePoint(stream="orders", offset=13))
+        backups_around(place, owner, RestorePoint(stream="orders", offset=13))
 
 
 async def test_a_backup_gives_up_without_a_leader(
