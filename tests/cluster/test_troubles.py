@@ -21,6 +21,7 @@ from support import disks, tracing
 from support.alerts import Scrape, check_raised, scrape
 from support.certificates import certified
 from support.clocks import Clock
+from support.data_folders import flip
 from support.disks import Disk
 from support.replicas import until
 from support.runbooks import Runbook

@@ -126,7 +126,7 @@ async def restore_to_spare(
     folder: Path, location: object, *options: str, **variables: str
 ) -> tuple[ProcessCluster, Finished]:
     """Restore into a new folder, as a cluster of one node that is not started yet."""
-    folder.mkdir()
+    await asyncio.to_thread(folder.mkdir)
     spare = ProcessCluster(folder, 1, SETTINGS)
     target = ("--data", str(spare.data_of("n1")), *_as_member(spare, "n1"), *options, "--json")
     return spare, await cute("backup", "restore", str(location), *target, **variables)
