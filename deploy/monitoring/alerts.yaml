@@ -125,7 +125,7 @@ groups:
           runbook: docs/runbooks/backups.md
 
       - alert: CuteBackupDamaged
-        expr: max(cute_backup_verify_failed_timestamp_seconds{job="cute"}) > (max(cute_backup_verified_timestamp_seconds{job="cute"}) or vector(0))
+        expr: max(cute_backup_verify_failed_timestamp_seconds{job="cute"}) unless max(cute_backup_verified_timestamp_seconds{job="cute"}) > max(cute_backup_verify_failed_timestamp_seconds{job="cute"})
         labels: { severity: warning }
         annotations:
           summary: "The last run of `cute backup verify` found damage."
