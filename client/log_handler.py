@@ -5,27 +5,42 @@ from __future__ import annotations
 import logging
 import os
 import sys
+import threading
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from os import PathLike
-from threading import get_ident
 from time import monotonic
+from typing import Any, cast
+from weakref import WeakSet
 
 from ..common.log_lines import add_fields
-from .arguments import checked_stream
+from .api.base import nodes_and_trust
+from .arguments import checked_stream, checked_token
+from .async_client import CLOSING_S
 from .errors import ClientUnusable
 from .json_values import to_json
+from .loop_thread import LoopThread
+from .native import original, thread_id, wait_until_released
+from .process_end import ProcessEnd
+from .producer.producer import BatchingProducer, ProducerConfig
 from .producer.sent_future import SentFuture
 from .record import Record
 from .sync_client import Client
+from .sync_producer import SyncProducer
 
 KEPT_S = 3600.0
 """Longest time that buffered records wait for an unreachable cluster."""
 LINGER_MS = 100
 REPORT_EVERY_S = 60.0
+RECONFIGURING_S = 1.0
+"""Longest flush inside `dictConfig` and `fileConfig`, which hold a lock that all loggers need."""
+DEFERRED_MAX = 10_000
+"""Maximum number of records that were logged on the client's thread and are not sent yet."""
+_NEW_STREAM = {"compression.type": "zstd"}
+_ASYNCIO_LOG = logging.getLogger("asyncio")
 _STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime"}
 """Attributes that every log record has; the others come from `extra` or a record factory."""
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
@@ -55,11 +70,26 @@ class _JsonFormatter(logging.Formatter):
         if record.stack_info:
             line["code.stacktrace"] = record.stack_info
         extra = {name: value for name, value in vars(record).items() if name not in _STANDARD}
+        if "trace_id" not in extra and "span_id" not in extra:
+            line.update(_span_ids(record))
         add_fields(line, extra, "attribute")
         try:
             return to_json(line).decode()
         except Exception:  # encoding runs the code of proxies and mappings
             return to_json({_as_text(k): _encodable(v) for k, v in line.items()}).decode()
+
+
+def _span_ids(record: logging.LogRecord) -> dict[str, str]:
+    """Return the ids of the current OpenTelemetry span, if the program has one."""
+    current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
+    if current_span is None:
+        return {}
+    span = current_span()
+    context = span.get_span_context()
+    # A `MemoryHandler` passes on records that are older than the span.
+    if not context.is_valid or (getattr(span, "start_time", 0) or 0) / 1e9 > record.created + 1e-3:
+        return {}
+    return {"trace_id": f"{context.trace_id:032x}", "span_id": f"{context.span_id:016x}"}
 
 
 def _encodable(value: object) -> object:
@@ -79,23 +109,40 @@ def _as_text(value: object) -> str:
 
 
 class _Outcome(SentFuture[int]):
-    """A record's future that nobody waits for; it calls `lose` if the record fails."""
+    """A record's future, which even a signal handler or gevent's hub can wait for."""
 
-    def __init__(self, lose: Callable[[object], None]) -> None:
-        self._lose = lose
+    _log_traceback = False  # the handler reports failures
 
-    def set_exception(self, exception: BaseException | None) -> None:
-        super().set_exception(exception)
-        self._lose(self.exception())
+    def __init__(self, count: int, on_done: Callable[[int, object], None]) -> None:
+        """`on_done` gets `count`, and the failure or None."""
+        self._count = count
+        self._on_done = on_done
+        self._waiting: list[threading.Lock] = []
+
+    def set_result(self, result: Any) -> None:
+        self._on_done(self._count, result if isinstance(result, BaseException) else None)
+        del self._on_done  # the producer keeps failed futures, which must not keep the handler
+        self._outcome = result
+        while self._waiting:
+            self._waiting.pop().release()
+
+    def wait(self, seconds: float) -> bool:
+        """Return True as soon as there is an outcome, or False after `seconds`."""
+        lock = original("threading", "Lock")()
+        lock.acquire()
+        self._waiting.append(lock)
+        return self.done() or wait_until_released(lock, seconds)
 
 
 class LogHandler(logging.Handler):
-    """A `logging` handler that sends to a stream, without ever blocking the application.
+    """A `logging` handler that sends to a stream. By default a logging call does not wait.
 
     A record's value is the formatted text; its headers are `level` and `logger`. A record is lost
     if it finds no room in `buffer_bytes`, waits for an hour, or is refused. The reason is printed
     on stderr, at most once a minute. The count is appended once the stream accepts records again.
-    When the program ends, buffered records are sent for 10 s at most.
+
+    Buffered records are sent, for 10 s at most, before the program, a worker of `multiprocessing`
+    or Celery, or a uvicorn server ends. Like a `FileHandler`, a closed handler reopens when used.
     """
 
     def __init__(
@@ -109,49 +156,170 @@ class LogHandler(logging.Handler):
         json: bool = False,
         service: str | None = None,
         create: bool = False,
+        wait: bool = False,
     ) -> None:
         """`stream` is required. `urls`, `token` and `ca` are as in `Client`.
 
         With `json` or a `service`, values are JSON objects: time, level, logger, service, message,
-        any exception, and the fields of `extra`. The default service is `$OTEL_SERVICE_NAME`. With
-        `create`, a missing stream is created with the default settings.
+        any exception, the ids of the current OpenTelemetry span, and the fields of `extra`. The
+        default service is `$OTEL_SERVICE_NAME`. With `create`, a missing stream is created, with
+        `compression.type=zstd`.
+
+        With `wait`, a logging call returns when its record is acknowledged, so that a killed
+        process loses nothing. After 10 s without a response, calls stop waiting until there is one.
         """
-        self._stream = stream = checked_stream(stream)
-        self._client = client = Client(urls, token=token, ca=ca)
-        self._producer = client.producer(
-            stream, linger_ms=LINGER_MS, buffer_bytes=buffer_bytes, create=create, timeout=KEPT_S
-        )
+        self._stream = checked_stream(stream)
+        # Resolved once: when the handler reopens, the directory or the environment may differ.
+        urls, trust = nodes_and_trust(urls, ca)
+        self._new_client = partial(Client, urls, token=checked_token(token), ca=cast("Any", trust))
+        self._config = ProducerConfig(LINGER_MS, buffer_bytes=buffer_bytes, timeout_s=KEPT_S)
+        self._creates = create
+        self._waits = wait
+        self._open()
+        self._reset()
         super().__init__()  # last: `logging` closes every handler at exit, even a half-made one
         if json or service is not None:
             self.setFormatter(_JsonFormatter(service or os.environ.get("OTEL_SERVICE_NAME")))
-        # Drop what the client's own thread logs: it would cause more logging, and could deadlock.
-        self.addFilter(lambda record: not client._thread.is_current)
-        self._entries: deque[logging.LogRecord] = deque()
+        _handlers.add(self)
+        _process_end.watch()
+
+    def _open(self) -> None:
+        client, stream, config = self._new_client(), self._stream, self._config
+        settings = _NEW_STREAM if self._creates else None
+
+        def make() -> tuple[LoopThread, BatchingProducer]:
+            return client._thread, client._client._log_producer(stream, config, settings)
+
+        # Not `client.producer`: that is closed at exit, before the last hooks have logged.
+        producer = SyncProducer(make)
+        client._producers.add(producer)
+        self._client, self._producer = client, producer
+
+    def _reset(self) -> None:
+        """Start without records; in the child of a fork, they belong to the parent."""
+        self._entries: deque[Record] = deque()
+        """Records that the producer has not been offered yet."""
         self._sender: int | None = None
         """Id of the thread that is sending `_entries`."""
+        self._newest: _Outcome | None = None
+        """Outcome of the last accepted record; the others have theirs first."""
+        self._accepted_count = self._resolved_count = 0
+        self._overdue: _Outcome | None = None
+        """The outcome that a flush last timed out on, at `_timed_out_at`."""
+        self._timed_out_at = 0.0
+        self._is_abandoned = False
+        """True if the last flush of the process has timed out."""
         self._lost: deque[int] = deque()
         """Counts of lost records not yet reported to the stream; any thread may add one."""
         self._reported_at = -REPORT_EVERY_S
+        self._reporters: set[int] = set()
+        """Ids of the threads that are writing to stderr."""
+
+    # --- logging
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Emit the record if the filters pass it; with `wait`, wait for its acknowledgement."""
+        if self._reporters and thread_id() in self._reporters:
+            _write_line(sys.__stderr__, record.getMessage())  # stderr is redirected to a logger
+            return False
+        if self._client._thread.is_current:
+            return self._defer(record)
+        # A new event loop logs. Filling that logger's cache takes the lock of `logging`, which
+        # `dictConfig` holds while it waits for this handler's: so fill it first.
+        _ASYNCIO_LOG.isEnabledFor(logging.DEBUG)
+        is_emitted = super().handle(record)
+        if is_emitted and (self._waits or _process_end.is_reached):
+            is_from_new_loop = record.name == "asyncio" and self._sender == threading.get_ident()
+            if not is_from_new_loop:  # a flush would create another
+                self._flush_unless_stalled(monotonic() + CLOSING_S)
+        return is_emitted
+
+    def _defer(self, record: logging.LogRecord) -> bool:
+        """Keep a record from the client's thread, which must not take the lock, for the next call.
+
+        The garbage collector runs the program's finalizers there too. The client's own records are
+        ignored, because sending them could cause more.
+        """
+        is_own = record.name.startswith("cute_logger.") or (
+            record.name == "asyncio" and record.levelno < logging.ERROR
+        )
+        if is_own or not (passed := self.filter(record)):
+            return False
+        if len(self._entries) < DEFERRED_MAX:
+            self._add_entry(passed if isinstance(passed, logging.LogRecord) else record)
+        else:
+            self._lose(1, "the send buffer is full")
+        return True
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._entries.append(record)
+        self._add_entry(record)
         # Sending may be interrupted by a signal whose handler logs, and may log itself.
-        while self._entries and self._sender != get_ident():
-            self._sender = get_ident()
-            try:
-                while self._entries:
-                    self._send_entry(self._entries.popleft())
-            finally:
-                self._sender = None
+        while self._entries and self._sender != threading.get_ident():
+            self._send_entries()
 
-    def _send_entry(self, entry: logging.LogRecord) -> None:
+    def _add_entry(self, record: logging.LogRecord) -> None:
         try:
-            text = self.format(entry).encode(errors="backslashreplace")
-            headers = {"level": entry.levelname, "logger": entry.name}
-            self._report_to_stream()
-            self._send(Record(text, None, headers, int(entry.created * 1000)))
+            text = self.format(record)
+            if self._is_abandoned or sys.is_finalizing():  # the client's thread runs no more
+                self._report_to_stderr(f"log record dropped for stream {self._stream}: {text}")
+                return
+            _process_end.watch()
+            headers = {"level": record.levelname, "logger": record.name}
+            if not isinstance(self.formatter, _JsonFormatter):
+                headers |= _span_ids(record)
+            value = text.encode(errors="backslashreplace")
+            self._entries.append(Record(value, None, headers, int(record.created * 1000)))
         except Exception:
-            self.handleError(entry)
+            self.handleError(record)
+
+    def _send_entries(self) -> None:
+        """Offer the number of lost records and `_entries` to the producer; needs the lock."""
+        before, self._sender = self._sender, threading.get_ident()
+        try:
+            self._report_to_stream()
+            with suppress(IndexError):
+                while True:
+                    self._send(self._entries.popleft())
+        finally:
+            self._sender = before
+
+    def _send(self, record: Record, count: int = 1) -> None:
+        """Send `record` without blocking; if that fails, add `count` to the number of lost log
+        records.
+        """
+        outcome = _Outcome(count, self._on_done)
+        try:
+            if self._client._thread.is_closed:
+                self._open()
+            is_accepted = self._producer.offer(record, outcome)
+        except Exception as failure:  # such as an invalid logger name, or no thread or descriptor
+            self._lose(count, failure)
+            return
+        if is_accepted:
+            self._accepted_count += count
+            self._newest = outcome
+        else:
+            self._lose(count, "the send buffer is full")
+
+    def _on_done(self, count: int, failure: object) -> None:
+        self._resolved_count += count
+        if failure is not None:
+            self._lose(count, failure)
+
+    # --- losses
+
+    def _lose(self, count: int, reason: object) -> None:
+        self._lost.append(count)
+        if monotonic() >= self._reported_at + REPORT_EVERY_S:
+            self._reported_at = monotonic()
+            self._report_to_stderr(f"dropping log records for stream {self._stream}: {reason}")
+
+    def _take_lost(self) -> int:
+        count = 0
+        with suppress(IndexError):
+            while self._lost:
+                count += self._lost.popleft()
+        return count
 
     def _report_to_stream(self) -> None:
         count = self._take_lost()
@@ -163,42 +331,125 @@ class LogHandler(logging.Handler):
                 text = self.format(logging.makeLogRecord(fields))
             self._send(Record(text.encode(), None, headers), count)
 
-    def _take_lost(self) -> int:
-        count = 0
-        with suppress(IndexError):
-            while True:
-                count += self._lost.popleft()
-        return count
-
-    def _send(self, record: Record, count: int = 1) -> None:
-        """Send `record` without blocking; if that fails, add `count` to the number of lost log
-        records.
-        """
-        lose = partial(self._lose, count)
-        try:
-            if not self._producer.offer(record, _Outcome(lose)):
-                lose("the send buffer is full")
-        except ClientUnusable as failure:
-            lose(failure)
-
-    def _lose(self, count: int, reason: object) -> None:
-        self._lost.append(count)
-        if monotonic() >= self._reported_at + REPORT_EVERY_S:
-            self._reported_at = monotonic()
-            self._report_to_stderr(f"dropping log records for stream {self._stream}: {reason}")
-
     def _report_to_stderr(self, text: str) -> None:
-        if sys.stderr is not None:  # as in a program without a console
-            with suppress(OSError, ValueError):  # it is closed
-                sys.stderr.write(f"{text}\n")
+        self._reporters.add(thread_id())
+        try:
+            _write_line(sys.stderr, text)
+        finally:
+            self._reporters.discard(thread_id())
+
+    # --- flushing and closing
+
+    def flush(self) -> None:
+        """Wait until the records logged so far are acknowledged or lost, for 10 s at most.
+
+        A timeout is reported on stderr, and the records stay in the buffer.
+        """
+        if _is_reconfiguring():
+            self._wait(monotonic() + RECONFIGURING_S)
+        else:
+            self._flush(monotonic() + CLOSING_S)
+
+    def _flush_unless_stalled(self, deadline: float) -> None:
+        if not self._is_stalled:
+            self._flush(deadline)
+
+    @property
+    def _is_stalled(self) -> bool:
+        """True if the records that a flush timed out on are still waiting."""
+        return self._overdue is not None and not self._overdue.done()
+
+    def _flush(self, deadline: float) -> None:
+        if overdue := self._wait(deadline):
+            self._overdue, self._timed_out_at = overdue, monotonic()
+            self._report_to_stderr(
+                f"log records not acknowledged for stream {self._stream} after {CLOSING_S:g} s: "
+                f"{self._accepted_count - self._resolved_count}; "
+                "unacknowledged records are dropped when the process ends"
+            )
+
+    def _can_wait(self) -> bool:
+        """Return False where a flush could not finish, or would report itself again."""
+        is_inside = self._client._thread.is_current or thread_id() in self._reporters
+        return not is_inside and not sys.is_finalizing()
+
+    def _wait(self, deadline: float) -> _Outcome | None:
+        """Send the buffered records now; return the newest one's outcome if the wait times out."""
+        if not self._can_wait():
+            return None
+        with self._locked():
+            self._send_entries()
+            newest, producer = self._newest, self._producer
+        if newest is None or newest.done():
+            return None
+        with suppress(ClientUnusable):  # closing resolves the records
+            producer._send_now()
+        return None if newest.wait(deadline - monotonic()) else newest
 
     def close(self) -> None:
         """Send the buffered records, for 10 s at most, and report on stderr the number of lost
         records that could not be reported in the stream.
+
+        When `dictConfig` or `fileConfig` closes the handler, it keeps its records and goes on
+        sending them.
         """
-        self._report_to_stream()
-        self._client.close()
-        count = self._take_lost()
-        if count:
-            self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
+        if self._can_wait() and not _is_reconfiguring():
+            self._finish(monotonic() + CLOSING_S)
         super().close()
+
+    def _finish(self, deadline: float) -> None:
+        if self._is_stalled and monotonic() < self._timed_out_at + 1:
+            deadline = 0  # `logging.shutdown` flushes first: do not wait twice
+        self._wait(deadline)
+        with self._locked():
+            # Other threads may have logged meanwhile.
+            if self._wait(deadline):
+                self._producer._abort()
+                self._is_abandoned = _process_end.is_reached
+            self._client.close()
+            if count := self._take_lost():
+                self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        self.acquire()
+        try:
+            yield
+        finally:
+            self.release()
+
+
+def _is_reconfiguring() -> bool:
+    """Return whether the caller is `dictConfig` or `fileConfig`: it holds the lock of `logging`."""
+    return bool(logging._lock._is_owned())  # type: ignore[attr-defined]
+
+
+def _write_line(file: Any, text: str) -> None:
+    if file is not None:  # as in a program without a console
+        with suppress(OSError, ValueError, RuntimeError):  # closed, or interrupted by a signal
+            file.write(f"{text}\n")
+            file.flush()
+
+
+_handlers: WeakSet[LogHandler] = WeakSet()
+"""All handlers. The list in `logging` lacks those that `dictConfig` has closed."""
+
+
+def _for_all(method: Callable[[LogHandler, float], None]) -> None:
+    deadline = monotonic() + CLOSING_S
+    for handler in [*_handlers]:
+        method(handler, deadline)
+
+
+def _reset_in_child() -> None:
+    _process_end.is_reached = False
+    for handler in _handlers:
+        handler._reset()
+
+
+_process_end = ProcessEnd(
+    flush=partial(_for_all, LogHandler._flush_unless_stalled),
+    finish=partial(_for_all, LogHandler._finish),
+)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_reset_in_child)

@@ -121,18 +121,32 @@ class SyncProducer:
         """Schedule the callback `taking`, which drains the queue, on the event loop in `seconds`.
 
         If the producer or the client is closed, remove the last queued record and raise
-        ClientUnusable.
+        ClientUnusable. Do the same with the error of an event loop that cannot be started.
         """
         self._is_expected = True
         try:
             if self._is_closed:
                 raise ClientUnusable("the producer is closed")
             self._thread.call_later(seconds, taking)
-        except ClientUnusable:
+        except (ClientUnusable, RuntimeError, OSError):
             self._is_expected = False
             with suppress(IndexError):  # the loop has just taken it: its future gets the outcome
                 self._handed.pop()
                 raise
+
+    def _send_now(self) -> None:
+        """Send the queued records without lingering or waiting. Raises ClientUnusable."""
+        self._thread.call_later(0, self._send_queued)
+
+    def _abort(self) -> None:
+        """Have the event loop fail all pending records, without waiting for that."""
+
+        async def abort() -> None:
+            self.take_over()
+            await self._producer.abort()
+
+        with suppress(ClientUnusable):
+            self._thread.submit(abort())
 
     def _send_queued(self) -> None:
         self.take_over()

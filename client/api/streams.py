@@ -41,12 +41,15 @@ class StreamCalls(Calls):
         call = Call("PUT", _stream_path(name), body=wire.json_body(shape), writes=True)
         return await self._caller.call(call, self._attempts(timeout), stream_info_from)
 
-    async def _create_for_append(self, name: str, deadline: float) -> None:
-        """Create the stream for an append, unless it exists.
+    async def _create_for_append(
+        self, name: str, deadline: float, settings: Mapping[str, str] | None = None
+    ) -> None:
+        """Create the stream for an append, with `settings`, unless it exists.
 
         Failures are raised as Refused, never as OutcomeUnknown, since no record has been sent yet.
         """
-        call = Call("PUT", _stream_path(name), body=b"{}")
+        body = wire.json_body({"config": settings} if settings else {})
+        call = Call("PUT", _stream_path(name), body=body)
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)
 

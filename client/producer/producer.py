@@ -109,6 +109,8 @@ class BatchingProducer:
         self._on_close = on_close
         self._bind_loop = bind_loop
         self._unseen = Unseen()
+        self._is_checked_at_exit = True
+        """False if the owner reports pending records itself when the program ends."""
         self._open = PendingBatch()
         self._linger: asyncio.TimerHandle | None = None
         """The timer that fires `linger_ms` after the first record was added to the open batch."""
@@ -231,7 +233,7 @@ class BatchingProducer:
 
         Raises ClientUnusable if the loop has changed.
         """
-        if self._loop is None:
+        if self._loop is None and self._is_checked_at_exit:
             _used[self] = os.getpid()
         self._loop = self._bind_loop()
         return self._loop

@@ -1,0 +1,101 @@
+"""The last moments at which a process can send buffered data, found without a signal handler.
+
+Exit hooks are not enough: `multiprocessing`, Celery and uvicorn end processes without them.
+`Pool` and uvicorn offer no callback either, so one private attribute of the running instance is
+wrapped. If a later version lacks that attribute, nothing is wrapped.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+from _signal import SIGTERM, getsignal  # type: ignore[import-not-found]  # without slow enums
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
+from multiprocessing import current_process, parent_process, util
+from typing import Any
+
+
+class ProcessEnd:
+    """The hooks that run before this process ends."""
+
+    def __init__(self, *, flush: Callable[[], None], finish: Callable[[], None]) -> None:
+        """`flush` is called when the process may be killed next, `finish` when it is ending."""
+        self.is_reached = False
+        """True once `finish` was called: no hook will send what is buffered later."""
+        self._flush = flush
+        self._finish = finish
+        self._process: object = None
+        self._at_shutdown: logging.Handler | None = None
+        atexit.register(self._wait_for_shutdown)
+
+    def watch(self) -> None:
+        """Add the hooks that the process needs now; cheap enough to call for every log record."""
+        if self._process is not current_process():
+            self._process = current_process()
+            self._watch_worker()
+        if "uvicorn" in sys.modules:
+            server: Any = getattr(getsignal(SIGTERM), "__self__", None)
+            if type(getattr(server, "_captured_signals", None)) is list:
+                server._captured_signals = _CapturedSignals(server._captured_signals, self._flush)
+
+    def _watch_worker(self) -> None:
+        if shutdown := getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None):
+            shutdown.connect(self._reach)
+        process = current_process()
+        if parent_process() is None and not process.daemon:
+            return
+        util.Finalize(None, self._reach, exitpriority=0)
+        self.is_reached = util.is_exiting()
+        pool = sys.modules.get("multiprocessing.pool")
+        if pool is not None and getattr(process, "_target", None) is pool.worker:
+            with suppress(AttributeError, IndexError):
+                results = process._args[1]  # type: ignore[attr-defined]
+                results._wlock = _ResultLock(results._wlock or nullcontext(), self._flush)
+
+    def _wait_for_shutdown(self) -> None:
+        """Finish in `logging.shutdown`, which follows the exit hooks that may still log."""
+        self._at_shutdown = _AtShutdown(self._reach)
+
+    def _reach(self, **_signal_arguments: object) -> None:
+        self.is_reached = True
+        self._finish()
+
+
+class _AtShutdown(logging.Handler):
+    """A handler of no logger, which makes `logging.shutdown` call a function."""
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        super().__init__()
+        self._call = call
+
+    def flush(self) -> None:
+        self._call()
+
+
+class _CapturedSignals(list[int]):
+    """The signals that a uvicorn server raises again, in reverse order, after its shutdown."""
+
+    def __init__(self, signals: list[int], flush: Callable[[], None]) -> None:
+        super().__init__(signals)
+        self._flush = flush
+
+    def __reversed__(self) -> Iterator[int]:
+        self._flush()
+        return super().__reversed__()
+
+
+class _ResultLock:
+    """The lock that a `Pool` worker takes to return a result, after which it may be terminated."""
+
+    def __init__(self, lock: AbstractContextManager[object], flush: Callable[[], None]) -> None:
+        self._lock = lock
+        self._flush = flush
+
+    def __enter__(self) -> None:
+        self._flush()
+        self._lock.__enter__()
+
+    def __exit__(self, *failure: Any) -> None:
+        self._lock.__exit__(*failure)
