@@ -256,6 +256,10 @@ class LogHandler(logging.Handler):
         # Sending may be interrupted by a signal whose handler logs, and may log itself.
         while self._entries and self._sender != threading.get_ident():
             self._send_entries()
+        if self._producer._pending_bytes > self._config.buffer_bytes // 4:
+            # Threads that log in a loop starve the client's thread of the interpreter lock, and
+            # would fill the buffer although the cluster is idle.
+            original("time", "sleep")(0)
 
     def _add_entry(self, record: logging.LogRecord) -> None:
         try:
@@ -289,9 +293,7 @@ class LogHandler(logging.Handler):
         """
         outcome = _Outcome(count, self._on_done)
         try:
-            if self._client._thread.is_closed:
-                self._open()
-            is_accepted = self._producer.offer(record, outcome)
+            is_accepted = self._offer(record, outcome)
         except Exception as failure:  # such as an invalid logger name, or no thread or descriptor
             self._lose(count, failure)
             return
@@ -300,6 +302,13 @@ class LogHandler(logging.Handler):
             self._newest = outcome
         else:
             self._lose(count, "the send buffer is full")
+
+    def _offer(self, record: Record, outcome: _Outcome) -> bool:
+        while True:
+            if self._client._thread.is_closed:
+                self._open()
+            with suppress(ClientUnusable):  # a signal handler has closed the handler meanwhile
+                return self._producer.offer(record, outcome)
 
     def _on_done(self, count: int, failure: object) -> None:
         self._resolved_count += count

@@ -134,6 +134,11 @@ class SyncProducer:
                 self._handed.pop()
                 raise
 
+    @property
+    def _pending_bytes(self) -> int:
+        """Size of the accepted records that have no outcome yet."""
+        return self._handed_bytes - self._taken_bytes + self._producer._buffered_bytes
+
     def _send_now(self) -> None:
         """Send the queued records without lingering or waiting. Raises ClientUnusable."""
         self._thread.call_later(0, self._send_queued)

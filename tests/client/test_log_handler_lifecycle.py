@@ -348,6 +348,13 @@ PROGRAMS = {
         handler._producer.offer = interrupted
         work(2)
     """,
+    "close in a signal handler that interrupts a line": """
+        handler = setup(); work(0)
+        signal.signal(signal.SIGHUP, lambda *_: handler.close())
+        offer = handler._producer.offer
+        handler._producer.offer = lambda *row: signal.raise_signal(signal.SIGHUP) or offer(*row)
+        work(1)
+    """,
     "fork after close": """
         setup().close(); work(0)
         if child := os.fork():
