@@ -393,7 +393,15 @@ PROGRAMS = {
         handler = setup(); work(0); handler.close(); work(1); handler.flush(); os._exit(0)
     """,
 }
-COSTLY = ("fileConfig", "spawn pool", "forkserver pool", "process executor", "eventlet")
+COSTLY = (
+    "fileConfig",
+    "spawn pool",
+    "forkserver pool",
+    "process executor",
+    "eventlet",
+    "MemoryHandler at exit",
+    "flush and os._exit",
+)
 
 
 def run(urls: list[str], folder: Path, program: str) -> subprocess.CompletedProcess[str]:

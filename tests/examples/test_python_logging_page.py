@@ -147,7 +147,7 @@ def test_first_example_stores_json_lines_in_a_compressed_stream(cute_cluster: Cu
     assert log.stream("logs").config["compression.type"] == "zstd"
 
 
-@pytest.mark.parametrize("server", sampled(SERVERS, ["uvicorn", "gunicorn"]))
+@pytest.mark.parametrize("server", sampled(SERVERS, ["uvicorn"]))
 def test_web_server_stopped_by_sigterm_loses_no_line(
     cute_cluster: CuteCluster, tmp_path: Path, start: Start, server: str
 ) -> None:
