@@ -174,7 +174,7 @@ class Background:
             self._propose_trims(now)
             self._keep_time(now)
             self._leave_if_drained(now)
-        self.holds.poll(now, self.capacity.room_bytes(), self._jobs)
+        self._bound_copies(now)
         snapshots.poll()
         is_fetching = self.persistence.is_fetching = snapshots.fetching_index is not None
         if is_fetching and self.lag.fetched_bytes is None:
@@ -200,6 +200,18 @@ class Background:
             self.repairs.on_read(peer, message)
         elif isinstance(message, RepairData) and not self.compactor.on_data(peer, message):
             self.repairs.on_data(peer, message)
+
+    def _bound_copies(self, now: float) -> None:
+        """Give up the segments and the log that are kept for copies, as far as space requires."""
+        self.holds.poll(now, self.capacity.room_bytes(), self._jobs)
+        pinned, covered = self.snapshots.pinned_index, self.persistence.covered_index
+        if pinned is None or not self.capacity.is_short():
+            return
+        spare_bytes = max(self._limits.wal_retain_bytes, self._limits.wal_segment_bytes)
+        if self._core.journal.bytes_between(pinned, covered) > spare_bytes:
+            logger.warning("low disk space: gave up the log after a snapshot that is being fetched")
+            self.snapshots.release()
+            self.persistence.renew()
 
     def _keep_fence(self) -> None:
         """Write a new fence to the data folder, so that it survives a restart."""

@@ -110,6 +110,10 @@ class Fetcher:
             self._go(self._take(asked))
         return True
 
+    def forget(self, asked: Asked) -> None:
+        """Drop a request that the task will not wait for, or no longer."""
+        self._asked.pop(asked.question.request, None)
+
     def stop_waiting(self, now: float) -> None:
         """If the awaited response has timed out, resume the task with None."""
         if self._awaited is not None and now - self._asked_at > RESPONSE_S:

@@ -169,7 +169,7 @@ class StorePool(FileSystemWrapper):
         syncs: list[Callable[[], None]] = [file.sync for file in stores.values()]
         syncs += [partial(self._files.sync_folder, path) for path in folders]
         try:
-            _call_all(syncs, self._sync_threads)
+            call_all(syncs, self._sync_threads)
         except BaseException as error:
             self._failure = error
             raise
@@ -177,7 +177,7 @@ class StorePool(FileSystemWrapper):
             self._synced.update(stores)
 
 
-def _call_all(calls: Sequence[Callable[[], None]], threads_max: int) -> None:
+def call_all(calls: Sequence[Callable[[], None]], threads_max: int) -> None:
     """Make the calls on several threads, including this one; raise the first error, if any."""
     waiting, errors = deque(calls), list[BaseException]()
 

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.raft.messages import (
+    NO_SNAPSHOT,
     Message,
+    Reach,
     SnapshotData,
     SnapshotOffer,
     SnapshotRead,
@@ -19,8 +21,9 @@ from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots import catchup
 from cute_logger.replication.streams.snapshots.catchup import PIECES_IN_FLIGHT, Catchup
+from cute_logger.replication.streams.snapshots.neighbours import Distant, Neighbours
 from cute_logger.replication.streams.snapshots.staging import Staging
-from cute_logger.replication.transport.fetcher import PIECE_BYTES, RESPONSE_S
+from cute_logger.replication.transport.fetcher import PIECE_BYTES, RESPONSE_S, Pause
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import DataFolder
 from support.in_turn import Ringing
@@ -122,3 +125,64 @@ def test_fetch_pacing_compensates_for_short_delays(folder: DataFolder, times: li
     fetch = Fetch(folder, 100 * PIECE_BYTES)
     *_, seconds = fetch_all(fetch, times, late_s=0.005)
     assert seconds < 0.2 + 0.01
+
+
+def small_fetch(folder: DataFolder, count: int) -> tuple[Fetch, list[int]]:
+    """Begin a fetch of one byte from each of `count` streams; also return those written."""
+    fetch, written = Fetch(folder, 1 << 80), list[int]()
+    fetch.asked.clear()
+    wanted = (
+        (lambda position, data, stream=stream: written.append(stream), catchup.Ask(stream, 0, 0, 1))
+        for stream in range(count)
+    )
+    fetch.steps = fetch.catchup._receive(wanted)
+    return fetch, written
+
+
+def test_many_small_requests_are_in_flight(folder: DataFolder, times: list[float]) -> None:
+    fetch, written = small_fetch(folder, 1000)
+    fetch.catchup._fetcher.begin(fetch.steps)
+    assert len(fetch.asked) == catchup.REQUESTS_IN_FLIGHT
+    answered = round_trips = 0
+    while answered < len(fetch.asked):
+        round_trips += 1
+        for asked in fetch.asked[answered:][::-1]:
+            fetch.answer(asked)
+            answered += 1
+    assert (sorted(written), round_trips) == ([*range(1000)], 4)
+
+
+def test_all_requests_move_to_the_leader_when_a_neighbour_fails(
+    folder: DataFolder, times: list[float]
+) -> None:
+    fetch, written = small_fetch(folder, 100)
+    peers = {"n1": Distant(0.1, None), "n3": Distant(0.001, Reach(OFFER.index, None, {}))}
+    fetch.catchup._neighbours = Neighbours("n2", lambda: peers)
+    fetch.catchup._fetcher.begin(fetch.steps)
+    assert [each.index for each in fetch.asked] == [NO_SNAPSHOT] * 100
+    fetch.catchup.arrived("n3", SnapshotData(fetch.asked[5].request, b"x"))
+    times.append(times[-1] + RESPONSE_S + 0.1)
+    fetch.catchup.offered("n1", OFFER)
+    again = fetch.asked[100:]
+    assert [(each.index, each.stream_id) for each in again] == [
+        (OFFER.index, stream) for stream in range(100) if stream != 5
+    ]
+    for asked in again:
+        fetch.answer(asked)
+    assert sorted(written) == [*range(100)]
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_busy_fetch_keeps_the_snapshot_unless_its_disk_is_full(
+    folder: DataFolder, times: list[float], is_full: bool
+) -> None:
+    """Verifying a large snapshot takes longer than the leader keeps one that is not read."""
+    fetch = Fetch(folder, 1 << 80)
+    fetch.catchup._room_bytes = lambda: 0
+    waiting = fetch.catchup._room_for(1) if is_full else (each for each in [Pause(float("inf"))])
+    fetch.catchup._fetcher.begin(waiting)
+    fetch.asked.clear()
+    times.append(times[-1] + catchup.KEEP_ALIVE_S)
+    for _ in range(3):
+        fetch.catchup.offered("n1", OFFER)
+    assert [each.index for each in fetch.asked] == ([] if is_full else [OFFER.index])

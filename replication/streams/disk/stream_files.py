@@ -41,6 +41,12 @@ STEP_LOGS = 1_000
 """The most logs that one step of a checkpoint visits."""
 
 
+def sync_threads(files: FileSystem) -> int:
+    """Return how many fsyncs may run at once, so that one commit of the journal covers them."""
+    is_real = isinstance(files, OsFileSystem | BallastFiles)  # a simulation has no threads
+    return SYNC_THREADS if is_real else 1
+
+
 @contextmanager
 def attributed_to_staging(staging_id: int) -> Iterator[None]:
     """Tag a DamagedBatch raised in the `with` block as belonging to the staging stream."""
@@ -64,8 +70,7 @@ class StreamFiles:
 
     def __init__(self, folder: DataFolder, files: FileSystem) -> None:
         self._folder = folder
-        is_real = isinstance(files, OsFileSystem | BallastFiles)  # a simulation has no threads
-        self._files = StorePool(files, descriptor_shares().stores, SYNC_THREADS if is_real else 1)
+        self._files = StorePool(files, descriptor_shares().stores, sync_threads(files))
         self._logs: dict[int, Log] = {}
         self.held = Holds(files, folder, self._logs)
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)

@@ -1,6 +1,6 @@
 """Catch-up: fetches a snapshot from the leader when this node is too far behind for the log.
 
-A few pieces are requested at a time, under a rate limit, so that the leader's other work and this
+The bytes in flight and their rate are limited, so that the leader's other work and this
 connection's heartbeats are not starved. Pieces fetched before an interruption are reused, even
 under a new leader, because replicas are identical byte for byte. For the same reason a nearby node
 can send the segments instead of a distant leader (`neighbours.py`).
@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
@@ -27,6 +28,13 @@ from .staging import BadSnapshot, Piece, Staging, plan
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
 
 PIECES_IN_FLIGHT = 8
+"""Limit of the bytes in flight, in pieces of full size."""
+REQUESTS_IN_FLIGHT = 256
+"""Limit of the requests in flight; a small stream's request is far below a full piece."""
+STEP_WRITES = 64
+"""Maximum number of responses that one job writes; together they are at most a full piece."""
+KEEP_ALIVE_S = 5.0
+"""Interval at which a fetch that needs nothing from the leader tells it to keep the snapshot."""
 UNSYNCED_BYTES_MAX = 1 << 20
 """Largest snapshot write of any version, and so the most that a crash can leave unsynced."""
 PACE_SLACK_S = 0.02
@@ -49,12 +57,26 @@ Write: TypeAlias = Callable[[int, bytes], None]
 """Writes bytes at a position."""
 
 
+@dataclass(slots=True)
+class _Request:
+    """A range in flight, and where to write it."""
+
+    write: Write
+    ask: Ask
+    asked: Asked
+
+    @property
+    def data(self) -> bytes | None:
+        """The range's bytes, if all of them have arrived."""
+        data = self.asked.response.data if self.asked.response is not None else None
+        return data if data is not None and len(data) == self.ask.length else None
+
+
 class Catchup:
     """Fetches the snapshot that the leader offers, and stages it for installation.
 
-    One fetch runs at a time, and a different offer replaces it. At most `PIECES_IN_FLIGHT` requests
-    are in flight, and pieces are written in order. `on_fetched` is called only once the whole
-    snapshot is verified and durable.
+    One fetch runs at a time, and a different offer replaces it. Responses are written in the order
+    of their requests. `on_fetched` is called only once the whole snapshot is verified and durable.
     """
 
     def __init__(
@@ -85,8 +107,8 @@ class Catchup:
         self.fetched_bytes = 0
         self._send = send
         self._neighbours = neighbours
-        self._spares_leader = False
-        """True if the newest piece was requested from a node other than the leader."""
+        self._keep_alive_at = 0.0
+        """Time at which the leader must hear from this fetch; infinite while the disk is full."""
 
     @property
     def index(self) -> int | None:
@@ -102,11 +124,13 @@ class Catchup:
             return
         logger.info("fetching a snapshot", extra={"leader": leader, "index": offer.index})
         self._leader, self._offer = leader, offer
+        self._keep_alive_at = clock.now() + KEEP_ALIVE_S
         self._fetcher.begin(self._fetch(offer))
 
     def _resume(self, offer: SnapshotOffer) -> None:
         """Handle overdue responses, and keep the leader from releasing the snapshot as idle."""
-        if self._spares_leader:
+        if clock.now() >= self._keep_alive_at:
+            self._keep_alive_at = clock.now() + KEEP_ALIVE_S
             self._send(self._leader, SnapshotRead(0, offer.index, None, 0, 0, 1))
         if self._fetcher.awaited_peer == self._leader:
             self._fetcher.ask_again()
@@ -141,7 +165,7 @@ class Catchup:
         starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
-            for piece, start in zip(pieces, starts, strict=True)
+            for piece, start in sorted(zip(pieces, starts, strict=True), key=_urgency)
             for ask in _asks(piece.stream_id, piece.base_offset, start, piece.end, piece.generation)
         )
         # A piece that continues a segment is copied when it is installed.
@@ -152,48 +176,65 @@ class Catchup:
         self._on_fetched()
 
     def _receive(self, wanted: Iterable[tuple[Write, Ask]]) -> Steps:
-        """Request all ranges, a few at a time, and write them in order."""
-        in_flight: deque[tuple[Write, Ask, Asked]] = deque()
+        """Request all ranges, many at a time, and write them in order."""
+        in_flight, size = deque[_Request](), 0
         for write, ask in wanted:
-            if len(in_flight) == PIECES_IN_FLIGHT:
-                yield from self._written(*in_flight.popleft())
+            size += ask.length
+            while size > PIECES_IN_FLIGHT * PIECE_BYTES or len(in_flight) == REQUESTS_IN_FLIGHT:
+                size -= yield from self._write_oldest(in_flight)
             while (source := self._source_of(ask)) is None:
                 yield Pause(clock.now() + WAIT_S)
             if self._next_ask_at > clock.now():
                 yield Pause(self._next_ask_at)
-            in_flight.append((write, ask, self._ask_for(ask, source)))
+            in_flight.append(_Request(write, ask, self._ask_for(ask, source)))
         while in_flight:
-            yield from self._written(*in_flight.popleft())
+            yield from self._write_oldest(in_flight)
 
     def _room_for(self, size: int) -> Steps:
-        """Wait until the disk has room for `size` more bytes."""
-        if size > self._room_bytes():
-            logger.warning(
-                "waiting for disk space to fetch a snapshot", extra={"needed_bytes": size}
-            )
+        """Wait until the disk has room for `size` more bytes; the leader need not wait too."""
+        if size <= self._room_bytes():
+            return
+        logger.warning("waiting for disk space to fetch a snapshot", extra={"needed_bytes": size})
+        self._keep_alive_at = float("inf")
         while size > self._room_bytes():
             yield Pause(clock.now() + WAIT_S)
+        self._keep_alive_at = clock.now()
 
     def _source_of(self, ask: Ask) -> str | None:
         """Return the node to request a range from; None to wait for a nearby node's fetch."""
         assert self._offer is not None
-        source: str | None = self._leader
         if self._neighbours is not None and ask.stream_id is not None:
-            source = self._neighbours.source(self._leader, self._offer.index)
-        self._spares_leader = source != self._leader
-        return source
+            return self._neighbours.source(self._leader, self._offer.index)
+        return self._leader
 
-    def _written(self, write: Write, ask: Ask, asked: Asked) -> Steps:
-        response = yield asked
-        if response is not None and response.data is not None and len(response.data) == ask.length:
-            yield from self._room_for(ask.length)
-            yield partial(write, ask.position, response.data)
-            self.fetched_bytes += ask.length
-        elif asked.peer != self._leader and self._neighbours is not None:
+    def _write_oldest(self, in_flight: deque[_Request]) -> Generator[Any, Any, int]:
+        """Wait for the oldest request, and write it together with small ones that have arrived
+        after it. Return the bytes written.
+        """
+        yield (asked := in_flight[0].asked)
+        if in_flight[0].data is None:
+            if asked.peer == self._leader or self._neighbours is None:
+                raise GiveUp
             self._neighbours.failed(asked.peer)
-            yield from self._written(write, ask, self._ask_for(ask, self._leader))
-        else:
-            raise GiveUp
+            # All at once: one by one, each would cost a timeout and a round trip.
+            for each in in_flight:
+                if each.asked.peer == asked.peer and each.data is None:
+                    self._fetcher.forget(each.asked)
+                    each.asked = self._ask_for(each.ask, self._leader)
+            return 0
+        writes, size = list[Callable[[], None]](), 0
+        # Only a file's last range is short, so no two of these writes are to the same file.
+        while in_flight and (data := in_flight[0].data) and size + len(data) <= PIECE_BYTES:
+            request = in_flight.popleft()
+            self._fetcher.forget(request.asked)
+            writes.append(partial(request.write, request.ask.position, data))
+            size += len(data)
+            if len(writes) == STEP_WRITES:
+                break
+        yield from self._room_for(size)
+        yield partial(self._staging.write_together, writes)
+        self.fetched_bytes += size
+        return size
 
     def _compare(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
         """Compare the fetched checkpoint with the local files. Raises BadSnapshot.
@@ -230,7 +271,19 @@ class Catchup:
         due = max(self._next_ask_at, clock.now() - PACE_SLACK_S)
         self._next_ask_at = due + ask.length / self.bytes_per_s
         index = self._offer.index if source == self._leader else NO_SNAPSHOT
+        if source == self._leader:
+            self._keep_alive_at = clock.now() + KEEP_ALIVE_S
         return self._fetcher.ask(source, SnapshotRead, index, *ask)
+
+
+def _urgency(planned: tuple[Piece, int]) -> tuple[bool, int]:
+    """Return the sort key of a piece and the position at which its fetch starts.
+
+    If the leader holds no segments, an attempt must reach the short-lived ones before they vanish.
+    So segments of which nothing is here come first, and among them those of the newest streams.
+    """
+    piece, start = planned
+    return start > 0, -piece.stream_id
 
 
 def _asks(

@@ -89,6 +89,10 @@ class SnapshotExchange:
         if catchup.index is not None and core.commit_index() >= catchup.index:
             catchup.cancel()
 
+    def release(self) -> None:
+        """Give up the pinned snapshot; followers continue with a newer one."""
+        self._source.release()
+
     def on_read(self, peer: str, request: SnapshotRead) -> None:
         def callback(data: bytes | None) -> None:
             self._post(peer, SnapshotData(request.request, data))

@@ -18,9 +18,10 @@ file system makes that atomic across a power loss.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 
 from cute_logger.storage.batches.batch import CHAIN_START
 from cute_logger.storage.errors import CorruptBatch, Damaged, StorageError
@@ -37,8 +38,10 @@ from cute_logger.storage.segments.names import (
     store_path,
 )
 from cute_logger.storage.segments.store import Store
+from cute_logger.storage.segments.store_pool import call_all
 
 from ..disk.local_extent import LocalExtent, segment_sizes
+from ..disk.stream_files import sync_threads
 
 FETCHING = ".fetching"
 FETCHED = ".fetched"
@@ -146,6 +149,10 @@ class Staging:
         self._write(path, position - piece.start, data, syncs=True)
         self._sure.add(path)
 
+    def write_together(self, writes: Sequence[Callable[[], None]]) -> None:
+        """Make calls of `write_piece` for different pieces at once, so their fsyncs overlap."""
+        call_all(writes, sync_threads(self._files))
+
     def _write(self, path: str, position: int, data: bytes, *, syncs: bool = False) -> None:
         with closing(self._files.open(path, create=not self._files.exists(path))) as file:
             file.write_at(position, [data])
@@ -169,8 +176,8 @@ class Staging:
             self.discard()
             raise
         self._remove_others(pieces)
-        for stream_id in {piece.stream_id for piece in pieces}:
-            self._files.sync_folder(self._folder.stream_folder(stream_id))
+        stream_ids = {piece.stream_id for piece in pieces}
+        _sync_folders(self._files, map(self._folder.stream_folder, stream_ids))
         self._files.sync_folder(self._folder.streams_folder)
         with closing(self._files.open(self._fetching)) as file:
             file.sync()
@@ -304,11 +311,15 @@ def finish_install(files: FileSystem, folder: DataFolder) -> None:
         return
     for path in _pieces(files, folder):
         _install_piece(files, path)
-    for stream in filter(str.isdecimal, files.listdir(folder.streams_folder)):
-        # Also for pieces that an interrupted start has installed already.
-        files.sync_folder(f"{folder.streams_folder}/{stream}")
+    # All streams' folders: an interrupted start may have installed pieces already.
+    streams = filter(str.isdecimal, files.listdir(folder.streams_folder))
+    _sync_folders(files, (f"{folder.streams_folder}/{stream}" for stream in streams))
     files.rename(fetched, checkpoint.path_in(folder.path))
     files.sync_folder(folder.path)
+
+
+def _sync_folders(files: FileSystem, paths: Iterable[str]) -> None:
+    call_all([partial(files.sync_folder, path) for path in paths], sync_threads(files))
 
 
 def _pieces(files: FileSystem, folder: DataFolder) -> Iterator[str]:
