@@ -60,6 +60,9 @@ LOADS = {
     "small": Load("benchmarks.loads.turns", "--rounds 1"),
     "tls": Load("benchmarks.loads.turns", "--rounds 1"),
     "builds": Load("benchmarks.loads.builds", "--rounds 1 --only kill"),
+    "copies": Load(
+        "benchmarks.loads.copies", "--rounds 1 --partitions 50 --stored 50 --streams 100"
+    ),
     "counts": Load("benchmarks.loads.counts", "--appends 20 --only frames"),
     "floods": Load("benchmarks.loads.floods", "--seconds 1 --only 'silence,no certificate'"),
     "neighbour": Load("benchmarks.loads.neighbour", "--mib 8 --rate 20 --rounds 1"),

@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.parametrize("name", LOADS)
 def test_a_load_takes_its_quick_options_and_has_a_target_and_a_row(name: str) -> None:
-    paths = ["somewhere"] if name in ("builds", "kafka-speed") else []
+    paths = ["somewhere"] if name in ("builds", "copies", "kafka-speed") else []
     parser_of(name, function_of(name)).parse_args([*shlex.split(LOADS[name].quick), *paths])
     assert re.search(rf"^(LOADS .* |bench-|){name}\b", (ROOT / "Makefile").read_text(), re.M)
     assert re.search(

@@ -1,0 +1,212 @@
+"""Snapshots and backups of many small streams, while others are created and deleted."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import random
+import re
+import shutil
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from benchmarks.tools.trial import Trial
+from campaigns.drills.disaster import Store
+from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.testing.cluster import HOST, ProcessCluster
+from support.command import start_cute
+from support.ports import free_ports
+
+ROOT = Path(__file__).resolve().parents[3]
+SETTINGS = (
+    *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),  # a new node needs a snapshot
+    *("--election-timeout-min", "3s", "--election-timeout-max", "4s", "--check-quorum", "10s"),
+)
+ROUND_TRIP_S = 0.15
+STORE_S = 0.03
+APPENDS_PER_S = 150
+TRANSACTION_STREAMS = 50
+RATIO_MAX = 0.2
+LIMIT_S = 600.0
+
+
+async def copies(
+    trial: Trial,
+    earlier: Path,
+    rounds: int = 3,
+    partitions: int = 800,
+    stored: int = 1000,
+    streams: int = 5000,
+    only: str = "",
+) -> None:
+    """A new node's snapshot over a round trip of 150 ms, and a backup to S3 that waits 30 ms.
+
+    One node gets 150 small appends a second, over all streams in turn. The snapshot of `partitions`
+    streams and the backup of `stored` alternate with the checkout `earlier`, and must take a fifth
+    of its time. Then this build copies `streams` streams while one is created and deleted each
+    second, and must need one attempt. A snapshot's time runs from its offer until it is verified
+    and durable; a backup's is that of the command. The store is moto. `only` is a word of the rows.
+    """
+    builds = {"now": _importing(trial, "now", ROOT), "earlier": _importing(trial, "old", earlier)}
+    for name, copy, count in (("snapshot", _snapshot, partitions), ("backup", _backup, stored)):
+        if only in (row := f"{name} of {count} streams"):
+            for _ in range(rounds):
+                for build in random.sample([*builds], 2):
+                    async with _loaded(trial.folder / "run", builds[build], count) as cluster:
+                        trial.note(f"{row}, {build}", await copy(cluster))
+            trial.compare(f"{row}, now", f"{row}, earlier")
+            now, then = (trial.rounds[f"{row}, {build}"]["s"] for build in builds)
+            ratio = sorted(a / b for a, b in zip(now, then, strict=True))[rounds // 2]
+            trial.expect(rounds < 3 or ratio <= RATIO_MAX, f"the {name} takes {ratio:.2f} times")
+        if only in (row := f"{name} of {streams} streams with deletions"):
+            async with _loaded(trial.folder / "run", builds["now"], streams, True) as cluster:
+                trial.note(row, figures := await copy(cluster))
+            trial.expect(figures["attempts"] == 1, f"the {name} needed another attempt")
+
+
+def _importing(trial: Trial, name: str, checkout: Path) -> str:
+    """Return the PYTHONPATH with which `cute` runs the checkout's code."""
+    (folder := trial.folder / name).mkdir()
+    (folder / "cute_logger").symlink_to(checkout.resolve())
+    return str(folder)
+
+
+class TwoNodes(ProcessCluster):
+    """The voter n1 and the new node n2, which reach each other through `_delaying`."""
+
+    def __init__(self, folder: Path, python_path: str) -> None:
+        super().__init__(folder, 2, SETTINGS)
+        self.initial_members, self.python_path = ["n1"], python_path
+        self.listening = dict(zip(self.raft, free_ports(2), strict=True))
+        for name, site in self.sites.items():
+            self.sites[name] = replace(site, prefix=("env", f"PYTHONPATH={python_path}"))
+
+    def _arguments_of(self, name: str) -> list[str]:
+        return [*super()._arguments_of(name), "--raft", f"{HOST}:{self.listening[name]}"]
+
+    async def cute(self, *words: str, **variables: str) -> None:
+        variables |= {"CUTE_SERVER": self.url("n1"), "PYTHONPATH": self.python_path}
+        process = await start_cute(*words, **variables)
+        try:
+            _, errors = await asyncio.wait_for(process.communicate(), LIMIT_S)
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+        assert process.returncode == 0, errors.decode()
+
+
+@asynccontextmanager
+async def _loaded(
+    folder: Path, python_path: str, count: int, deletes: bool = False
+) -> AsyncIterator[TwoNodes]:
+    """Yield a cluster whose first node has `count` active streams, and has dropped its log."""
+    folder.mkdir()
+    cluster = TwoNodes(folder, python_path)
+    async with AsyncExitStack() as stack:
+        stack.callback(shutil.rmtree, folder)
+        for name, port in cluster.raft.items():
+            await stack.enter_async_context(await _delaying(port, cluster.listening[name]))
+        stack.push_async_callback(asyncio.to_thread, cluster.stop)
+        cluster.start("n1")
+        await cluster.leader()
+        log = await stack.enter_async_context(AsyncClient(cluster.url("n1"), timeout=120))
+        names = [f"device-{number}" for number in range(count)]
+        groups = [
+            names[at : at + TRANSACTION_STREAMS] for at in range(0, count, TRANSACTION_STREAMS)
+        ]
+        for group in groups:
+            await asyncio.gather(*map(log.create_stream, group))
+            await _append_to(log, group)
+        await log.create_stream("old")
+        for _ in range(6):
+            await log.produce("old", os.urandom(500_000))
+        await log.delete_stream("old")  # the checkpoint that follows drops the log
+        loads = [_append(log, groups), *([_come_and_go(log)] if deletes else [])]
+        tasks = [asyncio.create_task(load) for load in loads]
+        for task in tasks:
+            stack.callback(task.cancel)
+        await _until(lambda: not (cluster.data_of("n1") / "streams" / f"{count + 1:010d}").exists())
+        await asyncio.sleep(1)
+        yield cluster
+        assert not any(task.done() for task in tasks), tasks
+
+
+async def _append_to(log: AsyncClient, names: list[str]) -> None:
+    await log.transact([TxAppend(name, [Record(os.urandom(100))]) for name in names])
+
+
+async def _append(log: AsyncClient, groups: list[list[str]]) -> None:
+    for group in itertools.cycle(groups):
+        await asyncio.gather(_append_to(log, group), asyncio.sleep(len(group) / APPENDS_PER_S))
+
+
+async def _come_and_go(log: AsyncClient) -> None:
+    for number in itertools.count():
+        second = asyncio.create_task(asyncio.sleep(1))
+        await log.create_stream(f"chat-{number}")
+        await log.produce(f"chat-{number}", "hello")
+        if number >= 2:
+            await log.delete_stream(f"chat-{number - 2}")
+        await second
+
+
+async def _until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(LIMIT_S):
+        while not condition():
+            await asyncio.sleep(0.1)
+
+
+async def _snapshot(cluster: TwoNodes) -> dict[str, float]:
+    cluster.start("n2")
+    await cluster.cute("cluster", "add", "n2", f"{HOST}:{cluster.raft['n2']}", "--role", "learner")
+    await _until(lambda: "fetched a snapshot" in cluster.log_of("n2"))
+    await cluster.leader(LIMIT_S)
+    *begun, ended = re.findall(r"^(\S+) .*fetch\w+ a snapshot", cluster.log_of("n2"), re.MULTILINE)
+    taken = datetime.fromisoformat(ended) - datetime.fromisoformat(begun[0])
+    return {"s": taken.total_seconds(), "attempts": len(begun)}
+
+
+class SlowStore(Store):
+    def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        time.sleep(STORE_S)
+        return super().__call__(environ, start)
+
+
+async def _backup(cluster: TwoNodes) -> dict[str, float]:
+    with SlowStore().serving() as variables:
+        began = time.monotonic()
+        await cluster.cute("backup", "create", f"s3://bucket/{os.urandom(8).hex()}", **variables)
+        taken_s = time.monotonic() - began
+    async with aiohttp.request("GET", f"{cluster.url('n1')}/metrics") as response:
+        metrics = await response.text()
+    counts = re.findall(r'^cute_http_requests.*"/v1/backup/checkpoint".* (\S+)$', metrics, re.M)
+    return {"s": taken_s, "attempts": sum(map(float, counts))}
+
+
+async def _delaying(port: int, target: int) -> asyncio.Server:
+    """Forward connections from `port` to `target`, with half of `ROUND_TRIP_S` each way."""
+    loop = asyncio.get_running_loop()
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            while data := await reader.read(1 << 20):
+                loop.call_later(ROUND_TRIP_S / 2, writer.write, data)
+        loop.call_later(ROUND_TRIP_S / 2, writer.close)
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            far_reader, far_writer = await asyncio.open_connection(HOST, target)
+        except OSError:
+            writer.close()
+        else:
+            await asyncio.gather(forward(reader, far_writer), forward(far_reader, writer))
+
+    return await asyncio.start_server(serve, HOST, port)

@@ -1,0 +1,33 @@
+"""A backup's hold on the segments of its checkpoint."""
+
+from __future__ import annotations
+
+from cute_logger.client.api.backups import BackupCalls
+from cute_logger.replication.state.sections import log_states
+from cute_logger.storage.folder import checkpoint
+
+from ..model import require
+from ..run import Run, operation
+from .streams import delete_stream, trim
+
+
+@operation(weight=0.5)
+async def remove_during_a_copy(run: Run) -> None:
+    """Held segments stay as they are through a deletion, a trim, retention and compaction."""
+    calls = BackupCalls(run.log)
+    async with calls.held_checkpoint() as state:
+        before = await _segments(calls, state)
+        for remove in (trim, delete_stream):
+            await remove(run)
+            # The holder writes a checkpoint for this, and then removes what is not held.
+            await calls._checkpoint(None, calls._holder)
+        require(await _segments(calls, state) == before, "held segments have changed")
+
+
+async def _segments(calls: BackupCalls, state: bytes) -> list[bytes]:
+    return [
+        await calls.segment(stream, *name, position, min(size - position, 1 << 20))
+        for stream, log in log_states(checkpoint.parse(state, "the checkpoint")).items()
+        for name, (_, size) in zip(log.names(), log.segments, strict=True)
+        for position in range(0, size, 1 << 20)
+    ]
