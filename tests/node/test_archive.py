@@ -23,12 +23,11 @@ from data_folders.backups import facts
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.node.backup import archiver, catalog
+from cute_logger.node.backup import archiver, catalog, stream_planning
 from cute_logger.node.backup.archive import Archive, write_piece
 from cute_logger.node.backup.archiver import Archiver, Diverged
 from cute_logger.node.backup.location import Folder, UnreachableLocation
 from cute_logger.node.backup.progress import NO_PROGRESS
-from cute_logger.node.cli.backup import restore_stream_command
 from cute_logger.node.cli.health.findings import Survey, diagnose
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.raft_entries import RaftEntries
@@ -737,16 +736,16 @@ async def test_restore_of_a_stream_waits_for_its_deletion_to_be_archived_or_warn
         await site.produce("a")
     await site.client.produce("orders", "b")
     await site.client.delete_stream("orders")
-    wait, url = restore_stream_command._await_archive, site.node.config.http_url
+    wait, url = stream_planning._await_archive, site.node.config.http_url
 
     async def archive_meanwhile(*arguments: Any) -> Any:
         async with AsyncClient(url) as client, Site(site.node, client, site.folder).following():
             return await wait(*arguments)
 
     if arrives:
-        monkeypatch.setattr(restore_stream_command, "_await_archive", archive_meanwhile)
+        monkeypatch.setattr(stream_planning, "_await_archive", archive_meanwhile)
     else:
-        monkeypatch.setattr(restore_stream_command, "ARCHIVE_WAIT_S", 0)
+        monkeypatch.setattr(stream_planning, "ARCHIVE_WAIT_S", 0)
     printed = await site.cute("restore-stream", "orders")
     assert ("may be missing" in printed) != arrives
     assert await values_of(site, "orders") == ["a", "b"][: 1 + arrives]
@@ -776,7 +775,7 @@ async def test_cluster_is_restored_to_just_before_a_streams_last_deletion(
 async def test_deletion_in_a_gap_is_not_taken_for_an_exact_one(
     open_site: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore_stream_command, "ARCHIVE_WAIT_S", 0)
+    monkeypatch.setattr(stream_planning, "ARCHIVE_WAIT_S", 0)
     site = await open_site(**SHORT_LOG)
     async with site.following():
         await site.produce("a")

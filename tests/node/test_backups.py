@@ -21,7 +21,7 @@ from cute_logger.node.backup import catalog, create
 from cute_logger.node.backup.catalog import Backup, BadBackup
 from cute_logger.node.backup.contents import check
 from cute_logger.node.backup.location import Folder, InvalidLocation, ObjectStorage, location_at
-from cute_logger.node.backup.point_in_time import PointInTimeRestore, RestorePoint, around
+from cute_logger.node.backup.point_in_time import BackupRollForward, RestorePoint, backups_around
 from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.backup.restoring import build
 from cute_logger.storage.errors import WrongFormat
@@ -204,7 +204,7 @@ async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
     monkeypatch.setattr(Folder, "write", written)
     for count in range(20):
         left = count
-        known = set(place.sizes())
+        known = set(place.files())
         try:
             taken = await create.take(calls, place, NO_PROGRESS)
             break
@@ -325,17 +325,17 @@ async def test_old_backups_are_pruned_once_a_later_one_is_old_enough(
     assert catalog.prune(place, [owner], DAY_MS, now_ms) == []
     removed = catalog.prune(place, [owner], DAY_MS, now_ms + 1)
     assert [name.startswith(taken[0].label) for name in removed] == [True]
-    count = len(place.sizes())
+    count = len(place.files())
     make_old(place)
     catalog.prune(place, [owner], DAY_MS, now_ms + 1)
-    assert len(place.sizes()) < count
+    assert len(place.files()) < count
     assert checked(place) == []
     assert len(catalog.prune(place, [owner], DAY_MS, now_ms + DAY_MS)) == 1
     assert catalog.newest(place, owner) == taken[2]
 
 
 def make_old(place: Folder) -> None:
-    for name in place.sizes():
+    for name in place.files():
         os.utime(Path(place.url, name), (0, 0))
 
 
@@ -353,20 +353,20 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         await asyncio.sleep(0.002)
         latest = (await create.take(calls, place, NO_PROGRESS)).backup
         moment = RestorePoint(stream="orders", offset=12)
-        assert around(place, first.cluster_id, moment) == (first, latest)
+        assert backups_around(place, first.cluster_id, moment) == (first, latest)
         assert catalog.newest(place, made[0].cluster_id) == made[1]
         place.write("notes.txt", b"not ours")
         await check_choices(place, first, made[1], tmp_path / "third")
         make_old(place)
-        kept, now_ms = place.sizes().keys(), latest.timestamp + 9 * DAY_MS
+        kept, now_ms = place.files().keys(), latest.timestamp + 9 * DAY_MS
         removed = catalog.prune(place, [made[0].cluster_id], DAY_MS, now_ms)
         assert [name.startswith(made[0].label) for name in removed] == [True]
-        assert kept - place.sizes().keys() <= {*removed, made[0].checkpoint}
+        assert kept - place.files().keys() <= {*removed, made[0].checkpoint}
         assert checked(place) == []
         both = [first.cluster_id, made[0].cluster_id]
         assert len(catalog.prune(place, both, DAY_MS, now_ms)) == 2
         assert catalog.newest(place, first.cluster_id) == latest
-        assert "notes.txt" in place.sizes()
+        assert "notes.txt" in place.files()
 
 
 async def check_choices(place: Folder, first: Backup, second: Backup, folder: Path) -> None:
@@ -391,8 +391,8 @@ async def restored(
     """A node of what was there at a moment, and the streams that end earlier."""
     config = node_config(folder)
     owner = catalog.owner_of(catalog.names_in(place)[0]) or ""
-    backup, later = around(place, owner, moment)
-    roll_forward = PointInTimeRestore(place, backup, later, moment) if later is not None else None
+    backup, later = backups_around(place, owner, moment)
+    roll_forward = BackupRollForward(place, backup, later, moment) if later is not None else None
     build(place, backup, config.data, "n1", config.cluster, NO_PROGRESS, roll_forward)
     return leading(config), roll_forward.lacking if roll_forward is not None else set()
 
@@ -482,14 +482,14 @@ async def test_restore_picks_the_newest_backup_before_a_time(
     second = (await create.take(calls, place, NO_PROGRESS)).backup
     owner = first.cluster_id
     assert catalog.newest(place, owner) == second
-    assert around(place, owner, RestorePoint(second.timestamp)) == (second, None)
-    assert around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
-    assert around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)
+    assert backups_around(place, owner, RestorePoint(second.timestamp)) == (second, None)
+    assert backups_around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
+    assert backups_around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)
     for moment in (RestorePoint(first.timestamp - 1), RestorePoint(stream="orders", offset=11)):
         with pytest.raises(BadBackup, match="no backup from before"):
-            around(place, owner, moment)
+            backups_around(place, owner, moment)
     with pytest.raises(BadBackup, match="has the record orders:13"):
-        around(place, owner, RestorePoint(stream="orders", offset=13))
+        backups_around(place, owner, RestorePoint(stream="orders", offset=13))
 
 
 async def test_a_backup_gives_up_without_a_leader(
