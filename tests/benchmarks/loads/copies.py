@@ -9,17 +9,18 @@ import random
 import re
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
+from email.utils import formatdate
 from pathlib import Path
-from typing import Any
 
 import aiohttp
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from benchmarks.tools.trial import Trial
-from campaigns.drills.disaster import Store
 from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.testing.cluster import HOST, ProcessCluster
 from support.command import start_cute
@@ -53,7 +54,7 @@ async def copies(
     streams and the backup of `stored` alternate with the checkout `earlier`, and must take a fifth
     of its time. Then this build copies `streams` streams while one is created and deleted each
     second, and must need one attempt. A snapshot's time runs from its offer until it is verified
-    and durable; a backup's is that of the command. The store is moto. `only` is a word of the rows.
+    and durable; a backup's is that of the command. `only` is a word of the rows.
     """
     builds = {"now": _importing(trial, "now", ROOT), "earlier": _importing(trial, "old", earlier)}
     for name, copy, count in (("snapshot", _snapshot, partitions), ("backup", _backup, stored)):
@@ -174,21 +175,54 @@ async def _snapshot(cluster: TwoNodes) -> dict[str, float]:
     return {"s": taken.total_seconds(), "attempts": len(begun)}
 
 
-class SlowStore(Store):
-    def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        time.sleep(STORE_S)
-        return super().__call__(environ, start)
+@asynccontextmanager
+async def _slow_bucket() -> AsyncIterator[dict[str, str]]:
+    """Serve an S3 bucket from memory, and yield the variables by which clients find it.
+
+    It waits `STORE_S` and does little else; moto would spend as long again on the same processors.
+    """
+    objects: dict[str, bytes] = {}
+
+    async def respond(request: web.Request) -> web.Response:
+        key, body = request.path.removeprefix("/bucket").lstrip("/"), await request.read()
+        await asyncio.sleep(STORE_S)
+        if not key:
+            now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            rows = "".join(
+                f"<Contents><Key>{name}</Key><Size>{len(data)}</Size>"
+                f"<LastModified>{now}</LastModified></Contents>"
+                for name, data in sorted(objects.items())
+                if name.startswith(request.query.get("prefix", ""))
+            )
+            return web.Response(text=f"<ListBucketResult>{rows}</ListBucketResult>")
+        headers = {"ETag": '"0"', "Last-Modified": formatdate(usegmt=True)}
+        if request.method == "PUT":
+            objects[key] = body
+            return web.Response(headers=headers)
+        assert request.method in ("GET", "HEAD"), "a first backup removes nothing"
+        status = 200 if key in objects else 404
+        return web.Response(status=status, body=objects.get(key), headers=headers)
+
+    app = web.Application(client_max_size=64 << 20)
+    app.router.add_route("*", "/{path:.*}", respond)
+    async with TestServer(app, host=HOST) as server:
+        yield {
+            "AWS_ENDPOINT_URL": f"http://{HOST}:{server.port}",
+            "AWS_ACCESS_KEY_ID": "key",
+            "AWS_SECRET_ACCESS_KEY": "secret",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
 
 
 async def _backup(cluster: TwoNodes) -> dict[str, float]:
-    with SlowStore().serving() as variables:
-        began = time.monotonic()
-        await cluster.cute("backup", "create", f"s3://bucket/{os.urandom(8).hex()}", **variables)
-        taken_s = time.monotonic() - began
+    async with _slow_bucket() as variables:
+        began, spent_s = time.monotonic(), sum(os.times()[2:4])
+        await cluster.cute("backup", "create", "s3://bucket/cute", **variables)
+        taken_s, spent_s = time.monotonic() - began, sum(os.times()[2:4]) - spent_s
     async with aiohttp.request("GET", f"{cluster.url('n1')}/metrics") as response:
         metrics = await response.text()
     counts = re.findall(r'^cute_http_requests.*"/v1/backup/checkpoint".* (\S+)$', metrics, re.M)
-    return {"s": taken_s, "attempts": sum(map(float, counts))}
+    return {"s": taken_s, "attempts": sum(map(float, counts)), "command's CPU s": spent_s}
 
 
 async def _delaying(port: int, target: int) -> asyncio.Server:
