@@ -101,7 +101,7 @@ class BackupFile(NamedTuple):
     timestamp: int
     """The backup's time in ms, but never after that of a later backup."""
     number: int
-    """As in `Lineage`; 0 if the name has none."""
+    """The number in its `Lineage`; 0 if the name has none."""
     name: str
     entry: bytes | None
 

@@ -9,7 +9,7 @@ import shutil
 import threading
 import time
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -142,6 +142,18 @@ async def test_backup_with_an_empty_newest_segment_verifies_and_restores(
         assert [record["value"] for record in records] == ["secret", "next"]
 
 
+@pytest.fixture
+def unheld(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copy as from a node that cannot keep segments."""
+
+    @asynccontextmanager
+    async def without_a_hold(self: BackupCalls) -> AsyncIterator[bytes]:
+        yield await self.checkpoint()
+
+    monkeypatch.setattr(BackupCalls, "held_checkpoint", without_a_hold)
+
+
+@pytest.mark.usefixtures("unheld")
 async def test_backup_restarts_when_a_segment_disappears(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +172,7 @@ async def test_backup_restarts_when_a_segment_disappears(
     assert checked(place) == []
 
 
+@pytest.mark.usefixtures("unheld")
 async def test_backup_copies_remaining_segments_before_restarting(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
