@@ -26,14 +26,18 @@ SKIPPING = """
 import os, time
 real, path = time.monotonic, os.environ["SKIPPED_HOURS"]
 time.monotonic = lambda: real() + 3600 * os.stat(path).st_size
+real_ns = time.time_ns
+time.time_ns = lambda: real_ns() + 86_400 * 10**9 * os.stat(f"{path}.days").st_size
 """
-"""A `sitecustomize` that adds an hour to the monotonic clock for each byte of a file."""
+"""A `sitecustomize` that adds an hour to the monotonic clock for each byte of a file, and a day to
+the wall clock for each byte of another."""
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[ProcessCluster]:
     (tmp_path / "sitecustomize.py").write_text(SKIPPING)
     (tmp_path / "hours").touch()
+    (tmp_path / "hours.days").touch()
     prefix = ("env", f"PYTHONPATH={tmp_path}", f"SKIPPED_HOURS={tmp_path / 'hours'}")
     cluster = ProcessCluster(tmp_path, 1, sites={"n1": Site("127.0.0.1", tmp_path, prefix)})
     cluster.start()
@@ -100,6 +104,7 @@ async def test_key_is_erased_from_reads_then_disks_then_backups(
             skip(15)
         until(lambda: not holders(data, key))
         wall.jump(31 * 86_400_000)
+        (tmp_path / "hours.days").write_bytes(bytes(31))
         back_up()
         assert not holders(backups, key)
 
