@@ -170,12 +170,12 @@ def _moments_after(
         )
 
     def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
-        if not is_wanted(whole := whole_of(stream.name)):
-            return
         if isinstance(command, DeleteStream):
-            note(stream, command)
-        elif whole not in trimmed_ms:
-            trimmed.append(whole)
+            for name in filter(is_wanted, partitions_of(machine.streams, stream.name)):
+                note(machine.streams[name], command)
+        else:
+            names = filter(is_wanted, (stream.name, whole_of(stream.name)))
+            trimmed.extend(name for name in names if name not in trimmed_ms)
 
     machine.before_removal = before_removal
     for entry in _replay(archive, base, machine, end, progress):

@@ -81,7 +81,11 @@ async def plan_stream_restore(
     is_wanted = matcher(streams)
     with suppress(CuteError):  # so that the list has all that was acknowledged
         await client.read_log_page("_none", consistency="linearizable")
-    found = [each for each in await client.streams() if is_wanted(whole_of(each.name))]
+    found = [
+        each
+        for each in await client.streams()
+        if each.name == streams or is_wanted(whole_of(each.name))
+    ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
     planner = _Planner(client, streams, until, found, plan, progress)
     newest = Archive(location, cluster_id)
@@ -172,6 +176,7 @@ class _Planner:
             is_cut = any(not m.is_exact and m.raft_index == reached.last_index for m in moments)
             if may_wait and (is_behind or is_cut) and await _await_archive(self._client, archive):
                 archive = Archive(archive.location, archive.cluster_id)
+                self._commit_index = (await self._client.cluster()).commit_index
                 del plan.warnings[known:], plan.sources[:]
                 continue
             if is_behind and all(each.is_exact for each in moments):

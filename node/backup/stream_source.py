@@ -206,11 +206,13 @@ def from_moments(
             found.append(SavedStream(partitions, label, moment.timestamp))
 
         def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
-            if isinstance(command, DeleteStream) and stream.id in left:
+            names = partitions_of(machine.streams, stream.name)
+            ids = left.keys() & {machine.streams[name].id for name in names}
+            if isinstance(command, DeleteStream) and ids:
                 update_files(recovered)
                 if len(left) == 1:
                     raise _Replayed
-                add(left.pop(stream.id), spool.saved)
+                add(left.pop(min(ids)), spool.saved)
                 for each in found[-1].partitions:
                     spool.save(each.stream, each.end)
 

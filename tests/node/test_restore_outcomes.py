@@ -201,6 +201,19 @@ async def test_append_in_the_entry_of_the_deletion_is_restored(site: Site) -> No
     assert await values_of(site, "orders") == [*"ab"]
 
 
+async def test_one_partition_is_restored_by_its_name(site: Site) -> None:
+    async with site.following():
+        await site.client.create_stream("orders", partitions=2)
+        await site.client.produce("orders@1", [*"ab"])
+        await site.client.trim("orders@1", 1)
+        await site.archived()
+        await site.cute("restore-stream", "orders@1", "--as=trimmed")
+        await site.client.delete_stream("orders")
+    await site.cute("restore-stream", "orders@1", "--as=deleted")
+    assert [await values_of(site, name) for name in ("trimmed", "deleted")] == [["a"], ["b"]]
+    assert "kept orders@1: 1 record" in await site.restore("--until-deleted=orders@1")
+
+
 # ---- settings that remove what is restored
 
 

@@ -8,13 +8,15 @@ from ..connect import is_pattern
 
 
 def checked_streams(_ctx: click.Context, _param: click.Parameter, text: str | None) -> str | None:
-    """Return `text`; raise click.BadParameter if it names partitions, or is an invalid pattern."""
+    """Return `text`; raise click.BadParameter if it is an invalid pattern."""
     from ...requests.names import checked_patterns
     from ...requests.problems import Problem
 
-    if text is not None and "@" in text:
-        raise click.BadParameter(f"{text} names partitions: a stream is restored with all of them")
+    if text is None or not is_pattern(text):
+        return text
+    if "@" in text:
+        raise click.BadParameter(f"{text} names partitions: a pattern selects whole streams")
     try:
-        return checked_patterns("pattern", text) if text and is_pattern(text) else text
+        return checked_patterns("pattern", text)
     except Problem as error:
         raise click.BadParameter(str(error)) from None
