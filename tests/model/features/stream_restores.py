@@ -1,33 +1,113 @@
-"""`cute backup restore-stream`, by the real command."""
+"""`cute backup restore-stream` with each option, by the real command.
+
+If it exits with 0 and warns of nothing, the result equals the model, also after retention has run.
+Otherwise each restored partition must be an unbroken part of its source.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import copy
+import re
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 from support.archives import until_archived
 from support.command import cute
 
-from ..model import Content, Partition, expect, require
-from ..run import Run, operation
-from .backups import location_of
-from .streams import delete
+from ..model import Content, Partition, expect, require, rows_of
+from ..run import Run, eventually, listed, operation
+from .backups import backup, location_of
+from .streams import LAG_MS, delete
+
+REFUSAL = re.compile(r"is in a gap|no backup|is damaged|is missing|are missing|cannot be read")
+"""Reasons for which a restore may fail: some clusters keep almost no log, and files get harmed."""
 
 
-async def _restore_from_archive(run: Run, topic: str, until_ms: int) -> bool:
-    """Restore a topic from the archive; return False if that moment is in a gap."""
-    await until_archived(Path(location_of(run)), run.log)
-    words = (location_of(run), topic, f"--until={until_ms}", "--server", ",".join(run.cluster.urls))
-    done = await cute("backup", "restore-stream", *words)
-    require(done.code == 0 or "is in a gap" in done.stderr, f"restore-stream: {done.stderr}")
-    run.counts["streams restored from the archive"] += done.code == 0
-    return done.code == 0
+async def _moment() -> str:
+    """Return the option for a time after all changes so far, and before all later ones."""
+    await asyncio.sleep(0.002)
+    until_ms = time.time_ns() // 1_000_000
+    await asyncio.sleep(0.002)
+    return f"--until={until_ms}"
 
 
-@operation(weight=0.3)
-async def restore_deleted_stream(run: Run) -> None:
-    """Delete a topic and bring it back; offsets, groups and jobs move down by what was trimmed."""
+def _saved(partition: Partition, start: int, end: int) -> Partition:
+    """Return the partition that a restore of the offsets `[start, end)` gives."""
+    saved = copy.copy(partition)
+    saved.entries, saved.config = partition.entries[start:end], dict(partition.config)
+    saved.indexes = dict(partition.indexes)
+    saved.offsets = {group: max(0, offset - start) for group, offset in partition.offsets.items()}
+    saved.done = {offset - start for offset in partition.done if offset >= start}
+    return saved
+
+
+def _saved_topic(run: Run, topic: str) -> list[Partition]:
+    return [_saved(each, each.start, each.end) for each in run.model.topic(topic)]
+
+
+async def _contents(run: Run, name: str) -> list[Content]:
+    rows = rows_of(await listed(run.log.read_iter(name, consistency="linearizable")))
+    return [Content(*row[1:]) for row in rows]
+
+
+async def _restore(
+    run: Run, words: list[str], expected: Mapping[str, list[Partition]], location: str = ""
+) -> bool:
+    """Run the command, check the topics in `expected`, and add them to the model.
+
+    Return whether it claimed an exact result. If not, what it made is checked and then deleted.
+    """
+    run.note(" ".join(words))
+    if not location:
+        await until_archived(Path(location := location_of(run)), run.log)
+    after = await run.applied_index()
+    done = await cute("backup", "restore-stream", location, *words, "--server", _servers(run))
+    is_refused = done.code == 1 and REFUSAL.search(done.stderr) and "Traceback" not in done.stderr
+    require(done.code == 0 or is_refused, f"restore-stream exited with {done.code}: {done.stderr}")
+    warnings = re.findall(r"^warning: (?!group ).*", done.stderr, re.MULTILINE)
+    is_exact = done.code == 0 and not warnings
+    run.counts["exact stream restores" if is_exact else "stream restores that warn or fail"] += 1
+    run.note(done.stderr[:200] * (not is_exact))
+    await asyncio.sleep(2 * LAG_MS / 1000)  # retention has run by then
+    await run.applied_index()
+    there = {each.name for each in await run.log.streams()}
+    for topic, sources in sorted(expected.items()):
+        require(topic in there or not is_exact, f"{topic} was not restored")
+        if topic not in there:
+            continue
+        count = len((await run.log.stream(topic)).partitions or [topic])
+        require(count == len(sources) or not is_exact, f"{topic} has {count} partitions")
+        run.model.add_partitions(topic, count, sources[0].config, after)
+        parts = []
+        for source, new in zip(sources, run.model.topic(topic), strict=False):
+            got = await _contents(run, new.name)
+            wanted = [Content(*entry.row[1:]) for entry in source.entries]
+            if is_exact:
+                expect(f"the restored {new.name}", got, wanted)
+            parts += [(new, content) for content in got]
+            new.indexes, new.offsets, new.done = source.indexes, source.offsets, source.done
+            _check_is_part(run, source.name, new.name, got)
+        run.model.write(parts)
+        if not is_exact:
+            await delete(run, topic)
+    return is_exact
+
+
+def _check_is_part(run: Run, source: str, name: str, got: list[Content]) -> None:
+    namesakes = (each for each in run.model.history if each.name == source)
+    wholes = ([Content(*entry.row[1:]) for entry in each.entries] for each in namesakes)
+    slices = (whole[at : at + len(got)] for whole in wholes for at in range(len(whole) + 1))
+    require(got in slices, f"the restored {name} is not a part of {source}")
+
+
+def _servers(run: Run) -> str:
+    return ",".join(run.cluster.urls)
+
+
+async def _known_topic(run: Run) -> str:
+    """Choose a topic of which the model knows exactly which records it has."""
 
     def is_known_exactly(partition: Partition) -> bool:
         partition.allow_removals()
@@ -40,24 +120,103 @@ async def restore_deleted_stream(run: Run) -> None:
         topic = run.model.topic(partition.topic)
         return not partition.is_immutable and all(map(is_known_exactly, topic))
 
-    topic, location = (await run.partition(fits)).topic, run.folder / f"step-{len(run.steps)}"
-    old = run.model.topic(topic)
+    return (await run.partition(fits)).topic
+
+
+async def _append_to_some(run: Run, topic: str) -> None:
+    partitions = run.model.topic(topic)
+    for partition in run.random.sample(partitions, run.random.randint(1, len(partitions))):
+        await run.append(partition, run.some(partition))
+
+
+async def _trim(run: Run, partition: Partition) -> None:
+    before = run.random.randint(partition.start, partition.end)
+    expect("trim", await run.log.trim(partition.name, before), before)
+    partition.trim(before)
+
+
+@operation(weight=0.3)
+async def restore_deleted_stream(run: Run) -> None:
+    """Delete a topic and bring it back; offsets, groups and jobs move down by what was trimmed."""
+    topic, location = await _known_topic(run), str(run.folder / f"step-{len(run.steps)}")
+    expected = {topic: _saved_topic(run, topic)}
     limit = (await run.log.stream(topic)).config["max.message.bytes"]
     await run.log.alter_stream(topic, {"max.message.bytes": 1})  # refuses the older records
     await run.cute("backup", "create", location)
-    until_ms = time.time_ns() // 1_000_000
-    await asyncio.sleep(0.002)  # the deletion has a later time
+    until = await _moment()
     await delete(run, topic)
-    after = await run.applied_index()
-    if not (run.random.random() < 0.5 and await _restore_from_archive(run, topic, until_ms)):
-        await run.cute("backup", "restore-stream", location, topic)
+    is_restored = run.random.random() < 0.5 and await _restore(run, [topic, until], expected)
+    if not is_restored:
+        require(await _restore(run, [topic], expected, location), "a new backup was not enough")
     expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
     await run.log.alter_stream(topic, {"max.message.bytes": limit})
-    run.model.add_partitions(topic, len(old), dict(old[0].config), after)
-    parts = []
-    for was, new in zip(old, run.model.topic(topic), strict=True):
-        parts += [(new, Content(*entry.row[1:])) for entry in was.entries[was.start :]]
-        new.indexes = dict(was.indexes)
-        new.offsets = {group: max(0, offset - was.start) for group, offset in was.offsets.items()}
-        new.done = {offset - was.start for offset in was.done if offset >= was.start}
-    run.model.write(parts)
+
+
+@operation(weight=0.3)
+async def restore_earlier_state(run: Run) -> None:
+    """Copy a topic that still exists, as it was before it changed."""
+    topic, target = await _known_topic(run), f"earlier-{len(run.model.history)}"
+    options = run.random.choice([[], [], ["--no-archive"]])
+    if options:
+        await backup(run)
+    if run.random.random() < 0.5:
+        await _append_to_some(run, topic)
+    expected, until = {target: _saved_topic(run, topic)}, await _moment()
+    await _append_to_some(run, topic)
+    await _trim(run, run.random.choice(run.model.topic(topic)))
+    await _restore(run, [topic, until, f"--as={target}", *options], expected)
+
+
+@operation(weight=0.3)
+async def restore_trimmed_records(run: Run) -> None:
+    """Undo several trims, and perhaps a mistaken retention setting."""
+    topic = f"trimmed-{len(run.model.history)}"
+    await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 3]))
+    partitions, backup_at = run.model.topic(topic), run.random.randrange(4)
+    options = run.random.choice([[], [], ["--no-archive"]])
+    for number in range(3):
+        await _append_to_some(run, topic)
+        if number == backup_at:
+            await backup(run)
+        await _trim(run, run.random.choice(partitions))
+    if run.random.random() < 0.5:
+        await _empty_by_retention(run, topic)
+    expected = {f"{topic}.back": [_saved(each, 0, each.start) for each in partitions]}
+    await _restore(run, [topic, f"--as={topic}.back", *options], expected)
+    await delete(run, topic)
+
+
+async def _empty_by_retention(run: Run, topic: str) -> None:
+    await run.log.alter_stream(topic, {"retention.ms": LAG_MS})
+
+    async def is_empty() -> None:
+        for each in run.model.topic(topic):
+            expect("start", (await run.log.stream(each.name)).log_start_offset, each.end)
+
+    await eventually(is_empty)
+    await run.log.alter_stream(topic, {"retention.ms": -1})
+    for each in run.model.topic(topic):
+        each.trim(each.end)
+
+
+@operation(weight=0.3)
+async def restore_by_pattern(run: Run) -> None:
+    """Undo `cute stream rm` of a pattern."""
+    prefix = f"many-{len(run.model.history)}"
+    topics, pattern = [f"{prefix}-{number}" for number in range(2)], f"{prefix}-*"
+    options = run.random.choice([[], [], ["--no-archive"]])
+    for topic in topics:
+        await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 2]))
+        await _append_to_some(run, topic)
+    if options:
+        await backup(run)
+    if run.random.random() < 0.5:
+        await _append_to_some(run, topics[0])
+    name = run.random.choice(["*", "*.back"])
+    expected = {name.replace("*", topic): _saved_topic(run, topic) for topic in topics}
+    if run.random.random() < 0.3:
+        options.append(await _moment())
+        await _append_to_some(run, topics[1])
+    for topic in topics:
+        await delete(run, topic)
+    await _restore(run, [pattern, f"--as={name}", *options], expected)
