@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
@@ -66,17 +68,20 @@ async def test_recovery_of_a_deleted_stream_from_the_archive_alone(
     async with AsyncClient(cluster.urls) as client:
         with following(location, tmp_path / "follow.txt", variables, "--every=100ms"):
             await until_archived(location, client)
-            for name in ("orders", "payments", "invoices"):
+            for name in ("orders", "payments", "invoices", "chat-1", "chat-2"):
                 await client.produce(name, ["one", "two"], create=True)
-            await client.delete_stream("orders")
+            for name in ("orders", "chat-1", "chat-2"):
+                await client.delete_stream(name)
             await client.trim("payments", 1)
             await client.delete_stream("invoices")
             await client.produce("invoices", "new", create=True)
             book = Runbook("wrong-deletion", cluster, {"/mnt/backups": str(location)})
             assert "warning" not in await book.do(4)
             book.here["TIME"] = (await book.do(code=1)).partition("--until ")[2].split()[0]
-            await book.do()
+            await book.do(2)
         wanted = {
+            "chat-1": [b"one", b"two"],
+            "chat-2": [b"one", b"two"],
             "orders": [b"one", b"two"],
             "payments.trimmed": [b"one"],
             "invoices": [b"one", b"two", b"new"],
@@ -84,3 +89,24 @@ async def test_recovery_of_a_deleted_stream_from_the_archive_alone(
         for name, values in wanted.items():
             records = await client.read(name, consistency="linearizable")
             assert [record.value for record in records] == values
+
+
+async def test_all_machines_are_lost(cluster: ProcessCluster, tmp_path: Path) -> None:
+    await cluster.leader()
+    here = {"/mnt/backups": f"{tmp_path}/backups"}
+    async with AsyncClient(cluster.urls) as client:
+        await client.produce("orders", "one", create=True)
+    await Runbook("backups", cluster, here).do()
+    cluster.kill()
+    for node in cluster.http:
+        shutil.rmtree(cluster.data_of(node))
+    book = Runbook("all-lost", cluster, here)
+    await book.do()
+    cluster.start()
+    await cluster.leader()
+    async with AsyncClient(cluster.urls) as client, asyncio.timeout(60):
+        while not all(node.role == "voter" for node in (await client.cluster()).nodes):
+            await asyncio.sleep(0.1)
+        assert (await book.do()).count("voter") >= 3
+        records = await client.read("orders", consistency="linearizable")
+        assert [record.value for record in records] == [b"one"]
