@@ -56,6 +56,8 @@ def plan_restore(
     plan = plan or _from_backups(history, point)
     if history.history != archive.history:
         plan.warnings.append(DISCARDED_HISTORY)
+    if (lost := archive.describe_lost_history()) is not None:
+        plan.warnings.append(lost)
     return plan
 
 

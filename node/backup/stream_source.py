@@ -122,9 +122,9 @@ def from_backup(
             pieces[piece.stream].append(name)
 
     def batches(stream: Stream) -> Iterator[Batch]:
-        own, logs = replace(backup, pieces=pieces[stream.id]), {stream.id: state.logs[stream.id]}
+        own = replace(backup, pieces=pieces[stream.id])
         with naming_alternative(archive, file):
-            for _, _, data in contents(archive.location, own, logs, progress, {}):
+            for _, _, data in contents(archive.location, own, state, progress, {}, stream):
                 kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
                 yield from with_links_resolved(archive.location, backup, kept)
 

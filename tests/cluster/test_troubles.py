@@ -273,8 +273,17 @@ async def test_missing_or_stopped_backups_are_diagnosed(ward: Ward) -> None:
     book = Runbook("backups", ward, {"/mnt/backups": f"{ward.folder}/backups"})
     check_fine(await book.do(2, code=None))
     now = await scrape(ward)
+    for piece in (ward.folder / "backups").glob("*/segments/*/*"):
+        flip(piece, 40)
+    assert "cannot" in await book.do(code=1)
+    damaged = await scrape(ward)
+    await book.do()
+    repaired = await scrape(ward)
     check_raised(ward.folder, {"CuteNoBackup"}, before, before, hours=25)
     check_raised(ward.folder, {"CuteBackupOld"}, now, now, hours=49)
+    check_raised(ward.folder, {"CuteBackupDamaged"}, now, damaged)
+    late = {"CuteBackupOld", "CuteBackupUnverified"}
+    check_raised(ward.folder, late, repaired, repaired, hours=15 * 24 + 1)
 
 
 async def test_damage_on_every_replica_is_diagnosed(ward: Ward) -> None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from cute_logger.client import AsyncClient, SessionLost
 from cute_logger.testing.cluster import ProcessCluster
 from support.archives import following, until_archived
-from support.command import cute
+from support.command import Finished, cute
 
 from ..compare import compare, compare_all
 from ..model import Model, expect, require
@@ -90,8 +90,7 @@ async def remember_moment(run: Run) -> None:
     index = await run.applied_index()
     until_ms = time.time_ns() // 1_000_000
     await asyncio.sleep(0.002)  # the next change has a later time
-    shared = (run.model.documents, run.model._writes)
-    model = copy.deepcopy(run.model, {id(each): each for each in shared})
+    model = copy_of(run.model)
     moment = Moment(location_of(run), (f"--until={until_ms}", f"--until-index={index}"), model)
     run.notes.setdefault("moments", []).append(moment)
 
@@ -107,11 +106,7 @@ async def restore_to_moment(run: Run) -> None:
     moment = moments.pop(run.random.randrange(len(moments)))
     option, folder = run.random.choice(moment.options), run.folder / f"step-{len(run.steps)}"
     run.note(option)
-    folder.mkdir()
-    past = copy.copy(run)
-    past.model, past.cluster = moment.model, ProcessCluster(folder, 1, SETTINGS)
-    target = ("--data", str(past.cluster.data_of("n1")), *_as_member(past.cluster, "n1"))
-    done = await cute("backup", "restore", moment.location, *target, option, "--json")
+    spare, done = await restore_to_spare(folder, moment.location, option)
     if "is in a gap" in done.stderr:  # some clusters keep almost no log
         said = (Path(moment.location).parent / "follow.txt").read_text()
         require("gap in the archive" in said, f"the archiver reported no gap: {done.stderr}")
@@ -120,17 +115,41 @@ async def restore_to_moment(run: Run) -> None:
     require(done.code == 0, f"cute backup restore exited with {done.code}: {done.stderr}")
     later = await _cursor_at_end(run)
     require("archive" in json.loads(done.stdout), "the restore did not use the archive")
-    past.cluster.start()
-    try:
-        await past.leader()
-        async with AsyncClient(past.cluster.urls, timeout=DEADLINE_S / 2) as past.log:
-            await compare(past, "n1")
-            with suppress(SessionLost):
-                await past.log.read_log_page("*", later)
-                require(False, f"the restored moment accepted the later cursor {later}")
-    finally:
-        past.cluster.kill()
+    async with comparing(run, spare, moment.model) as log:
+        with suppress(SessionLost):
+            await log.read_log_page("*", later)
+            require(False, f"the restored moment accepted the later cursor {later}")
     run.counts["moments restored"] += 1
+
+
+async def restore_to_spare(
+    folder: Path, location: object, *options: str, **variables: str
+) -> tuple[ProcessCluster, Finished]:
+    """Restore into a new folder, as a cluster of one node that is not started yet."""
+    folder.mkdir()
+    spare = ProcessCluster(folder, 1, SETTINGS)
+    target = ("--data", str(spare.data_of("n1")), *_as_member(spare, "n1"), *options, "--json")
+    return spare, await cute("backup", "restore", str(location), *target, **variables)
+
+
+@asynccontextmanager
+async def comparing(run: Run, spare: ProcessCluster, model: Model) -> AsyncIterator[AsyncClient]:
+    """Start a restored node, compare it with `model`, and keep it running during the block."""
+    other = copy.copy(run)
+    other.model, other.cluster = model, spare
+    spare.start()
+    try:
+        await other.leader()
+        async with AsyncClient(spare.urls, timeout=DEADLINE_S / 2) as other.log:
+            await compare(other, "n1")
+            yield other.log
+    finally:
+        spare.kill()
+
+
+def copy_of(model: Model) -> Model:
+    shared = (model.documents, model._writes)
+    return copy.deepcopy(model, {id(each): each for each in shared})
 
 
 @operation(weight=0.1)
