@@ -79,8 +79,7 @@ async def plan_stream_restore(
     if is_pattern(streams) and "*" not in (new_name or "*"):
         raise InvalidChoice("--as: with a pattern, expected * for each name, as in '*.restored'")
     is_wanted = matcher(streams)
-    with suppress(CuteError):  # so that the list has all that was acknowledged
-        await client.read_log_page("_none", consistency="linearizable")
+    await _commit_index(client)  # so that the list has all that was acknowledged
     found = [
         each
         for each in await client.streams()
@@ -89,6 +88,7 @@ async def plan_stream_restore(
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
     planner = _Planner(client, streams, until, found, plan, progress)
     newest = Archive(location, cluster_id)
+    plan.warnings += filter(None, [newest.describe_lost_history()])
     for archive in newest_first(newest) if until is None else [until.history_in(newest)]:
         is_current = archive.history == newest.history
         await planner.search(archive, use_archive=use_archive, is_current=is_current)
@@ -136,8 +136,11 @@ class _Planner:
     async def search(self, archive: Archive, *, use_archive: bool, is_current: bool) -> None:
         info = await self._client.cluster()
         is_own = is_current and info.cluster_id == archive.cluster_id
-        self._commit_index = info.commit_index if is_own else None
+        self._commit_index = await _commit_index(self._client) if is_own else None
         self._trimmed = self._trimmed if is_own else None
+        if self._commit_index is not None and archive.backups:
+            is_ahead = archive.range_from(archive.backups[-1]).last_index > self._commit_index
+            self._plan.warnings += [DISCARDED_HISTORY] if is_ahead else []
         if use_archive and archive.pieces and archive.backups:
             await self._in_archive(archive)
         if not self._plan.sources:
@@ -176,7 +179,7 @@ class _Planner:
             is_cut = any(not m.is_exact and m.raft_index == reached.last_index for m in moments)
             if may_wait and (is_behind or is_cut) and await _await_archive(self._client, archive):
                 archive = Archive(archive.location, archive.cluster_id)
-                self._commit_index = (await self._client.cluster()).commit_index
+                self._commit_index = await _commit_index(self._client)
                 del plan.warnings[known:], plan.sources[:]
                 continue
             if is_behind and all(each.is_exact for each in moments):
@@ -355,6 +358,14 @@ class _Planner:
             f"not restored, since deleted earlier: {listed(names)}. --until {time_text(timestamp)}"
             " restores the streams as they were before that"
         )
+
+
+async def _commit_index(client: AsyncClient) -> int:
+    """Return a Raft index that covers all that was acknowledged; later requests see it too."""
+    try:
+        return (await client.read_log_page("none", limit=1, consistency="linearizable")).index
+    except CuteError:  # an old cluster has no global order
+        return (await client.cluster()).commit_index
 
 
 def _not_reached(names: str, timestamp: int) -> str:

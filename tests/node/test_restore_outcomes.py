@@ -19,9 +19,11 @@ from cute_logger.storage.batches.record import Record as Unpacked
 from cute_logger.storage.batches.record import encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from support.data_folders import flip
+from support.extent import beyond_sample, sampled
 
 from .conftest import until
 from .test_archive import Site, add_entry, moment, open_site, values_of  # noqa: F401
+from .test_backup_histories import roll_back, save_disk
 
 
 @pytest.fixture
@@ -48,7 +50,7 @@ def advice_in(printed: str) -> list[str]:
 # ---- trims
 
 
-@pytest.mark.parametrize("backup_after", [None, 0, 1, 2])
+@pytest.mark.parametrize("backup_after", [1, *map(beyond_sample, (None, 0, 2))])
 async def test_trims_of_all_partitions_are_undone(site: Site, backup_after: int | None) -> None:
     async with site.following():
         await site.client.create_stream("pay", partitions=3)
@@ -69,7 +71,9 @@ async def test_trims_of_all_partitions_are_undone(site: Site, backup_after: int 
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
-@pytest.mark.parametrize("limit", ["retention.ms", "retention.records", "retention.bytes"])
+@pytest.mark.parametrize(
+    "limit", sampled(["retention.ms", "retention.records", "retention.bytes"], ["retention.ms"])
+)
 async def test_copy_of_trimmed_records_does_not_get_the_limit_that_removed_them(
     site: Site, limit: str, has_backup: bool
 ) -> None:
@@ -274,7 +278,9 @@ async def delete_chats(site: Site, backup_after: int | None = None) -> None:
             await site.cute("create")
 
 
-@pytest.mark.parametrize(("backup_after", "option"), [(None, []), (2, []), (5, ["--no-archive"])])
+@pytest.mark.parametrize(
+    ("backup_after", "option"), [beyond_sample(None, []), (2, []), (5, ["--no-archive"])]
+)
 async def test_deletion_by_pattern_is_undone_with_one_replay(
     site: Site, monkeypatch: pytest.MonkeyPatch, backup_after: int | None, option
 ) -> None:
@@ -333,7 +339,7 @@ async def test_deletions_before_a_pause_are_named_with_their_time(
     assert await names(site) == CHATS[:2]
 
 
-@pytest.mark.parametrize("backup_after", [None, 2])
+@pytest.mark.parametrize("backup_after", [beyond_sample(None), 2])
 async def test_cluster_is_restored_to_before_a_deletion_by_pattern(
     site: Site, backup_after: int | None
 ) -> None:
@@ -366,7 +372,7 @@ def damage_newest(site: Site, part: str) -> None:
 PARTS = ["manifest", "checkpoint", "piece"]
 
 
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", sampled(PARTS, ["checkpoint", "piece"]))
 async def test_archive_and_earlier_backup_replace_a_damaged_one(site: Site, part: str) -> None:
     await site.client.produce("orders", "a", create=True)
     async with site.following():
@@ -392,7 +398,7 @@ async def test_archive_and_earlier_backup_replace_a_damaged_one(site: Site, part
 
 
 @pytest.mark.parametrize("has_archive", [False, True], ids=["no archive", "archive ends before"])
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", sampled(PARTS, ["manifest", "piece"]))
 async def test_damaged_backup_without_a_substitute_fails_and_names_the_way_out(
     site: Site, part: str, has_archive: bool
 ) -> None:
@@ -413,6 +419,39 @@ async def test_damaged_backup_without_a_substitute_fails_and_names_the_way_out(
     advice = advice_in(await site.cute("restore-stream", "orders", "--as=first", code=1))
     await site.cute("restore-stream", "orders", *advice)
     assert await values_of(site, "orders") == [*"ab"][: 1 + has_archive]
+
+
+# ---- a rolled-back disk
+
+
+@pytest.mark.parametrize("option", sampled(["", "--no-archive"], [""]))
+async def test_discarded_history_is_restored_only_with_a_warning(site: Site, option: str) -> None:
+    options, warning = option.split(), "before the cluster's disks were rolled back"
+    await site.client.produce("orders", "shared", create=True)
+    await save_disk(site)
+    async with site.following():
+        await site.produce(*["discarded"] * 5)
+        await site.client.produce("brief", "a", create=True)
+        before = f"--until={(await site.cute('create', '--json'))['time']}"
+        await moment()
+        await site.client.delete_stream("brief")
+    await roll_back(site)
+    async with site.client:
+        assert warning in await site.cute("restore-stream", "brief", "--as=first", *options)
+        await site.cute("create")
+        async with site.following():
+            await site.produce("kept")
+            await site.cute("create")
+            await site.client.delete_stream("orders")
+        assert "warning" not in await site.cute("restore-stream", "orders", *options)
+        assert warning in await site.cute("restore-stream", "orders", before, "--as=x", *options)
+        assert warning in await site.cute("restore-stream", "brief", *options)
+        found = [await values_of(site, name) for name in ("orders", "x", "brief")]
+    assert found == [["shared", "kept"], ["shared", *["discarded"] * 5], ["a"]]
+    assert warning in await site.restore(before, *options)
+    assert await site.count(before, *options) == 6
+    assert warning in await site.restore("--until-deleted=brief")
+    assert "warning" not in await site.restore("--until-deleted=orders")
 
 
 # ---- disk space
