@@ -72,8 +72,27 @@ def last_moments(
     """Yield the last moment of each stream whose name `is_wanted`, newest first.
 
     Entries after `last_index` are ignored, and the search ends at a backup before `since_ms`.
-    Raises BadBackup.
+    Damage ends it with a warning once a deletion was found; before that it raises BadBackup.
     """
+    has_deletion = False
+    try:
+        for moment in _search(archive, is_wanted, progress, warnings, last_index, since_ms):
+            has_deletion |= moment.deletion is not None
+            yield moment
+    except BadBackup as damage:
+        if not has_deletion:
+            raise
+        warnings.append(f"earlier deletions are unknown: {damage}")
+
+
+def _search(
+    archive: Archive,
+    is_wanted: Callable[[str], bool],
+    progress: Progress,
+    warnings: list[str],
+    last_index: int | None,
+    since_ms: int,
+) -> Iterator[LastMoment]:
     limit, has_found = last_index, False
     later: _Contents | None = None
     for base, machine in sound_states(archive, warnings, last_index):
@@ -139,7 +158,7 @@ def _moments_after(
     """Replay from `base` to `end`; return the deletions, oldest first, then the streams left."""
     found, timed, timestamp = list[LastMoment](), 0, base.timestamp
     trimmed_ms = dict[str, int]()
-    """By stream: a time before its first trim."""
+    """A time before each stream's first trim."""
     trimmed = list[str]()
     size, sized_ms = 0, -PAUSE_MS
 

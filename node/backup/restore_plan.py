@@ -1,4 +1,4 @@
-"""What all ways to restore a cluster have in common, and the simplest of them."""
+"""The base class of the ways to restore a cluster, and the simplest of them."""
 
 from __future__ import annotations
 

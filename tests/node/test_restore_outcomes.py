@@ -421,6 +421,15 @@ async def test_damaged_backup_without_a_substitute_fails_and_names_the_way_out(
     assert await values_of(site, "orders") == [*"ab"][: 1 + has_archive]
 
 
+async def test_damaged_old_backup_does_not_stop_the_restore_of_a_pattern(site: Site) -> None:
+    async with site.following():
+        await delete_chats(site)
+    flip(site.path / catalog.names_in(site.location)[0], 40)
+    assert "kept chat-0@1: 2 records" in await site.restore("--until-deleted=chat-*")
+    assert "earlier deletions are unknown" in await site.cute("restore-stream", "chat-*")
+    assert len(await names(site)) == 2 * len([*CHATS, "other"])
+
+
 # ---- a rolled-back disk
 
 
