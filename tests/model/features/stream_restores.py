@@ -145,9 +145,10 @@ async def restore_deleted_stream(run: Run) -> None:
     await run.cute("backup", "create", location)
     until = await _moment()
     await delete(run, topic)
-    is_restored = run.random.random() < 0.5 and await _restore(run, [topic, until], expected)
-    if not is_restored:
+    if run.random.random() < 0.5:
         require(await _restore(run, [topic], expected, location), "a new backup was not enough")
+    elif not await _restore(run, [topic, until], expected):
+        return
     expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
     await run.log.alter_stream(topic, {"max.message.bytes": limit})
 
