@@ -46,16 +46,19 @@ def plan_restore(
 
     Blocks; raises BadBackup.
     """
-    archive, point = Archive(location, cluster_id), target.point
+    archive = Archive(location, cluster_id)
+    plan: RestorePlan
     if target.deletion_of is not None:
-        return plan_replay_to_deletion(archive, target.deletion_of, progress)
-    if target.raft_index is not None:
-        return plan_replay_to_index(archive, target.raft_index, progress)
-    history = archive if point is None else point.history_in(archive)
-    plan: RestorePlan | None = plan_replay(history, point, progress) if use_archive else None
-    plan = plan or _from_backups(history, point)
-    if history.history != archive.history:
-        plan.warnings.append(DISCARDED_HISTORY)
+        plan = plan_replay_to_deletion(archive, target.deletion_of, progress)
+    elif target.raft_index is not None:
+        plan = plan_replay_to_index(archive, target.raft_index, progress)
+    else:
+        point = target.point
+        history = archive if point is None else point.history_in(archive)
+        replay = plan_replay(history, point, progress) if use_archive else None
+        plan = replay or _from_backups(history, point)
+        if history.history != archive.history:
+            plan.warnings.append(DISCARDED_HISTORY)
     if (lost := archive.describe_lost_history()) is not None:
         plan.warnings.append(lost)
     return plan

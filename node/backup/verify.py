@@ -7,6 +7,7 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.replication.engine.offline_replay import match_background_work
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import Snapshot, decode_section
 
@@ -135,8 +136,7 @@ def _check_replay(
     expected = state_of(location, load(location, later.name))
     pending = expected.machine.backlog.compactions
     count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, progress, pending))
-    machine.backlog.compactions = pending
-    machine.drop_unused_staging()
+    match_background_work(machine, expected.machine)
     if (difference := _difference(machine, expected)) is not None:
         raise BadBackup(f"replaying the archive does not reproduce {later.name}: {difference}")
     return count

@@ -32,6 +32,12 @@ def discard_backlog(machine: StateMachine, pending: Collection[PendingRun] = ())
         backlog.compactions = deque(run for run in backlog.compactions if run in pending)
 
 
+def match_background_work(machine: StateMachine, other: StateMachine) -> None:
+    """Leave the same compactions pending as in a node's checkpoint at the same Raft index."""
+    machine.backlog.compactions = other.backlog.compactions
+    machine.drop_unused_staging()
+
+
 def update_files(recovered: Recovered) -> None:
     """Write the applied batches, run the pending compactions, and delete what was dropped."""
     machine, files, backlog = recovered.machine, recovered.stream_files, recovered.machine.backlog

@@ -112,8 +112,7 @@ async def harm_location(run: Run) -> None:
         for path in hostile.path.rglob("*"):
             os.utime(path, (1, 1))
     exact = [f"--until-index={index}"] if is_traceless or run.random.random() < 0.3 else []
-    if not (is_traceless and len(list(hostile.path.glob("archive/*/*/"))) > 0):
-        await hostile.check_restore(*exact, may_fail=True)
+    await hostile.check_restore(*exact, may_fail=True)
     await hostile.cute("verify")
     done = await hostile.cute("create", "--keep=1d")
     require(not done.code or "the backup succeeded" in done.stderr, f"create: {done.stderr}")
