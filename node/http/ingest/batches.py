@@ -113,15 +113,7 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
         convert(raw, packer)
         packer.flush()
 
-    clock = asyncio.get_running_loop().time
-    async with context.unpacking:
-        began = clock()
-        try:
-            await asyncio.to_thread(run)
-        except Problem:
-            # A decoder holds the GIL, so refused bodies in a row would starve the event loop.
-            await asyncio.sleep(min(clock() - began, _PAUSE_S))
-            raise
+    await context.unpacking.run(run)
     request.body = b""
     size = sum(map(len, packer.batches))
     if (more := size - request.body_bytes_taken) > 0:
