@@ -239,7 +239,7 @@ class Subscriber:
         context = self._feeds.context
         while True:
             try:
-                return await read_page(
+                page = await read_page(
                     context,
                     self.stream,
                     _EVERYTHING,
@@ -247,6 +247,7 @@ class Subscriber:
                     bytes_max=PAGE_BYTES,
                     as_batches=True,
                 )
+                return _limit_records(page)
             except Problem as problem:
                 if problem.code != "throttled":
                     raise
@@ -316,7 +317,9 @@ class _Feed:
             as_batches=True,
         )
         context.responses.give_back(page.held_bytes)
-        self._offset = page.next_offset  # first, so that no one joins without this page
+        self._offset = _limit_records(
+            page
+        ).next_offset  # first, so that no one joins without this page
         await self._send(page)
         # Many subscribers get several records a page, so work is not subscribers times records.
         pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._subscribers))
@@ -339,6 +342,14 @@ class _Feed:
             elif subscriber.offset < page.next_offset:
                 payload = page_payload(self._context, name, page, subscriber.offset)
                 subscriber.send(payload, page.next_offset)
+
+
+def _limit_records(page: Page) -> Page:
+    """End a page early if it has more records than bytes: the client of 0.3.0 skips those."""
+    size = sum([batch.size for batch in page.batches])
+    if page.next_offset - page.start > size < sum([batch.count for batch in page.batches]):
+        page.next_offset = page.start + size
+    return page
 
 
 def _is_large(page: Page) -> bool:

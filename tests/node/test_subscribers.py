@@ -298,3 +298,25 @@ async def test_large_page_is_buffered_only_within_the_response_budget(node) -> N
         received = await asyncio.gather(*(values_until(end, 1) for end in ends))
         assert [len(value) for (value,) in received] == [14 << 20] * 5
     await node.until(lambda: node.context.responses.taken == 0)
+
+
+async def test_no_page_has_more_records_than_bytes(node) -> None:
+    """The client of 0.3.0 takes only that many, and continues after the page."""
+    await node.create("orders", **{"compression.type": "zstd"})
+    same = {"data": b"same\n" * 1000, "headers": {"Content-Type": "text/plain"}}
+    await node.call("POST", "/v1/streams/orders/records", status=200, **same)
+    async with door(node.config.http) as end:
+        assert (await end.frame()).kind == HELLO
+        end.send(follow(1))
+        offset = 0
+        for wanted in (1000, 2000):  # catching up, then live
+            while offset < wanted:
+                came = await end.frame()
+                head, values = page_of(came)
+                assert (
+                    len(values) <= len(came.payload) - 2 - struct.unpack("<H", came.payload[:2])[0]
+                )
+                assert (head["offset"], head["next_offset"]) == (offset, offset + len(values))
+                offset = head["next_offset"]
+            await node.until(lambda: node.server.feeds._feeds)
+            await node.call("POST", "/v1/streams/orders/records", status=200, **same)
