@@ -16,25 +16,23 @@ _MEANT = {
 """Parameter names common in other APIs, mapped to their equivalents in this API."""
 _ALIKE = 0.6
 """Minimum similarity for a likely typo; about that of one wrong letter out of four."""
+_KNOWN_MAX = 1000
+"""Limit on the names that are compared; the known ones may be the fields of a user's line."""
+_CACHED_CHARS_MAX = 32
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
     """Return the most similar known name, however dissimilar; None if `known` is empty."""
-    return _nearest(name[:100], tuple(sorted(known)))
-
-
-@lru_cache(maxsize=1024)
-def _nearest(name: str, known: tuple[str, ...]) -> str | None:
-    """Implement `nearest` with a cache, since clients tend to repeat the same mistake."""
-    if (meant := _MEANT.get(name.lower())) in known:
+    names = sorted(itertools.islice(known, _KNOWN_MAX))
+    if (meant := _MEANT.get(name[:100].lower())) in names:
         return meant
     parts = _parts(name)
-    return max(known, key=lambda each: _likeness(parts, _parts(each)), default=None)
+    return max(names, key=lambda each: _likeness(parts, _parts(each)), default=None)
 
 
 def is_near(name: str, other: str) -> bool:
     """Return whether `name` is a likely typo of `other`, or another API's name for `other`."""
-    is_alike = _likeness(_parts(name[:100]), _parts(other)) >= _ALIKE
+    is_alike = _likeness(_parts(name), _parts(other)) >= _ALIKE
     return is_alike or _MEANT.get(name.lower()) == other
 
 
@@ -46,12 +44,18 @@ def _likeness(these: frozenset[str], those: frozenset[str]) -> float:
     return 2 * len(these & those) / (len(these) + len(those))
 
 
-@lru_cache(maxsize=1024)
 def _parts(name: str) -> frozenset[str]:
+    return _cached_parts(name) if len(name) <= _CACHED_CHARS_MAX else _split(name[:100])
+
+
+def _split(name: str) -> frozenset[str]:
     """Return the letters and bigrams of the lowercased name, including start and end markers."""
     name = name.lower()
     ended = f"^{name}$"
     return frozenset((*name, *map("".join, itertools.pairwise(ended))))
+
+
+_cached_parts = lru_cache(maxsize=256)(_split)
 
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> str:
@@ -60,7 +64,7 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> str:
     if hint is None:
         return f"unknown {kind} {_short(name)}: none is accepted here"
     example = ", as in order=desc" if hint == "order" and name.lower() in _MEANT else ""
-    return f"unknown {kind} {_short(name)}: the nearest known one is '{hint}'{example}"
+    return f"unknown {kind} {_short(name)}: the nearest known one is {_short(hint)}{example}"
 
 
 def _short(name: str) -> str:

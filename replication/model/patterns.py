@@ -49,8 +49,16 @@ class Patterns:
         return False
 
 
-patterns_of = lru_cache(1024)(Patterns)
-"""A cached `Patterns` constructor: compiling takes longer than reading a page of records."""
+_short_patterns: Final = lru_cache(1024)(Patterns)
+_long_patterns: Final = lru_cache(8)(Patterns)
+
+
+def patterns_of(text: str) -> Patterns:
+    """Return cached `Patterns`: compiling takes longer than reading a page of records.
+
+    A list of streams may have a megabyte, so only a few long ones are kept.
+    """
+    return _short_patterns(text) if len(text) <= 1000 else _long_patterns(text)
 
 
 def is_order(name: str) -> bool:

@@ -16,12 +16,15 @@ from ...state.stream import Stream
 SELECTIONS_MAX: Final = 2_048
 MEMBERS_MAX: Final = 500_000
 """Maximum number of streams in all cached selections together."""
+CHARS_MAX: Final = 2_000_000
+"""Maximum length of the patterns of all cached selections together."""
 
 
 class Selection:
     """The streams whose names satisfy a predicate. Valid until the next entry is applied."""
 
-    def __init__(self, machine: StateMachine, match: Callable[[str], bool]) -> None:
+    def __init__(self, machine: StateMachine, match: Callable[[str], bool], chars: int) -> None:
+        self.chars = chars
         self.version = 0
         """The version of `Selections` that this reflects."""
         self._machine = machine
@@ -84,17 +87,21 @@ class Selections:
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._selections: OrderedDict[Hashable, Selection] = OrderedDict()
-        self._members = 0
+        self._members = self._chars = 0
         self._version = 0
         self._changed: OrderedDict[str, int] = OrderedDict()
         """The version in which each name last changed; ascending."""
 
-    def get(self, key: Hashable, match: Callable[[str], bool]) -> Selection:
-        """Return the current selection of the predicate `match`, which `key` identifies."""
+    def get(self, key: Hashable, match: Callable[[str], bool], chars: int = 0) -> Selection:
+        """Return the current selection of the predicate `match`, which `key` identifies.
+
+        `chars` is the length of its patterns, which the cache keeps too.
+        """
         self.note_changes()
         selection = self._selections.get(key)
         if selection is None:
-            selection = self._selections[key] = Selection(self._machine, match)
+            selection = self._selections[key] = Selection(self._machine, match, chars)
+            self._chars += chars
             names: Iterable[str] = self._machine.streams
         else:
             self._selections.move_to_end(key)
@@ -105,8 +112,12 @@ class Selections:
         selection.update(names)
         selection.version = self._version
         self._members += len(selection)
-        while len(self._selections) > (1 if self._members > MEMBERS_MAX else SELECTIONS_MAX):
-            self._members -= len(self._selections.popitem(last=False)[1])
+        while len(self._selections) > (
+            1 if self._members > MEMBERS_MAX or self._chars > CHARS_MAX else SELECTIONS_MAX
+        ):
+            oldest = self._selections.popitem(last=False)[1]
+            self._members -= len(oldest)
+            self._chars -= oldest.chars
         return selection
 
     def note_changes(self) -> None:
@@ -121,7 +132,7 @@ class Selections:
         if len(changed) > 2 * len(machine.streams) + 1_000:  # most are names of deleted streams
             changed.clear()
             self._selections.clear()
-            self._members = 0
+            self._members = self._chars = 0
 
     def _changed_after(self, version: int) -> list[str]:
         names = []
