@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
+from functools import cache
 from math import ceil
 from typing import Final
 
@@ -33,6 +34,24 @@ _ZONED: Final = f"write {_ISO}, or an offset such as +01:00"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _BEFORE: Final = re.compile("- ?([0-9].*)|([0-9].*) ago", re.IGNORECASE)
 _ON_DAY: Final = re.compile("(?:(yesterday|today) ?)?([0-9]{1,2}:.*)?", re.IGNORECASE)
+_MICROSECOND: Final = timedelta(microseconds=1)
+_RFC_3339: Final = re.compile(
+    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)", re.ASCII
+)
+_SINCE_EPOCH: Final = re.compile(r"([1-9]\d{9}(?:\d{3}){0,3})(?:\.(\d*))?", re.ASCII)
+"""Seconds, ms, µs or ns from 2001 to 2286: the number of digits tells the unit."""
+_EXPONENT: Final = re.compile(r"\d{1,20}(?:\.\d{1,30})?[eE]\+?\d\d?", re.ASCII)
+_CLOCK_AND_ZONE: Final = (
+    r"(?P<clock>\d\d(?::?\d\d){1,2}(?:[.,]\d+)?) ?"
+    r"(?:Z|UTC|GMT|(?:UTC|GMT)?(?P<offset>[+-]\d\d(?::?\d\d)?)"
+    r"(?: [A-Z]{3,5}| ?[(\[].*[)\]])?)"  # the zone's name may follow
+)
+_DATES: Final = (
+    r"(?P<year>\d{4})[-/]?(?P<month>\d\d)[-/]?(?P<day>\d\d)[T ]",
+    r"(?:[A-Z]{3},? )?(?P<day>\d\d?)[-/ ](?P<month>[A-Z]{3})[-/ ](?P<year>\d{4})[: ]",
+    r"(?:[A-Z]{3},? )?(?P<month>[A-Z]{3}) (?P<day>\d\d?),? (?P<year>\d{4}) ",
+)
+_MONTHS: Final = "jan feb mar apr may jun jul aug sep oct nov dec"
 
 
 class Local(IntEnum):
@@ -66,6 +85,51 @@ def parse_moment(text: str, local: Local = Local.NONE) -> int:
     if _is_span(short):
         raise ValueError(f"{shown(text)} is a duration: add a minus, as in -{short}")
     return max(0, to_ms(_dated(text, short, local)))
+
+
+def timestamp_us(text: str) -> int | None:
+    """Return the µs since the epoch of a timestamp as programs write it; None for other text.
+
+    That is a date and time with a zone, as in ISO 8601, HTTP or an access log; or a number of
+    seconds, ms, µs or ns. This runs for every line, so the usual forms come first.
+    """
+    if not _RFC_3339.fullmatch(text):
+        text = text.strip()
+        if _EXPONENT.fullmatch(text):
+            from decimal import Decimal  # here, to keep it out of every command's start
+
+            text = f"{Decimal(text):f}"
+        if number := _SINCE_EPOCH.fullmatch(text):
+            return int((number[1] + (number[2] or ""))[:16].ljust(16, "0"))
+        text = _as_iso(text[:100])
+    try:
+        return (datetime.fromisoformat(text) - _EPOCH) // _MICROSECOND
+    except ValueError:
+        return None
+
+
+def _as_iso(text: str) -> str:
+    """Rewrite a date and time with a zone as ISO 8601; return "" for other text."""
+    for pattern in _other_timestamps():
+        if found := pattern.fullmatch(text):
+            month = found["month"]
+            if month.isalpha():
+                month = f"{_MONTHS.find(month.lower()) // 4 + 1:02}"
+            day, zone = found["day"].zfill(2), found["offset"] or "Z"
+            return f"{found['year']}-{month}-{day}T{found['clock']}{zone}"
+    return ""
+
+
+@cache
+def _other_timestamps() -> list[re.Pattern[str]]:
+    return [re.compile(date + _CLOCK_AND_ZONE, re.ASCII | re.IGNORECASE) for date in _DATES]
+
+
+def is_relative(text: str) -> bool:
+    """Return whether `text` is a duration, or a time whose meaning depends on when it is read."""
+    short = plain(text)
+    is_named = short.lower() == "now" or (short and _ON_DAY.fullmatch(short))
+    return bool(is_named or _BEFORE.fullmatch(short) or (not short.isdigit() and _is_span(short)))
 
 
 def _is_span(text: str) -> bool:
@@ -207,7 +271,8 @@ def _iso(
     `short` is all or part of `text`. Raises ValueError that quotes `text` and gives `examples`.
     """
     zoned = re.sub(" ?(UTC|GMT|Z)$", "+00:00", short, flags=re.IGNORECASE)
-    zoned = re.sub("(:[0-9.]+) ([0-9]{2}:?[0-9]{2})$", r"\1+\2", zoned)
+    zoned = re.sub("(:[0-9.,]+) ([0-9]{2}:?[0-9]{2})$", r"\1+\2", zoned)
+    zoned = re.sub("(:[0-9.,]+) (?=[+-])", r"\1", zoned)
     try:
         return datetime.fromisoformat(zoned)
     except ValueError as error:

@@ -28,6 +28,12 @@ from .setting_values import (
 )
 
 VARIABLE_PREFIX: Final = "CUTE_"
+LOG_BYTES_MAX: Final = 64 * MiB
+"""Limit on the body of a log request unless `body_bytes_max` is set; OTLP recommends it."""
+
+
+class Default(int):
+    """A setting's default, where it matters whether the same number was set explicitly."""
 
 
 class ConfigError(ValueError):
@@ -187,10 +193,11 @@ class NodeConfig:
         5_000, duration(0, 60_000), "How long a stopping node waits for in-flight requests."
     )
     body_bytes_max: int = _setting(
-        8 * MiB,
+        Default(8 * MiB),
         size(4096, 32 * MiB),
         "Maximum size of a request body. Once a stream's `max.message.bytes` exceeds 4 MiB, it"
-        " grows in proportion, up to three quarters of `bodies_bytes_max`.",
+        " grows in proportion, up to three quarters of `bodies_bytes_max`. Unless it is set, the"
+        " log routes take 64 MiB.",
     )
     bodies_bytes_max: int = _setting(
         32 * MiB, size(MiB, 1024 * MiB), "Memory for request bodies; 429 when exceeded."

@@ -10,12 +10,15 @@ from typing import Final
 
 import msgspec
 
-from ..common.moments import Local, looks_like_seconds, parse_moment
+from ..common.moments import Local, is_relative, looks_like_seconds, parse_moment, timestamp_us
 from ..common.units import shown
 from .nearest import unknown
 
 _OBJECT: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_SECONDS: Final = re.compile(r"([0-9]{10})\.([0-9]+)")
+_DATE_AS_DIGITS: Final = re.compile(
+    r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])([01]\d|2[0-3])([0-5]\d){1,2}", re.ASCII
+)
+_EXPECTED: Final = "expected a time such as 2026-01-31T12:00:00Z, or a number since the epoch"
 _MS_MIN: Final = 10**9
 """Smallest plausible timestamp in ms (12 January 1970). Smaller values come from dates written as
 numbers, such as 20260131 or Excel's 46053.
@@ -53,10 +56,22 @@ def field_text(fields: Mapping[str, msgspec.Raw], name: str) -> str:
 
 
 def field_ms(text: str, local: Local) -> int:
-    """Parse a field's time, which may be a number of seconds, into ms. Raises ValueError."""
-    if seconds := _SECONDS.fullmatch(text):
-        return int(seconds[1] + seconds[2][:3].ljust(3, "0"))
-    ms = parse_moment(text, local)
+    """Parse a field's time into ms; a number may count seconds, ms, µs or ns. Raises ValueError.
+
+    Relative times such as `-10m` are accepted only together with local ones, as in a shell.
+    """
+    if (us := timestamp_us(text)) is not None and us >= _MS_MIN * 1000:
+        return us // 1000
+    if _DATE_AS_DIGITS.fullmatch(text.strip()):
+        raise ValueError(f"{shown(text)} looks like a date without separators: {_EXPECTED}")
+    if local is Local.NONE and is_relative(text):
+        raise ValueError(f"{shown(text)} is not a fixed point in time: {_EXPECTED}")
+    try:
+        ms = parse_moment(text, local)
+    except ValueError as error:
+        if local is Local.NONE and "is not a valid time" in str(error):  # with relative examples
+            raise ValueError(f"{shown(text)} is not a valid time: {_EXPECTED}") from error
+        raise
     if text.strip().isdigit() and looks_like_seconds(ms):
         return ms * 1000
     if ms < _MS_MIN:

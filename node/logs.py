@@ -26,10 +26,14 @@ logger = logging.getLogger(__name__)
 LINES_KEPT: Final = 200
 QUIET_S: Final = 10.0
 """Minimum time between two lines about the same event, for events that any client can cause."""
-REJECTED_LINES: Final = "rejected %d OTLP log records for stream %s: they exceed max.message.bytes"
+REJECTED_LINES: Final = "rejected log lines that exceed max.message.bytes"
+ODD_LINES: Final = "stored log lines with changes"
+REFUSED_LOGS: Final = "refused a request with log lines"
 _RATE_LIMITED: Final = frozenset(
     {
         REJECTED_LINES,
+        ODD_LINES,
+        REFUSED_LOGS,
         "refused a connection",
         "refused a node",
         "request failed",

@@ -130,6 +130,9 @@ class ClusterInfo:
     """Time at which the archive was last reported up to date, ms since the epoch; None if never."""
     archive_gap_at: int | None = None
     """Time at which the archive's newest gap was reported, ms since the epoch; None if none."""
+    log_problems: dict[str, str] = field(default_factory=dict)
+    """Changed or rejected log lines and refused log requests at the responding node, by stream;
+    until an hour after the last."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

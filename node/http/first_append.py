@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 
 from aiohttp import web
@@ -19,15 +20,25 @@ async def append_creating(request: Request, batch: Append, timeout_s: float) -> 
     writes, clock = request.context.live_replica().writes, asyncio.get_running_loop().time
     deadline = clock() + timeout_s
 
+    with suppress(UnknownStream):
+        return await writes.append(batch, timeout_s=timeout_s)
+    await create_missing(request, batch.stream, {}, timeout_s)
+    return await writes.append(batch, timeout_s=max(deadline - clock(), 0.001))
+
+
+async def create_missing(
+    request: Request, stream: str, given: Mapping[str, str], timeout_s: float
+) -> web.Response:
+    """Create a stream on the leader, and audit that; leave one that exists as it is."""
+    writes, config = request.context.live_replica().writes, complete_stream_config(given)
+
     async def create() -> web.Response:
         is_new = False
         with suppress(StreamExists):  # created concurrently, with other settings
-            config = complete_stream_config({})
-            _, is_new = await writes.create_stream(batch.stream, config, timeout_s=timeout_s)
+            _, is_new = await writes.create_stream(stream, config, timeout_s=timeout_s)
         return web.Response(status=201 if is_new else 200)
 
-    with suppress(UnknownStream):
-        return await writes.append(batch, timeout_s=timeout_s)
-    named = {} if "stream" in request.names else {"stream": batch.stream}
-    await audited(request, {"create": 1, **named}, create, (201,), noted_first=False)
-    return await writes.append(batch, timeout_s=max(deadline - clock(), 0.001))
+    named = {} if "stream" in request.names else {"stream": stream}
+    response = await audited(request, {"create": 1, **named}, create, (201,), noted_first=False)
+    assert isinstance(response, web.Response)
+    return response

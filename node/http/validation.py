@@ -60,7 +60,7 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
             return invalid(_name([*steps, found["name"]]), f"belongs in {home}", nearest=home)
         name, near = _name([*steps, found["name"]]), nearest(found["name"], known)
         detail = unknown(what, found["name"], known)
-        if instead := getattr(wanted, "INSTEAD", None):  # where else the name may belong
+        if not steps and (instead := getattr(wanted, "INSTEAD", None)):  # where it may belong
             if not (near and is_near(found["name"], near)):
                 return invalid(name, f"unknown {what}. {instead}")
             detail += f". {instead}"

@@ -71,7 +71,7 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     """The field of each JSON line or array element that holds the record's key."""
     time_field: str | UnsetType = UNSET
     """The field of each JSON line or array element that holds the record's time: ISO 8601 with a
-    zone, or seconds or ms since the Unix epoch."""
+    zone, or seconds, ms, µs or ns since the Unix epoch."""
 
 
 class LevelQuery(Query, frozen=True, kw_only=True):

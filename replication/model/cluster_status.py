@@ -147,3 +147,6 @@ class ClusterStatus:
     """Time at which the archive was last reported up to date, ms since the epoch; null if never."""
     archive_gap_at: int | None = None
     """Time at which the archive's newest gap was reported, ms since the epoch; null if none."""
+    log_problems: dict[str, str] = field(default_factory=dict)
+    """Changed or rejected log lines and refused log requests at the responding node, by stream;
+    until an hour after the last."""

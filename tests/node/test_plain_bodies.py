@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import gzip
 import json
 import tracemalloc
@@ -12,6 +14,7 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from cute_logger.node.http.ingest import batches
 from cute_logger.node.requests.problems import Problem
+from support.otlp import COMPRESSORS
 
 PATH = "/v1/streams/logs/records"
 TEXT, LINES, JSON = "text/plain", "application/x-ndjson", "application/json"
@@ -251,3 +254,116 @@ async def test_bad_bodies_are_refused_in_bounded_memory_and_store_nothing(logs) 
 async def test_a_foreign_page_cannot_append_text(logs, browser) -> None:
     await logs.refused("POST", PATH, "forbidden", **sent(b"a", **browser))
     assert await values(logs) == []
+
+
+NOON = 1_769_860_800_000
+
+
+@pytest.mark.parametrize(
+    "written",
+    [
+        '"1769860800123456"',
+        "1769860800123456789",
+        "1769860800123.456",
+        "1.769860800123456E9",
+        "1.769860800123e+12",
+        '"2026-01-31 07:00:00.123 -05:00"',
+        '"2026-01-31 13:00:00,123 +0100"',
+        '"2026-01-31T12:00:00.1239999999Z"',
+        '"2026-01-31 13:00:00.123 +0100 CET"',
+        '"31/Jan/2026:13:00:00.123 +0100"',
+    ],
+)
+async def test_time_field_takes_the_forms_that_loggers_write(logs, written) -> None:
+    body = sent(f'{{"at": {written}}}'.encode(), LINES)
+    await logs.call("POST", f"{PATH}?time_field=at", status=200, **body)
+    assert [each.timestamp for each in await stored(logs)] == [NOON + 123]
+
+
+async def test_time_field_refuses_relative_times_and_dates_as_digits(logs) -> None:
+    relative = ["-10m", "now", "3 days ago", "yesterday 09:00Z", "09:00Z", "10m"]
+    digits = [20260131120000, "20260131120000", 202601311200, 20260131120000123, 20260131120000.5]
+    for written in [*relative, *digits, 1e300, -1769860800]:
+        body = sent(json.dumps([{"at": written}]).encode(), JSON)
+        problem = await logs.refused("POST", f"{PATH}?time_field=at", "invalid_request", **body)
+        assert "-10m" not in problem["detail"].replace(repr(written), "")
+
+
+async def test_refused_lines_leave_nothing_in_memory(logs) -> None:
+    many = [{f"id-{n}-{each}": 1 for each in range(3000)} for n in range(5)]
+    long = [{f"{n}{'x' * 200_000}": 1} for n in range(20)]
+    bodies = [sent(json.dumps(each).encode(), LINES) for each in many + long]
+    tracemalloc.start()
+    try:
+        for body in bodies:
+            await logs.refused("POST", f"{PATH}?time_field=at", "invalid_request", **body)
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < MIB
+    finally:
+        tracemalloc.stop()
+
+
+async def test_long_lists_of_streams_leave_little_in_memory(logs) -> None:
+    tracemalloc.start()
+    try:
+        for number in range(45):
+            names = ",".join(f"{number}-{each}".ljust(200, "x") for each in range(500))
+            await logs.call("QUERY", "/v1/log", status=200, data=f"streams={names}")
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < 7 * MIB
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "header"),
+    [
+        ("GET", PATH, b"Cute-Stream-Id: \xff"),
+        ("GET", f"{PATH}?stream_id=%ff", b"A: b"),
+        ("POST", f"{PATH}?if=%ff", b"A: b"),
+        ("POST", f"{PATH}?if=%7B%22%ff%22:1%7D", b"A: b"),
+    ],
+)
+async def test_parameters_that_are_not_utf_8_are_refused(logs, method, target, header) -> None:
+    reader, writer = await asyncio.open_connection(*logs.config.http)
+    head = f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Type: {TEXT}\r\n".encode()
+    writer.write(head + header + b"\r\nContent-Length: 1\r\n\r\na")
+    try:
+        assert await reader.readline() == b"HTTP/1.1 400 Bad Request\r\n"
+    finally:
+        writer.close()
+
+
+async def test_an_array_may_have_any_number_of_nested_values(logs) -> None:
+    element = b"[%b]" % b",".join([b"0"] * 1000)
+    await logs.call("POST", PATH, status=200, **sent(b"[%b]" % b",".join([element] * 800), JSON))
+    assert await values(logs) == [element] * 800
+
+
+async def test_an_array_takes_the_values_that_json_lines_take(logs) -> None:
+    elements = [b'{"a": "thanks \\ud83d"}', b'"\\ude00 ],"', b'["\xff"]', b"NaN", b"[-Infinity]"]
+    await logs.call("POST", PATH, status=200, **sent(b"[%b]" % b" ,\n".join(elements), JSON))
+    assert await values(logs) == elements
+    for body in (b"[NaN,]", b"[NaN 1]", b"[NaN, nan]", b"[NaN] 1", b"[NaN, {]}", b"[NaN}"):
+        await logs.refused("POST", PATH, "invalid_request", **sent(body, JSON))
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b'{"a": 1}\n{"a": 2}\n', b'\xef\xbb\xbf{"records": 1}\r\n{}', b'{"a": 1}\n', b"[1]\n[2]"],
+)
+async def test_json_lines_sent_as_json_are_refused_with_their_media_type(logs, body) -> None:
+    problem = await logs.refused("POST", PATH, "invalid_request", **sent(body, JSON))
+    assert LINES in problem["detail"]
+
+
+@pytest.mark.parametrize("encoding", COMPRESSORS)
+async def test_a_compressed_body_is_stored_whole_or_refused(logs, encoding) -> None:
+    compress, named = COMPRESSORS[encoding], {"Content_Encoding": encoding.split()[0]}
+    lines = [b"%06d" % number * 100 for number in range(1000)]
+    body = compress(b"\n".join(lines))
+    for wrong in (body[:-5], body + b"junk"):
+        await logs.refused("POST", PATH, "invalid_request", **sent(wrong, **named))
+    await logs.refused("POST", PATH, "batch_too_large", **sent(compress(bytes(9 * MIB)), **named))
+    await logs.call("POST", PATH, status=200, **sent(body, **named))
+    assert await values(logs) == lines

@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import gzip
 import json
+import zlib
 from collections.abc import Iterable
 from typing import Any
 
 from google.protobuf.json_format import ParseDict
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 
+from cute_logger.storage.batches.compression import zstd
+
 PROTOBUF, JSON = "application/x-protobuf", "application/json"
+COMPRESSORS = {
+    "gzip": lambda data: gzip.compress(data, 1),
+    "deflate": lambda data: zlib.compress(data, 1),
+    "deflate without a header": lambda data: zlib.compress(data, 1, -zlib.MAX_WBITS),
+    "zstd": lambda data: zstd().compress(data),
+    "zstd in two frames": lambda data: zstd().compress(data[:5]) + zstd().compress(data[5:]),
+}
+"""Functions that compress a body; the first word of the name is the `Content-Encoding`."""
 
 
 def pairs(fields: dict[str, Any]) -> list[dict[str, Any]]:

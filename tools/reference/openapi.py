@@ -22,6 +22,7 @@ from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
 from cute_logger.node.http.handlers.tx import transact
+from cute_logger.node.http.ingest.lines import append_lines
 from cute_logger.node.http.ingest.otlp import PROTOBUF, export_logs
 from cute_logger.node.http.responses import PROBLEM
 from cute_logger.node.http.routes import ROUTES, Route, get_metrics
@@ -113,6 +114,10 @@ def _operation(route: Route, tag: str) -> Json:
         _add_plain_bodies(operation)
     elif route.handler == export_logs:
         _as_otlp(operation)
+    elif route.handler == append_lines:
+        content: Json = {kind: {"schema": {"type": "string"}} for kind in (TEXT, JSON_LINES[0])}
+        content[JSON] = {"schema": {"type": "array", "items": {}}}
+        operation["requestBody"] = {"required": False, "content": content}
     return operation
 
 
@@ -162,9 +167,9 @@ def _parameter(place: str, name: str, text: str, schema: Json, *, required: bool
 
 
 def _request_headers(route: Route) -> Iterator[str]:
-    if route.handler == export_logs:
+    if route.handler in (export_logs, append_lines):
         yield "Cute-Stream"
-    if route.handler in (append_records, transact, export_logs):
+    if route.handler in (append_records, transact, export_logs, append_lines):
         yield "Idempotency-Key"
         yield "Content-Encoding"
     if route.handler in (read_records, read_log):

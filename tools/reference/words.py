@@ -30,20 +30,22 @@ _APPEND: Final = (
     "condition_failed",
     "record_too_large",
 )
+_LOGS: Final = (
+    "unknown_stream",
+    "idempotency_conflict",
+    "record_too_large",
+    "batch_too_large",
+    "no_leader",
+    "outcome_unknown",
+    "disk_full",
+)
 CODES: Final = {
     "put_stream": ("stream_exists", "not_implemented", "limit_reached"),
     "patch_stream": ("not_implemented",),
     "trim_stream": ("beyond_high_watermark",),
     "append_records": (*_APPEND, "limit_reached"),
-    "export_logs": (
-        "unknown_stream",
-        "idempotency_conflict",
-        "record_too_large",
-        "batch_too_large",
-        "no_leader",
-        "outcome_unknown",
-        "disk_full",
-    ),
+    "append_lines": _LOGS,
+    "export_logs": _LOGS,
     "transact": (
         *_APPEND,
         "unknown_stream",
@@ -152,7 +154,7 @@ REQUEST_HEADERS: Final = {
     "Cute-Request-Id": "An id for this request, used in responses and logs. Generated if missing.",
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",
-    "Content-Encoding": "`gzip` for a compressed body. Size limits apply to the decompressed body.",
+    "Content-Encoding": "`gzip`, `deflate` or `zstd`. Size limits apply to the decompressed body.",
     "Cute-Stream-Id": "The same as the parameter `stream_id`.",
     "Idempotency-Key": "1 to 256 visible ASCII characters. A retry with the same key is applied"
     " once, and returns the original receipt.",

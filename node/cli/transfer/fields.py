@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from cute_logger.client import Record
-from cute_logger.common.moments import Local, looks_like_seconds, moment_text
+from cute_logger.common.moments import Local, looks_like_seconds, moment_text, timestamp_us
 
 from ...json_fields import field_ms, field_text, fields_of
 from ..positions import has_zone
@@ -54,7 +54,7 @@ class Fields:
         is_number = text.strip().replace(".", "", 1).isdigit()
         if is_number and looks_like_seconds(int(float(text))):
             self._note_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
-        elif not (is_number or "zone" in self._noted or has_zone(text)):
+        elif not (is_number or "zone" in self._noted or timestamp_us(text) or has_zone(text)):
             self._note_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms
 

@@ -63,8 +63,10 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
     ]
     certificates = request.context.certificates
     fault = certificates.files_fault if certificates is not None else ""
+    problems = request.context.log_tally.problems().items()
+    logs = {stream: text for stream, text in problems if request.caller.may("read", stream=stream)}
     status = replace(status, limits=seen, removed_jobs=removed, certificate_fault=fault or None)
-    return respond(request, status)
+    return respond(request, replace(status, log_problems=logs))
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:

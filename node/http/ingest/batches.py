@@ -7,6 +7,7 @@ leader gets ordinary packed batches: it does not pay for the conversion, and may
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
@@ -29,12 +30,13 @@ from ...requests.reads.freshness import started, with_stream
 from ...requests.writes.appends import Sent, append_of
 from ...requests.writes.conditions import conditions_of
 from ...stream_settings import RECORDS_MAX, whole_stream_config
-from ..bodies import BATCHES, JSON, read_body
-from ..first_append import append_creating
-from ..forward import on_leader
+from ..bodies import BATCHES, JSON, hold, read_body
+from ..first_append import append_creating, create_missing
+from ..forward import LeaderHandler, on_leader
 from ..handlers.records import idempotency_key
 from ..origin import continuation
 from ..request import Converted, Request
+from .spool import SpooledBatches
 
 LINES_MAX: Final = 250_000
 """Limit on the lines of one request; a line costs time even if it is empty."""
@@ -58,8 +60,10 @@ class Packer:
         self.needs_keys = needs_keys
         self._batch_bytes_max = min(APPEND_BYTES, forwarded_max)
         self.batches: list[bytes] = []
-        self.rejected = 0
-        """Number of lines that were left out because they exceed `record_bytes_max`."""
+        self.keep: Callable[[bytes], None] = self.batches.append
+        """The function that gets each complete batch."""
+        self.counts: Counter[str] = Counter()
+        """Numbers of lines by outcome; `rejected` ones exceed `record_bytes_max`."""
         self._bytes_max = bytes_max
         self._bytes = 0
         self._rows: list[Row] = []
@@ -70,10 +74,9 @@ class Packer:
         size = row_size(row)
         self._bytes += size + _ROW_BYTES
         if self._bytes > self._bytes_max:
-            detail = f"as records, the lines exceed {self._bytes_max} bytes: send fewer at a time"
-            raise Problem("batch_too_large", detail, limit_bytes=self._bytes_max)
+            raise self._too_large()
         if size > self.record_bytes_max:
-            self.rejected += 1
+            self.counts["rejected"] += 1
             return False
         size += _ROW_BYTES
         if len(self._rows) == RECORDS_MAX or self._rows_bytes + size > self._batch_bytes_max:
@@ -90,24 +93,40 @@ class Packer:
             batch = build_batch(
                 encode_rows(rows), count=len(rows), base_offset=0, timestamp=0, max_timestamp=newest
             )
-            self.batches.append(bytes(batch.data))
+            self.counts["stored"] += len(rows)
+            self.keep(bytes(batch.data))
+
+    def expect(self, size: int) -> None:
+        """Raise Problem now, if rows of at least `size` bytes in total would later."""
+        if self._bytes + size > self._bytes_max:
+            raise self._too_large()
+
+    def _too_large(self) -> Problem:
+        detail = f"as records, the lines exceed {self._bytes_max} bytes: send fewer at a time"
+        return Problem("batch_too_large", detail, limit_bytes=self._bytes_max)
 
 
 def too_many(what: str, limit: int) -> Problem:
     return Problem("batch_too_large", f"the body has more than {limit} {what}: split it")
 
 
-async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer], None]) -> Packer:
-    """Convert the request's body on a thread; the batches take its place in the body budget."""
-    context, raw = request.context, await read_body(request)
+async def packer_for(request: Request, stream: str, bytes_max: int) -> Packer:
+    """Return a packer with the limits of `stream`, which need not exist."""
+    context = request.context
     if not context.has_caught_up:
         await started(context)
     with suppress(UnknownStream):  # a follower may not know a new stream's settings yet
         await with_stream(context, stream)
     config = whole_stream_config(context.stream_config(stream))
     record_bytes_max = min(int(config["max.message.bytes"]), context.append_bytes_max - _ROW_BYTES)
+    return Packer(record_bytes_max, context.body_bytes_max, bytes_max, compacts(config))
+
+
+async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer], None]) -> Packer:
+    """Convert the request's body on a thread; the batches take its place in the body budget."""
+    context, raw = request.context, await read_body(request)
     bytes_max = max(context.body_bytes_max, context.bodies.bytes_max * 3 // 4)
-    packer = Packer(record_bytes_max, context.body_bytes_max, bytes_max, compacts(config))
+    packer = await packer_for(request, stream, bytes_max)
 
     def run() -> None:
         convert(raw, packer)
@@ -115,10 +134,7 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
 
     await context.unpacking.run(run)
     request.body = b""
-    size = sum(map(len, packer.batches))
-    if (more := size - request.body_bytes_taken) > 0:
-        context.bodies.take(more, size)
-        request.body_bytes_taken = size
+    hold(request, sum(map(len, packer.batches)))
     return packer
 
 
@@ -126,7 +142,7 @@ async def append_all(
     request: Request,
     query: AppendQuery,
     stream: str,
-    batches: list[bytes],
+    batches: list[bytes] | SpooledBatches,
     respond: Callable[[Receipt], web.Response],
 ) -> web.StreamResponse:
     """Append the batches in order; `respond` gets a receipt that spans them all.
@@ -141,13 +157,17 @@ async def append_all(
             f" {RECORDS_MAX} records and {limit} bytes"
         )
         raise Problem("batch_too_large", detail, limit_bytes=limit)
-    response = await _append(request, query, stream, batches[0], key)
+
+    async def batch(number: int) -> bytes:
+        return batches[number] if isinstance(batches, list) else await batches.get(number)
+
+    response = await _append(request, query, stream, await batch(0), key)
     if response.status == 307:
         return response
     total = _receipt_in(response)
-    for batch in batches[1:]:
+    for number in range(1, len(batches)):
         try:
-            response, receipt = await _append_next(request, query, stream, batch)
+            response, receipt = await _append_next(request, query, stream, await batch(number))
         except (Problem, ReplicationError) as error:
             reason = problem_of(error, writes=True).detail
             detail = f"the first {total.count} records were appended, then: {reason}"
@@ -205,7 +225,31 @@ async def _append(
         errors="surrogateescape",
     )
     headers = {"Content-Type": BATCHES, "Accept": JSON, **(marks or {})}
-    request.converted = Converted(f"/v1/streams/{stream}/records?{text}", headers, batch)
+    converted = Converted("POST", f"/v1/streams/{stream}/records?{text}", headers, batch)
+    return await _on_leader(request, query, converted, here)
+
+
+async def create_stream(
+    request: Request, query: WriteQuery, stream: str, config: Mapping[str, str]
+) -> web.Response:
+    """Create a stream, here or on the leader, unless it exists. Raises Problem."""
+
+    async def here(request: Request, _: WriteQuery) -> web.Response:
+        return await create_missing(request, stream, config, query.timeout_ms / 1000)
+
+    path, body = f"/v1/streams/{stream}?timeout_ms={query.timeout_ms}", {"config": config}
+    headers = {"Content-Type": JSON, "Accept": JSON, **continuation(request)}
+    converted = Converted("PUT", path, headers, msgspec.json.encode(body))
+    response = await _on_leader(request, query, converted, here)
+    if response.status >= 400 and (problem := _problem_in(response)).code != "stream_exists":
+        raise problem
+    return response
+
+
+async def _on_leader(
+    request: Request, query: WriteQuery, converted: Converted, here: LeaderHandler
+) -> web.Response:
+    request.converted = converted
     try:
         response = await on_leader(request, query, here)
     finally:
@@ -216,17 +260,22 @@ async def _append(
 
 def _receipt_in(response: web.Response) -> Receipt:
     """Return the receipt in the leader's response, or raise its Problem."""
+    with suppress(msgspec.DecodeError):
+        if response.status == 200 and isinstance(response.body, bytes):
+            return msgspec.json.decode(response.body, type=Receipt)
+    raise _problem_in(response)
+
+
+def _problem_in(response: web.Response) -> Problem:
     body = response.body if isinstance(response.body, bytes) else b""
     try:
-        if response.status == 200:
-            return msgspec.json.decode(body, type=Receipt)
         fields = msgspec.json.decode(body, type=dict)
     except msgspec.DecodeError:
         fields = {}
     if fields.get("code") not in TABLE:
-        raise Problem("outcome_unknown", f"unexpected response from the leader: {response.status}")
+        return Problem("outcome_unknown", f"unexpected response from the leader: {response.status}")
     facts = {name: fields[name] for name in Facts.__struct_fields__ if name in fields}
     problem = Problem(fields["code"], fields["detail"], **facts)
     if "Retry-After" in response.headers:
         problem.headers["Retry-After"] = response.headers["Retry-After"]
-    raise problem
+    return problem

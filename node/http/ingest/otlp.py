@@ -2,56 +2,57 @@
 
 from __future__ import annotations
 
-import logging
-from functools import partial
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
-from ...logs import REJECTED_LINES
-from ...requests.names import checked_name
+from cute_logger.common.units import MiB
+
 from ...requests.problems import RETRY_AFTER_S, invalid
-from ...requests.queries import AppendQuery, WriteQuery
-from ..bodies import JSON, read_body
+from ...requests.queries import WriteQuery
+from ..bodies import JSON
 from ..request import Request
-from .batches import append_all, pack
+from .batches import Packer
+from .log_requests import store_logs
 from .otlp_lines import convert
 from .otlp_messages import protobuf_field
-
-logger = logging.getLogger(__name__)
+from .spool import Bytes
 
 PATH: Final = "/v1/logs"
 PROTOBUF: Final = "application/x-protobuf"
-STREAM: Final = "logs"
 
 
 async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse:
     """Append logs that are sent with OTLP, in protobuf or JSON.
 
     Each log record becomes one record, with a flat JSON object as its value. A missing stream is
-    created. A 200 means that the records are durable on a majority of nodes, except those that
-    `partial_success` counts, which exceed `max.message.bytes`. As OTLP specifies, an error's body
-    is a `google.rpc.Status` in the request's encoding, and a full disk is a 503.
+    created, with zstd. A 200 means that the records are durable on a majority of nodes, except
+    those that `partial_success` counts, which exceed `max.message.bytes`. As OTLP specifies, an
+    error's body is a `google.rpc.Status` in the request's encoding, and a full disk is a 503.
     """
-    stream = checked_name("Cute-Stream", request.headers.get("Cute-Stream", STREAM), writes=True)
-    request.caller.check("write", stream=stream)
-    kind = request.content_type
+    kind, is_foreign = request.content_type, False
     if kind not in (PROTOBUF, JSON):
         raise invalid("Content-Type", f"expected {PROTOBUF} or {JSON}, got {kind!r}")
-    is_foreign = kind == JSON and _is_foreign(await read_body(request))
-    packer = await pack(request, stream, partial(convert, is_json=kind == JSON))
-    warning = ""
-    if packer.rejected:
-        logger.warning(REJECTED_LINES, packer.rejected, stream)
-        warning = f"log records exceed the stream's max.message.bytes ({packer.record_bytes_max})"
-    elif is_foreign and not packer.batches:
-        warning = "nothing was stored: the body has no field resourceLogs, so it is not OTLP's logs"
-    response = _success(request, packer.rejected, warning)
-    if not packer.batches:
-        return response
-    creating = AppendQuery(redirect=query.redirect, timeout_ms=query.timeout_ms, create=1)
-    return await append_all(request, creating, stream, packer.batches, lambda _: response)
+
+    def add(body: Bytes, packer: Packer) -> None:
+        nonlocal is_foreign
+        convert(body, packer, is_json=kind == JSON)
+        is_foreign = kind == JSON and _is_foreign(body[:MiB])
+
+    def respond(_: str, packer: Packer) -> web.Response:
+        counts, warnings = packer.counts, []
+        if counts["rejected"]:
+            limit = packer.record_bytes_max
+            warnings.append(f"log records exceed the stream's max.message.bytes ({limit})")
+        elif is_foreign and not counts["stored"]:
+            reason = "the body has no field resourceLogs, so it is not OTLP's logs"
+            warnings.append(f"nothing was stored: {reason}")
+        if counts["redated"]:
+            warnings.append(f"log records whose time is before 1970: {counts['redated']} redated")
+        return _success(request, counts["rejected"], "; ".join(warnings))
+
+    return await store_logs(request, query, add, respond)
 
 
 def _is_foreign(body: bytes) -> bool:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import msgspec
 
+from cute_logger.common.log_levels import LEVELS, normalized_level
 from cute_logger.common.log_lines import add_fields
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
@@ -16,56 +18,67 @@ from cute_logger.storage.batches.record import Row
 from ...requests.problems import invalid
 from .batches import Packer
 from .otlp_messages import from_json, from_protobuf
+from .spool import Bytes
 
-_LEVELS: Final = {
-    number: ("TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")[(number - 1) // 4]
-    for number in range(1, 25)
-}
+_LEVELS: Final = {number: LEVELS[(number - 1) // 4] for number in range(1, 25)}
 """Python's level names, by severity number."""
 _SYNONYMS: Final = {"WARN": "WARNING", "FATAL": "CRITICAL"}
+"""OpenTelemetry's own names, which are not worth keeping beside the level."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NANOS_END: Final = 2**63
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def convert(raw: bytes, packer: Packer, *, is_json: bool) -> None:
+def convert(raw: Bytes, packer: Packer, *, is_json: bool) -> None:
     """Add the log records of an export request to `packer`. Raises Problem."""
+    bytes_max, counts = max(packer.record_bytes_max, MiB), packer.counts
     if is_json:
-        resources = from_json(raw, packer.body_bytes_max)
+        resources = from_json(raw, packer.body_bytes_max, bytes_max)
     else:
-        resources = from_protobuf(raw, max(packer.record_bytes_max, MiB))
+        resources = from_protobuf(raw, bytes_max)
     try:
         for resource, scopes in resources:
             of_resource = _fields(resource.attributes)
             service = of_resource.pop("service.name", None)
-            for scope, records in scopes:
+            shared = len(_encode([service, of_resource]))
+            for scope, count, records in scopes:
                 logger, of_scope = _text(scope.name), _fields(scope.attributes)
                 if scope.version:
                     of_scope["logger.version"] = _text(scope.version)
+                packer.expect(count * (shared + len(_encode([logger, of_scope]))))
                 for record in records:
                     if record is None:
-                        packer.rejected += 1
+                        counts["rejected"] += 1
                     else:
-                        packer.add(_row(record, logger, service, of_scope, of_resource))
+                        packer.add(_row(record, logger, service, of_scope, of_resource, counts))
     except RecursionError:
         raise invalid("body", "a value is nested too deeply") from None
 
 
 def _row(
-    record: Any, logger: str, service: object, of_scope: dict[str, Any], of_resource: dict[str, Any]
+    record: Any,
+    logger: str,
+    service: object,
+    of_scope: dict[str, Any],
+    of_resource: dict[str, Any],
+    counts: Counter[str],
 ) -> Row:
     """Convert a log record. This runs for every line, so common cases avoid function calls."""
     line: dict[str, Any] = {}
     headers = {}
     nanos = record.time_unix_nano
     if type(nanos) is not int or not 0 < nanos < _NANOS_END:
-        nanos = _nanos(nanos) or _nanos(record.observed_time_unix_nano)
+        given, nanos = nanos, _nanos(nanos) or _nanos(record.observed_time_unix_nano)
+        if given and not _nanos(given):
+            counts["redated"] += 1
+        elif not nanos:
+            counts["undated"] += 1
     if nanos:
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
     named = level if severity == level else _level_named(_text(severity))
-    if level := level or named:
+    if level := level or normalized_level(named) or named:
         line["level"] = headers["level"] = level
     if named and named != level:
         line["severity"] = _text(severity)

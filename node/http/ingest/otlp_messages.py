@@ -6,8 +6,9 @@ request at once would take fifty times its size if the records are empty.
 
 from __future__ import annotations
 
-import itertools
 import re
+from array import array
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Annotated, Any, Final, TypeAlias
@@ -18,12 +19,36 @@ from msgspec import Meta, Raw
 from ...requests.problems import invalid
 from ..validation import fault_in_json
 from .batches import LINES_MAX, too_many
-from .plain import check_value_count
+from .json_scanner import JsonScanner, Malformed
+from .spool import Bytes
 
-Scope: TypeAlias = tuple[Any, Iterable[Any]]
-"""An `InstrumentationScope`, and its `LogRecord`s; None for one that is too large to decode."""
+Scope: TypeAlias = tuple[Any, int, Iterable[Any]]
+"""An `InstrumentationScope`, the number of its `LogRecord`s, and those; None if too large."""
 Resource: TypeAlias = tuple[Any, Iterable[Scope]]
 """A `Resource`, and its scopes."""
+
+_Spans: TypeAlias = "array[int]"
+"""Start and end of each of several messages in a body."""
+_RECORD_BYTES: Final = 32
+"""Bytes of a large body for each log record that it may have; a real one is larger."""
+
+
+class _Counter:
+    """The count of a request's messages, each of which costs time even if it is empty."""
+
+    def __init__(self, body: Bytes) -> None:
+        self.limit = max(LINES_MAX, len(body) // _RECORD_BYTES)
+        self.left = self.limit
+
+    def add(self, count: int = 1) -> None:
+        self.left -= count
+        if self.left < 0:
+            raise too_many("log records, scopes and resources", self.limit)
+
+
+def _pairs(spans: _Spans) -> Iterator[tuple[int, int]]:
+    return zip(spans[::2], spans[1::2], strict=True)
+
 
 # ---- protobuf
 
@@ -61,52 +86,54 @@ def _messages() -> tuple[Any, ...]:
     )
 
 
-def from_protobuf(raw: bytes, bytes_max: int) -> Iterator[Resource]:
+def from_protobuf(raw: Bytes, bytes_max: int) -> Iterator[Resource]:
     """Yield the resources of a request; no message above `bytes_max` is decoded. Raises Problem."""
     from google.protobuf.message import DecodeError
 
     resource_type, scope_type, record_type = _messages()
-    counter = itertools.count()
+    counter = _Counter(raw)
 
-    def parsed(kind: Any, items: list[bytes]) -> Iterator[Any]:
+    def parsed(kind: Any, data: Bytes, spans: Iterable[tuple[int, int]]) -> Iterator[Any]:
         parse = kind.FromString
         try:
-            for data in items:
-                yield parse(data) if len(data) <= bytes_max else None
+            for start, end in spans:
+                yield parse(data[start:end]) if end - start <= bytes_max else None
         except (DecodeError, UnicodeError) as error:  # the latter without protobuf's C extension
             detail = f"is not valid OTLP: a {kind.__name__} is malformed or nested too deeply"
             raise invalid("body", detail) from error
 
-    def head(kind: Any, parts: list[bytes]) -> Any:
-        [message] = parsed(kind, [b"".join(parts)])
-        if message is None:
+    def head(kind: Any, parts: _Spans) -> Any:
+        if (size := sum(parts[1::2]) - sum(parts[::2])) > bytes_max:
             raise invalid("body", f"a {kind.__name__} exceeds {bytes_max} bytes")
-        return message
+        data = b"".join([raw[start:end] for start, end in _pairs(parts) if end > start])
+        return next(parsed(kind, data, [(0, size)]))
 
-    def scopes(items: list[bytes]) -> Iterator[Scope]:
-        for item in items:
-            scope, records = _first_two_fields(item, counter)
-            yield head(scope_type, scope), parsed(record_type, records)
+    def scopes(items: _Spans) -> Iterator[Scope]:
+        for start, end in _pairs(items):
+            scope, records = _first_two_fields(raw, start, end, counter)
+            count = len(records) // 2
+            yield head(scope_type, scope), count, parsed(record_type, raw, _pairs(records))
 
-    for item in _first_two_fields(raw, counter)[0]:
-        resource, items = _first_two_fields(item, counter)
+    for start, end in _pairs(_first_two_fields(raw, 0, len(raw), counter)[0]):
+        resource, items = _first_two_fields(raw, start, end, counter)
         yield head(resource_type, resource), scopes(items)
 
 
-def _first_two_fields(data: bytes, counter: Iterator[int]) -> tuple[list[bytes], list[bytes]]:
-    """Return the encoded messages in the fields 1 and 2 of a message. Raises Problem."""
-    found: tuple[list[bytes], list[bytes]] = ([], [])
-    at, end = 0, len(data)
-    while at < end:
-        if next(counter) > LINES_MAX:
-            raise too_many("log records, scopes and resources", LINES_MAX)
-        if data[at] == _SECOND_FIELD and at + 2 < end and data[at + 2] < 0x80:
+def _first_two_fields(data: Bytes, at: int, end: int, counter: _Counter) -> tuple[_Spans, _Spans]:
+    """Return the messages in the fields 1 and 2 of the message in [at, end). Raises Problem."""
+    found = array("I"), array("I")
+    for count in range(counter.left + 1):
+        if at >= end:
+            counter.add(count)
+            break
+        tag, size, high = data[at : at + 3] if at + 2 < end else (0, 0, 0)
+        if tag == _SECOND_FIELD and high < 0x80:
             # Fast path for a log record whose size takes one or two bytes.
-            size, start = data[at + 1], at + 2
+            start = at + 2
             if size > 0x7F:
-                size, start = size & 0x7F | data[start] << 7, start + 1
+                size, start = size & 0x7F | high << 7, start + 1
             at = start + size
-            found[1].append(data[start:at])
+            found[1].extend((start, at))
             continue
         tag, at = _varint(data, at)
         number, wire_type = tag >> 3, tag & 7
@@ -115,16 +142,18 @@ def _first_two_fields(data: bytes, counter: Iterator[int]) -> tuple[list[bytes],
         if wire_type == _DELIMITED:
             size, start = _varint(data, at)
             at = start + size
-            if number <= 2:
-                found[number - 1].append(data[start:at])
+            if number <= 2 and at <= end:
+                found[number - 1].extend((start, at))
         else:
             at = _varint(data, at)[1] if wire_type == _VARINT else at + _FIXED_BYTES[wire_type]
+    else:
+        counter.add(counter.left + 1)
     if at > end:
         raise invalid("body", "is not valid protobuf: a field is truncated")
     return found
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _varint(data: Bytes, at: int) -> tuple[int, int]:
     """Return the number at `at`, and the position after it."""
     number = shift = 0
     for byte in data[at : at + 10]:
@@ -224,6 +253,14 @@ class _Request(_Message, frozen=True):
 # Not strict: 64-bit integers, NaN and the infinities are strings.
 _REQUEST: Final = msgspec.json.Decoder(_Request, strict=False)
 _RECORD: Final = msgspec.json.Decoder(_LogRecord, strict=False)
+_HEAD: Final = msgspec.json.Decoder(_Head | None, strict=False)
+_VALUE_BYTES: Final = 12
+"""Bytes of the body size limit for each JSON value that a body may have."""
+_COMMAS: Final = 1000
+_SOME_VALUES: Final = re.compile(
+    rb'(?:(?:[^",]++|"(?:[^"\\]++|\\.)*+")*+,){%d}+' % _COMMAS, re.DOTALL
+)
+"""JSON up to the thousandth comma outside of strings."""
 _SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]")
 _UP_TO_LONE_SURROGATE: Final = re.compile(
     rb"((?:[^\\]++|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\(?!u[dD][89a-fA-F]).)*+)(\\u[dD]...)?",
@@ -231,23 +268,96 @@ _UP_TO_LONE_SURROGATE: Final = re.compile(
 )
 
 
-def from_json(raw: bytes, body_bytes_max: int) -> Iterator[Resource]:
-    """Yield the resources of a request. Raises Problem."""
-    check_value_count(raw, body_bytes_max)
-    raw = _valid_unicode(raw)
-    resources = _decoded(_REQUEST, raw or b"{}").resource_logs or ()
+def from_json(raw: Bytes, body_bytes_max: int, bytes_max: int) -> Iterator[Resource]:
+    """Yield the resources of a request. Raises Problem.
+
+    In a body that is not in memory, no message above `bytes_max` is decoded.
+    """
+    if not isinstance(raw, bytes):
+        yield from _LargeJson(raw, bytes_max).resources()
+        return
+    _check_value_count(raw, body_bytes_max)
+    resources = _decoded(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
     scopes = [scope for each in resources for scope in each.scope_logs or ()]
-    if len(resources) + sum(1 + len(each.log_records or ()) for each in scopes) > LINES_MAX:
-        raise too_many("log records, scopes and resources", LINES_MAX)
+    _Counter(raw).add(len(resources) + sum(1 + len(each.log_records or ()) for each in scopes))
     for each in resources:
         yield each.resource or _Head(), map(_json_scope, each.scope_logs or ())
 
 
+class _LargeJson:
+    """A reader of a request in a file. It is slower than msgspec, which needs all in memory."""
+
+    def __init__(self, body: Bytes, bytes_max: int) -> None:
+        self._body, self._bytes_max = body, bytes_max
+        self._scanner, self._counter = JsonScanner(body), _Counter(body)
+
+    def resources(self) -> Iterator[Resource]:
+        try:
+            self._scanner.at = len(BOM_UTF8) if self._body[:3] == BOM_UTF8 else 0
+            for _ in self._items(b'"resourceLogs"', b"", array("I")):
+                # A head may follow the records that it belongs to, so all are located first.
+                resource, scopes, records = array("I", (0, 0)), array("I"), array("I")
+                for _ in self._items(b'"scopeLogs"', b'"resource"', resource):
+                    scope = array("I", (0, 0))
+                    for _ in self._items(b'"logRecords"', b'"scope"', scope):
+                        records.extend(self._scanner.value())
+                    scopes.extend((*scope, len(records)))
+                yield self._head(*resource), self._scopes(scopes, records)
+            self._scanner.end()
+        except Malformed as error:
+            raise invalid("body", f"is not valid OTLP in JSON: {error}") from error
+
+    def _items(self, name: bytes, head_name: bytes, head: _Spans) -> Iterator[None]:
+        """Stop before each element of an object's array `name`; set `head` to that member."""
+        scanner = self._scanner
+        for found in scanner.members():
+            self._counter.add()
+            if found == name and scanner.peek() != b"n":
+                for _ in scanner.elements():
+                    self._counter.add()
+                    yield
+            elif found == head_name:
+                head[0], head[1] = scanner.value()
+            else:
+                scanner.value()
+
+    def _scopes(self, scopes: array[int], records: _Spans) -> Iterator[Scope]:
+        """Yield scopes; each is given as its head's start and end, and its end in `records`."""
+        first = 0
+        for start, end, last in zip(scopes[::3], scopes[1::3], scopes[2::3], strict=True):
+            lines = (self._message(_RECORD, *each) for each in _pairs(records[first:last]))
+            yield self._head(start, end), (last - first) // 2, lines
+            first = last
+
+    def _head(self, start: int, end: int) -> Any:
+        if end - start > self._bytes_max:
+            raise invalid("body", f"a resource or scope exceeds {self._bytes_max} bytes")
+        return (end and self._message(_HEAD, start, end)) or _Head()
+
+    def _message(self, decoder: msgspec.json.Decoder[Any], start: int, end: int) -> Any:
+        if end - start > self._bytes_max:
+            return None
+        return _decoded(decoder, valid_unicode(self._body[start:end]))
+
+
+def _check_value_count(text: bytes, body_bytes_max: int) -> None:
+    """Refuse JSON with so many tiny values that decoding takes many times the body size limit."""
+    limit = max(body_bytes_max // _VALUE_BYTES, LINES_MAX)
+    if text.count(b",") > limit:
+        end = 0
+        for _ in range(limit // _COMMAS + 1):
+            if (found := _SOME_VALUES.match(text, end)) is None:
+                return
+            end = found.end()
+        raise too_many("JSON values", limit)
+
+
 def _json_scope(logs: _ScopeLogs) -> Scope:
-    return logs.scope or _Head(), (_decoded(_RECORD, each) for each in logs.log_records or ())
+    records = logs.log_records or ()
+    return logs.scope or _Head(), len(records), (_decoded(_RECORD, each) for each in records)
 
 
-def _valid_unicode(raw: bytes) -> bytes:
+def valid_unicode(raw: bytes) -> bytes:
     """Replace invalid UTF-8, and the lone surrogates of JavaScript's truncated strings."""
     if not raw.isascii():
         raw = raw.decode("utf-8-sig", "replace").encode()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -22,27 +23,23 @@ from ...requests.queries import AppendQuery
 from ...requests.reads.freshness import with_stream
 from ..bodies import (
     ARRAY,
-    GZIP_PIECES_MAX,
     JSON,
     MSGPACK,
     TEXT,
     body_too_large,
-    gzip_slices,
+    compressed_slices,
+    refuse_json_lines,
 )
+from ..encodings import PIECES_MAX
 from ..request import Request
 from ..responses import respond
 from ..validation import fault_in_json
 from .batches import LINES_MAX, Packer, append_all, pack, too_many
+from .json_scanner import JsonScanner
 
 _VALUE: Final = msgspec.json.Decoder(Raw)
 _ARRAY: Final = msgspec.json.Decoder(list[Raw])
-_VALUE_BYTES: Final = 12
-"""Bytes of the body size limit for each JSON value that a body may have."""
-_COMMAS: Final = 1000
-_SOME_VALUES: Final = re.compile(
-    rb'(?:(?:[^",]++|"(?:[^"\\]++|\\.)*+")*+,){%d}+' % _COMMAS, re.DOTALL
-)
-"""JSON up to the thousandth comma outside of strings."""
+_DECODED_COMMAS_MAX: Final = 2 * LINES_MAX
 _ENVELOPE: Final = re.compile(rb'\s*\{\s*"(?:records|if|producer)"')
 
 
@@ -70,7 +67,7 @@ def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
     text = _text(raw, packer.body_bytes_max)
     if kind == TEXT:
         _refuse_envelope(text)
-    values = _elements(text, packer.body_bytes_max) if kind == JSON else _lines(text, kind)
+    values = _elements(text, packer.record_bytes_max) if kind == JSON else _lines(text, kind)
     unit = "element" if kind == JSON else "line"
     has_fields = query.key_field is not UNSET or query.time_field is not UNSET
     is_json_line = unit == "line" and (has_fields or kind != TEXT)
@@ -99,13 +96,13 @@ def _text(raw: bytes, limit: int) -> bytes:
     """Undo what `cute produce` undoes in a file: gzip, UTF-16, a byte-order mark."""
     pieces, size = [], 0
     try:
-        for piece in plain(gzip_slices(raw)):
+        for piece in plain(compressed_slices(raw)):
             pieces.append(piece)
             size += len(piece)
             if size > limit:
                 raise body_too_large(limit)
-            if len(pieces) > GZIP_PIECES_MAX:
-                raise too_many("gzip members", GZIP_PIECES_MAX)
+            if len(pieces) > PIECES_MAX:
+                raise too_many("gzip members", PIECES_MAX)
     except NoPlainText as error:
         raise invalid("body", str(error)) from error
     return b"".join(pieces)
@@ -138,32 +135,52 @@ def _lines(text: bytes, kind: str) -> list[bytes]:
     return lines if lines[-1] else lines[:-1]
 
 
-def _elements(text: bytes, limit: int) -> Iterable[bytes]:
+def _elements(text: bytes, record_bytes_max: int) -> Iterable[bytes]:
     if not ARRAY.match(text):
         raise invalid("body", "is gzipped and not a JSON array: send Content-Encoding: gzip")
-    check_value_count(text, limit)
-    try:
-        elements = _ARRAY.decode(text)
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise invalid("body", f"is not valid JSON: {fault_in_json(error, text)}") from error
+    elements = short_array(text)
+    if elements is None:
+        try:
+            elements = _scanned(text, record_bytes_max)
+        except ValueError as error:
+            refuse_json_lines(text)
+            raise invalid("body", f"is not valid JSON: {_fault(text) or error}") from error
     if not elements:
         raise invalid("body", "expected at least one element, got an empty array")
     if len(elements) > LINES_MAX:
         del elements  # the traceback would keep them while the next body is decoded
-        raise too_many("elements", LINES_MAX)
+        raise too_many("JSON values in its array", LINES_MAX)
     return map(bytes, elements)
 
 
-def check_value_count(text: bytes, body_bytes_max: int) -> None:
-    """Refuse JSON with so many tiny values that decoding takes many times the body size limit."""
-    limit = max(body_bytes_max // _VALUE_BYTES, LINES_MAX)
-    if text.count(b",") > limit:
-        end = 0
-        for _ in range(limit // _COMMAS + 1):
-            if (found := _SOME_VALUES.match(text, end)) is None:
-                return
-            end = found.end()
-        raise too_many("JSON values", limit)
+def short_array(text: bytes) -> list[Raw] | None:
+    """Return the elements of a strictly valid array; None if not, or if they may be very many."""
+    if text.count(b",") < _DECODED_COMMAS_MAX:
+        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+            return _ARRAY.decode(text)
+    return None
+
+
+def _scanned(text: bytes, record_bytes_max: int) -> list[Raw]:
+    """Return an array's elements, up to one too many, checked as lines. Raises ValueError."""
+    scanner, elements = JsonScanner(text), []
+    for _ in scanner.elements():
+        element = text[slice(*scanner.value())]
+        if len(element) <= record_bytes_max:  # a larger one is refused for its size
+            _check_json(element)
+        elements.append(Raw(element))
+        if len(elements) > LINES_MAX:
+            return elements
+    scanner.end()
+    return elements
+
+
+def _fault(text: bytes) -> str | None:
+    try:
+        _VALUE.decode(text)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        return fault_in_json(error, text)
+    return None
 
 
 def _check_json(line: bytes) -> None:

@@ -99,6 +99,8 @@ def _condition_of(text: str) -> Condition:
         condition = _condition_decoder.decode(text)
     except msgspec.MsgspecError as error:
         raise invalid("if", str(error)) from error
+    except UnicodeError as error:
+        raise invalid("if", "expected UTF-8") from error
     if condition.offset is not UNSET:
         raise invalid("if.offset", "use the parameter if_offset instead")
     return condition

@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 
 from cute_logger.node.http.bodies import JSON_LINES, TEXT
-from cute_logger.node.http.ingest import otlp_lines, plain
+from cute_logger.node.http.ingest import lines, otlp_lines, plain
 from cute_logger.node.http.ingest.batches import Packer
 from cute_logger.node.requests.problems import Problem, describe
 from cute_logger.node.requests.queries import AppendQuery
@@ -37,6 +37,8 @@ _SOUND = (
     (partial(plain.convert, JSON_LINES[0], AppendQuery()), _LINES),
     (partial(plain.convert, JSON_LINES[0], _FIELDS), _LINES),
     (partial(plain.convert, JSON, _FIELDS), b"[%b]" % b",".join(_OBJECTS)),
+    (partial(lines.convert, time_field="at"), _LINES + b'\n{"level": 50, "log": {"a": "\\ud83d"}}'),
+    (partial(lines.convert, is_json=True), b"[%b]" % b",".join(_OBJECTS)),
 )
 
 
@@ -48,11 +50,13 @@ def target(data: bytes) -> None:
     try:
         convert(raw, packer)
     except Problem as problem:
+        assert convert.func is not lines.convert
         json.loads(msgspec.json.encode(describe(problem, "id")))
         return
     packer.flush()
     for batch in map(parse_batch, packer.batches):
         assert contents_of(batch, _LIMIT).record_bytes_max <= _RECORD_BYTES_MAX
-        if convert.func is otlp_lines.convert:
+        if convert.func is not plain.convert:
             for record in decode_records(batch.body):
-                assert record.headers.items() <= msgspec.json.decode(record.value).items()
+                fields = json.loads(record.value, parse_int=str)
+                assert "cut" in fields or record.headers.items() <= fields.items()

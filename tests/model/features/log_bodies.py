@@ -1,12 +1,12 @@
-"""Plain bodies and OTLP, sent to any node, gzipped or not."""
+"""Plain bodies, log lines and OTLP, sent to any node, compressed or not."""
 
 from __future__ import annotations
 
-import gzip
 import json
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import quote
 
 from support import otlp
 from support.awkward import Document
@@ -23,7 +23,8 @@ async def _post(run: Run, path: str, body: bytes, headers: dict[str, str]) -> by
     url, responses = run.cluster.url(run.node()) + path, []
     headers = headers | {"Idempotency-Key": f"step-{len(run.steps)}"}
     if run.random.random() < 0.5:
-        body, headers["Content-Encoding"] = gzip.compress(body), "gzip"
+        name = run.random.choice([*otlp.COMPRESSORS])
+        body, headers["Content-Encoding"] = otlp.COMPRESSORS[name](body), name.split()[0]
     run.note(f"{url} {headers}")
 
     async def send() -> None:
@@ -94,4 +95,32 @@ async def export_logs(run: Run) -> None:
     named = {"Content-Type": kind, "Cute-Stream": partition.name}
     response = await _post(run, "/v1/logs", otlp.export(kind, records), named)
     require(response in (b"", b"{}"), f"partial success: {response!r}")
+    run.model.write(each_to(partition, contents))
+
+
+@operation(weight=2)
+async def append_lines(run: Run) -> None:
+    """Append lines as pino writes them, some dated 1970 or broken, to the route for shippers."""
+    partition = await run.partition(lambda each: not each.compacts)
+    kind = run.random.choice(["application/x-ndjson", otlp.JSON])
+    lines, contents, redated = [], [], 0
+    for ms, fields in _some(run):
+        text, is_dated = run.random.choice(TEXTS[:-1]), run.random.random() < 0.8
+        sent = {"level": 50, "time": ms if is_dated else 12, "name": "shop", "msg": text}
+        lines.append(json.dumps(sent | fields, ensure_ascii=False, separators=(",", ":")).encode())
+        line = {"level": "ERROR", "severity": 50, "service": "shop", "message": text}
+        if is_dated:
+            time = datetime.fromtimestamp(ms / 1000, UTC).isoformat().replace("+00:00", "Z")
+            line = {"time": time} | line
+        else:  # with an idempotency key, only the record has the arrival time
+            line |= {"redated": True, "attribute.time": 12}
+            redated += 1
+        value = _document(run, line | fields)
+        contents.append(Content(None, value, (("level", "ERROR"),), ms if is_dated else None))
+    lines.append(b"{broken}")
+    contents.append(Content(None, b'{"message":"{broken}"}'))
+    body = b"[%b]" % b",".join(lines) if kind == otlp.JSON else b"\r\n".join(lines)
+    path = f"/v1/logs/lines?stream={quote(partition.name)}"
+    counts = json.loads(await _post(run, path, body, {"Content-Type": kind}))
+    require((counts["stored"], counts["redated"]) == (len(lines), redated), f"counts: {counts}")
     run.model.write(each_to(partition, contents))

@@ -1,0 +1,214 @@
+"""Logs from shippers: text, JSON lines or a JSON array, in which no line causes a refusal.
+
+The form is recognized by the body, since shippers and people often send another `Content-Type`.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, UnsetType
+
+from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NoPlainText, plain
+from cute_logger.common.units import MiB
+
+from ...requests.problems import invalid
+from ...requests.queries import WriteQuery
+from ..bodies import JSON
+from ..encodings import SLICE_BYTES, decompressed
+from ..request import Request
+from ..responses import respond
+from .batches import Packer, too_many
+from .json_scanner import JsonScanner, Malformed
+from .line_fields import LineConverter, fields_in
+from .log_requests import store_logs
+from .plain import short_array
+from .spool import Bytes, slices
+
+PATH: Final = "/v1/logs/lines"
+LINES_MAX: Final = 2_000_000
+_PARSED_BYTES_MAX: Final = 8 * MiB
+"""Size above which only the beginning of a line is read, unless the stream takes such records."""
+_MAGIC: Final = {GZIP: "gzip", b"\x28\xb5\x2f\xfd": "zstd"}
+_BEGINNINGS: Final = {
+    "utf-32": re.compile(rb"\xff\xfe\0\0|\0\0\xfe\xff"),
+    "utf-16": re.compile(rb"\xff\xfe|\xfe\xff"),
+    "utf-8-sig": re.compile(rb"\xef\xbb\xbf"),
+    "utf-16-le": re.compile(rb"(?:[^\0]\0){4}"),
+    "utf-16-be": re.compile(rb"(?:\0[^\0]){4}"),
+}
+_CHARSET: Final = re.compile(
+    r'charset="?(iso-8859-1?\d|(?:windows-|cp)125\d|latin-?1|koi8-[ru]|shift[-_]jis|euc-jp|euc-kr'
+    r"|gbk|gb2312|gb18030|big5|utf-16[lb]e)\b",
+    re.ASCII,
+)
+"""A list, because Python's registry of codecs remembers every name that it is asked for."""
+_ARRAY_OF_OBJECTS: Final = re.compile(rb"\s*\[\s*\{")
+_ARRAY: Final = re.compile(rb'\s*\[\s*[]{"]')
+_OBJECT: Final = re.compile(rb'\s*\{\s*"')
+
+
+class LinesQuery(WriteQuery, frozen=True, kw_only=True):
+    stream: str | UnsetType = UNSET
+    """The stream that gets the lines; by default the header `Cute-Stream`, or else `logs`."""
+    time_field: str | UnsetType = UNSET
+    """The field that holds each line's time, instead of the usual names."""
+
+
+class StoredLines(msgspec.Struct):
+    stream: str
+    stored: int = 0
+    """Number of lines that were stored, including those that the next four fields count."""
+    cut: int = 0
+    """Lines that were shortened to the stream's `max.message.bytes`."""
+    redated: int = 0
+    """Lines that got their arrival time because theirs is invalid, or `time_field` is missing."""
+    undated: int = 0
+    """Lines that got their arrival time because they have none."""
+    recoded: int = 0
+    """Lines that were not valid UTF-8."""
+    rejected: int = 0
+    """Lines that were not stored, because `max.message.bytes` is too small even for a cut line."""
+
+
+async def append_lines(request: Request, query: LinesQuery) -> web.StreamResponse:
+    """Append log lines: text, JSON lines or a JSON array.
+
+    Each line becomes one record, with the same JSON object as from OTLP. No line causes a refusal:
+    odd lines are repaired, and counted in the response. A missing stream is created, with zstd. A
+    200 means that the records are durable on a majority of nodes.
+    """
+    time_field = None if query.time_field is UNSET else query.time_field
+    is_json, has_key = request.content_type == JSON, "Idempotency-Key" in request.headers
+
+    def stored(stream: str, packer: Packer) -> web.Response:
+        return respond(request, StoredLines(stream, **packer.counts))
+
+    steps = (_unzipped, partial(_as_utf_8, request.headers.get("Content-Type", "")))
+    add = partial(convert, is_json=is_json, time_field=time_field, is_repeatable=has_key)
+    return await store_logs(request, query, add, stored, steps)
+
+
+def convert(
+    body: Bytes,
+    packer: Packer,
+    *,
+    is_json: bool = False,
+    time_field: str | None = None,
+    is_repeatable: bool = False,
+) -> None:
+    """Add the lines of a body in UTF-8 to `packer`. Raises Problem if they are too many."""
+    add = LineConverter(packer, time_field, is_repeatable=is_repeatable).add
+    bytes_max = max(_PARSED_BYTES_MAX, packer.record_bytes_max)
+    for count, line in enumerate(_split(body, bytes_max, is_json=is_json)):
+        if count == LINES_MAX:
+            raise too_many("lines", LINES_MAX)
+        add(line)
+
+
+def _unzipped(body: Bytes) -> Iterable[bytes] | None:
+    """Decompress a file that is sent without a `Content-Encoding`."""
+    head = body[:16]
+    for magic, encoding in _MAGIC.items():
+        if head.startswith(magic):
+            return decompressed(encoding, slices(body, SLICE_BYTES))
+    try:
+        plain([head])
+    except NoPlainText as error:
+        raise invalid("body", f"{error}: unpack it with {error.program}") from error
+    return None
+
+
+def _as_utf_8(content_type: str, body: Bytes) -> Iterator[bytes] | None:
+    head, declared = body[:8], _CHARSET.search(content_type.lower())
+    names = [name for name, pattern in _BEGINNINGS.items() if pattern.match(head)]
+    if names == ["utf-8-sig"]:
+        return slices(body, PIECE_BYTES, len(codecs.BOM_UTF8))
+    for name in [*names, declared[1]] if declared else names:
+        with suppress(LookupError):
+            codecs.lookup(name)
+            return map(str.encode, codecs.iterdecode(slices(body, PIECE_BYTES), name, "replace"))
+    return None
+
+
+def _split(body: Bytes, bytes_max: int, *, is_json: bool) -> Iterator[bytes]:
+    """Yield the lines or elements of a body; of one above `bytes_max`, at least the beginning."""
+    head, at = body[:1024], 0
+    if (is_json and _ARRAY_OF_OBJECTS.match(head)) or _is_array(body, is_json=is_json):
+        at = yield from _elements(body, bytes_max)
+    elif _OBJECT.match(head):
+        at = yield from _objects(body, bytes_max)
+    yield from _lines(body, at, bytes_max)
+
+
+def _is_array(body: Bytes, *, is_json: bool) -> bool:
+    """Return whether all of a body is one array; many lines of text begin with a bracket too."""
+    if not (is_json or _ARRAY.match(body[:1024])):
+        return False
+    scanner = JsonScanner(body)
+    with suppress(Malformed):
+        if scanner.peek() == b"[":
+            scanner.value()
+            return not scanner.peek()
+    return False
+
+
+def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
+    """Yield the elements of an array. Return its end, or the position at which it is broken."""
+    if isinstance(body, bytes) and (elements := short_array(body)) is not None:
+        yield from map(bytes, elements)
+        return len(body)
+    scanner, end = JsonScanner(body), 0
+    try:
+        while scanner.peek() == b"[":  # a shipper may join several
+            for _ in scanner.elements():
+                end = scanner.at
+                if scanner.peek() not in (b",", b"]"):  # a comma too many
+                    start, end = scanner.value()
+                    yield body[start : min(end, start + bytes_max + 1)]
+            end = scanner.at
+            if not _ARRAY_OF_OBJECTS.match(body[end : end + 1024]):
+                break
+    except Malformed:
+        pass
+    return end
+
+
+def _objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
+    """Yield objects that are indented, or not on lines of their own; return where they end."""
+    scanner, end = JsonScanner(body), 0
+    with suppress(Malformed):
+        while scanner.peek() == b"{":
+            start, stop = scanner.value()
+            value = body[start : min(stop, start + bytes_max)]
+            is_alone = scanner.peek() != b"{" or b"\n" in body[stop : min(scanner.at, stop + 99)]
+            if not end and is_alone and b"\n" not in value:
+                break  # ordinary JSON lines
+            if fields_in(value.decode(errors="replace").encode()) is None:
+                break
+            end = stop
+            yield value
+    return end
+
+
+def _lines(body: Bytes, at: int, bytes_max: int) -> Iterator[bytes]:
+    count = sum(window.count(b"\n") for window in slices(body, PIECE_BYTES, at))
+    if count > LINES_MAX:
+        raise too_many("lines", LINES_MAX)
+    separator, begun, size = b"\n" if count else b"\r", list[bytes](), 0
+    for window in slices(body, PIECE_BYTES, at):
+        *lines, rest = window.split(separator)
+        if lines:
+            lines[0], begun, size = b"".join([*begun, lines[0]]), [], 0
+            yield from filter(None, lines)
+        if size <= bytes_max:
+            begun.append(rest)
+            size += len(rest)
+    yield b"".join(begun)

@@ -1,0 +1,82 @@
+"""Counts of the log lines that a node has changed or rejected, and of refused log requests.
+
+Shippers rarely show a response to anyone, so the node reports these itself: in metrics, in its own
+log, and to `cute doctor`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from ...logs import ODD_LINES, REFUSED_LOGS, REJECTED_LINES
+from ..problems import TABLE, Problem
+
+logger = logging.getLogger(__name__)
+
+OUTCOMES: Final = ("stored", "cut", "redated", "undated", "recoded", "rejected")
+_ODD: Final = ("cut", "redated", "recoded", "rejected")
+"""Outcomes that an operator should hear of. Many senders never give a time, so not `undated`."""
+_REPORTED_S: Final = 3600.0
+_STREAMS_MAX: Final = 100
+
+
+@dataclass(slots=True)
+class _Recent:
+    """The problems of one stream, since the last hour in which it had none."""
+
+    at: float = 0.0
+    counts: Counter[str] = field(default_factory=Counter)
+    refusal: str = ""
+
+    def __str__(self) -> str:
+        counts = self.counts
+        parts = [f"{name} lines: {counts[name]:,}" for name in _ODD if counts[name]]
+        if self.refusal:
+            parts.append(f"refused requests: {counts['refused']:,}, the last with {self.refusal}")
+        return "; ".join(parts)
+
+
+class LogTally:
+    def __init__(self) -> None:
+        self.lines: Counter[tuple[str, str]] = Counter()
+        """Numbers of lines by route and outcome."""
+        self.refusals: Counter[tuple[str, str]] = Counter()
+        """Numbers of refused requests by route and error code."""
+        self._recent: dict[str, _Recent] = {}
+
+    def count_lines(self, route: str, stream: str, counts: Mapping[str, int]) -> None:
+        for outcome, count in counts.items():
+            self.lines[route, outcome] += count
+        if odd := {name: counts[name] for name in _ODD if counts.get(name)}:
+            event = REJECTED_LINES if "rejected" in odd else ODD_LINES
+            logger.warning(event, extra={"route": route, "stream": stream, **odd})
+            self._of(stream).counts.update(odd)
+
+    def count_refusal(self, route: str, stream: str, problem: Problem) -> None:
+        """Count a refused request; report it too, unless the sender's retry can succeed."""
+        self.refusals[route, problem.code] += 1
+        if not TABLE[problem.code].retryable:
+            reason = f"{problem.code}: {problem.detail[:200]}"
+            logger.warning(REFUSED_LOGS, extra={"route": route, "stream": stream, "reason": reason})
+            recent = self._of(stream)
+            recent.counts["refused"] += 1
+            recent.refusal = reason
+
+    def problems(self) -> dict[str, str]:
+        """Describe the problems of each stream that had one within the last hour."""
+        since = time.monotonic() - _REPORTED_S
+        return {stream: str(each) for stream, each in self._recent.items() if each.at > since}
+
+    def _of(self, stream: str) -> _Recent:
+        recent, now = self._recent.pop(stream, None), time.monotonic()
+        if recent is None or recent.at <= now - _REPORTED_S:
+            recent = _Recent()
+        if len(self._recent) == _STREAMS_MAX:
+            del self._recent[next(iter(self._recent))]
+        self._recent[stream], recent.at = recent, now
+        return recent
