@@ -54,6 +54,7 @@ LOADS = {
     "aggregates": Load("benchmarks.loads.events", "--records 20000 --loads 50 --rounds 1"),
     "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),
     "otlp": Load("benchmarks.loads.otlp", "--lines 20000 --kills 1 --rounds 1"),
+    "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
     "many": Load("benchmarks.loads.many", "--rounds 1 --seconds 0.5 --connections 4"),

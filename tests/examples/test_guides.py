@@ -246,20 +246,17 @@ def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> 
 
 
 def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
-    *before, errors, of_shop, of_alice, both, with_text, newest, _tail = [
-        c for c, _ in commands("docs/logs.md")
-    ]
-    for command in before:
+    *before, (send, shown) = commands("docs/logs.md")
+    for command, _ in before:
         run(cluster, ["sh", "-c", command])
     (program,) = programs("docs/logs.md")
     python(cluster, program)
-    (error,) = run(cluster, ["sh", "-c", errors]).splitlines()
-    assert json.loads(error)["exception.stacktrace"].endswith("KeyError: 'pears'")
-    assert run(cluster, ["sh", "-c", both]).splitlines() == [error]
-    entries = run(cluster, ["sh", "-c", newest]).splitlines()
-    warning = {"service": "shop", "message": "no apples left", "customer": "alice"}
-    assert json.loads(entries[0]).items() > warning.items()
-    assert entries[1] == error
-    assert run(cluster, ["sh", "-c", of_shop]).splitlines() == entries[::-1]
-    assert run(cluster, ["sh", "-c", of_alice]).splitlines() == entries[:1]
-    assert run(cluster, ["sh", "-c", with_text]).splitlines() == entries[:1]
+    assert json.loads(run(cluster, ["sh", "-c", send])) == json.loads(shown)
+    by_sdk, by_curl = run(cluster, ["cute", "search", "logs", "level=ERROR"]).splitlines()
+    error = {"service": "shop", "message": "no apples left", "customer": "alice"}
+    assert json.loads(by_sdk).items() > error.items()
+    assert json.loads(by_curl)["message"] == "the disk failed"
+    run(cluster, ["sh", "-c", send.replace('"level"', '"time": 12, "level"')])
+    assert "redated lines: 1" in run(cluster, ["sh", "-c", "cute doctor || true"])
+    (find,) = re.findall("^ {4}(cute .*)", text_of("docs/runbooks/log-lines.md"), re.MULTILINE)
+    assert json.loads(run(cluster, ["sh", "-c", find]))["attribute.time"] == 12

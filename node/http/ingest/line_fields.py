@@ -163,10 +163,10 @@ def _take_others(
 ) -> None:
     """Move level, logger, service and message from `fields` to `line`."""
     services = layout.service
-    for name in layout.level:
-        if name in fields and (level := normalized_level(text := _text(fields[name]))):
+    for each in layout.level:
+        if each in fields and (level := normalized_level(text := _text(fields[each]))):
             line["level"] = headers["level"] = level
-            given = fields.pop(name)
+            given = fields.pop(each)
             if text.upper() != level:
                 line["severity"] = given
                 if len(text) == 2 and text.isdigit() and "name" in fields:  # pino and bunyan

@@ -1,0 +1,74 @@
+"""Real log shippers, with the settings that docs/logs.md gives them."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from support.waiting import until
+
+MANUAL = Path(__file__).parents[2] / "docs/logs.md"
+SYSLOG_NG = shlex.split(os.environ.get("SYSLOG_NG") or shutil.which("syslog-ng") or "")
+RSYSLOG = shlex.split(os.environ.get("RSYSLOG", ""))
+"""The command of an `rsyslogd` that has `omhttp`; packaged ones often lack it."""
+
+
+def recipes() -> list[str]:
+    """Return the settings for syslog-ng and for rsyslog."""
+    return re.findall(r"^```text\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL)
+
+
+def syslog_ng(folder: Path, url: str, port: int, recipe: str | None = None) -> list[str]:
+    """Return the command of a syslog-ng that relays from `port` to the node at `url`."""
+    (folder / "config").write_text(f"""@version: 3.38
+        options {{ time-reopen(1); use-dns(no); keep-hostname(yes); }};
+        source devices {{ network(ip("127.0.0.1") port({port}) flags(syslog-protocol)); }};
+        {(recipe or recipes()[0]).replace("http://localhost:8101", url)}
+        log {{ source(devices); destination(cute); flags(flow-control); }};""")
+    files = {"-f": "config", "-R": "persist", "-p": "pid", "-c": "control"}
+    options = [word for flag, name in files.items() for word in (flag, str(folder / name))]
+    return [*SYSLOG_NG, "-F", "--no-caps", *options]
+
+
+def rsyslog(folder: Path, url: str, port: int) -> list[str]:
+    """Return the command of an rsyslog that relays from `port` to the node at `url`."""
+    recipe = recipes()[1].replace("8101", url.rpartition(":")[2]).replace("localhost", "127.0.0.1")
+    (folder / "config").write_text(f"""module(load="imptcp")
+        input(type="imptcp" address="127.0.0.1" port="{port}")
+        {recipe}""")
+    return [*RSYSLOG, "-n", "-f", str(folder / "config"), "-i", str(folder / "pid")]
+
+
+@contextmanager
+def shipping(
+    command: Callable[[int], list[str]], token: str = ""
+) -> Iterator[tuple[socket.socket, int]]:
+    """Run the command for a free port; yield a connection to that port, and the process id."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = free.getsockname()
+    connections = []
+
+    def connect() -> bool:
+        assert process.poll() is None, "the shipper has exited"
+        with suppress(ConnectionError):
+            connections.append(socket.create_connection(address))
+        return bool(connections)
+
+    with subprocess.Popen(command(address[1]), env=os.environ | {"CUTE_TOKEN": token}) as process:
+        try:
+            until(connect)
+            with connections[0] as connection:
+                yield connection, process.pid
+        finally:
+            process.kill()
+
+
+def syslog_line(text: bytes, time: str = "2026-01-31T12:00:00.123Z", severity: int = 6) -> bytes:
+    return b"<%d>1 %b web-1 shop - - - %b\n" % (8 + severity, time.encode(), text)
