@@ -169,7 +169,7 @@ async def test_levels_are_normalized_and_other_values_kept_exactly(node) -> None
     levels |= {"Information": "INFO", "SEVERE": "ERROR", "audit": "AUDIT", 35: 35}
     await post(node, json_lines(*({"level": each} for each in levels), {"priority": 1}))
     assert [each.get("level") for each in await objects(node)] == [*levels.values(), None]
-    numbers = b'"a":12345678901234567890123.10,"b":[1e400,-0]'
+    numbers = b'"a":12345678901234567890123.10,"b":[1e400,123456789012345678901234567890]'
     await post(node, b'{%b}\n{%b,"c":NaN,"d":"\t"}' % (numbers, numbers))
     *_, strict, lenient = await stored(node)
     assert strict.value.endswith(numbers + b"}")
@@ -286,6 +286,15 @@ async def test_a_long_line_is_cut_and_keeps_its_other_fields(node) -> None:
     assert all(950 < len(each.value) <= 1000 for each in (await stored(node))[:-1])
     await node.create("tiny", **{"max.message.bytes": 20})
     assert counts(await post(node, b"a", Cute_Stream="tiny")) == {"rejected": 1}
+
+
+async def test_a_large_or_deep_line_that_fits_is_stored_whole(node) -> None:
+    large = {"log": {"level": "error"}, "ts": MS, "msg": "\ud83d", "v": [[1.5]] * 30_000}
+    await post(node, json.dumps(large, indent=1).encode())
+    expected = {"time": TIME, "level": "ERROR", "message": "\ufffd", "v": large["v"]}
+    assert await objects(node) == [expected]
+    deep = [b'{"ts": %b}' % (b"[" * depth + b"]" * depth) for depth in range(900, 1100)]
+    assert (await post(node, b"\n".join(deep)))["stored"] == len(deep)
 
 
 async def test_a_retry_with_an_idempotency_key_is_a_duplicate(node) -> None:
@@ -465,7 +474,7 @@ def _odd_line(rng: random.Random, *, in_array: bool) -> bytes:
             b'{"level": {}, "cut": 1, "service": []}',
             b'{"%b": 1}' % harmless,
         ),
-        b'{"a": %b}' % (b"[" * 2000 + b"]" * 2000),
+        b'{"a": %b}' % (b"[" * (depth := rng.choice([50, 2000])) + b"]" * depth),
         b'{"a": %b}' % (b"9" * 5000),
         b'{"msg": "%b"}' % rng.choice([b"\\ud83d\\ude00", b"\\\\", "€".encode()]).__mul__(1000),
     ]

@@ -25,11 +25,14 @@ def recipes() -> list[str]:
     return re.findall(r"^```text\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL)
 
 
-def syslog_ng(folder: Path, url: str, port: int, recipe: str | None = None) -> list[str]:
+def syslog_ng(
+    folder: Path, url: str, port: int, recipe: str | None = None, window: int = 100_000
+) -> list[str]:
     """Return the command of a syslog-ng that relays from `port` to the node at `url`."""
     (folder / "config").write_text(f"""@version: 3.38
-        options {{ time-reopen(1); use-dns(no); keep-hostname(yes); }};
-        source devices {{ network(ip("127.0.0.1") port({port}) flags(syslog-protocol)); }};
+        options {{ time-reopen(1); use-dns(no); dns-cache(no); keep-hostname(yes); }};
+        source devices {{ network(ip("127.0.0.1") port({port}) flags(syslog-protocol)
+                                  log-iw-size({window})); }};
         {(recipe or recipes()[0]).replace("http://localhost:8101", url)}
         log {{ source(devices); destination(cute); flags(flow-control); }};""")
     files = {"-f": "config", "-R": "persist", "-p": "pid", "-c": "control"}

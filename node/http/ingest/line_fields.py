@@ -1,6 +1,6 @@
 """Conversion of a shipper's line to the JSON object that OTLP and `LogHandler` write.
 
-Only the fields that are looked for are decoded; all other values are copied as they were written.
+This runs for every line, so common cases avoid function calls. Fractions keep their digits.
 """
 
 from __future__ import annotations
@@ -40,8 +40,6 @@ _RANKS: Final = {
     for role, names in enumerate(_NAMES)
     for rank, name in enumerate(names.split())
 }
-_NESTED: Final = ("log", "service")
-"""Objects whose members ECS also writes with dotted names."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -50,18 +48,21 @@ _EARLIEST_US: Final = 365 * _DAY_US
 """A device without a clock counts from 1970 when it boots."""
 _IGNORED: Final = b" \t\r\n\f\v\0\x1a\x1e"
 """White space; the holes of a truncated file; the end of a DOS file; JSON's record separator."""
+_BRACE: Final = ord("{")
 _NAME_CHARS_MAX: Final = 250
 """Longest level or logger that becomes a header."""
 _HEADERS_BYTES_MAX: Final = 8 * _NAME_CHARS_MAX + len("levellogger")
+_DECODED_BYTES_MAX: Final = 64 * KiB
+"""Longest line whose nested values are decoded: they can take seventy times their size."""
 _FIELDS_MAX: Final = 50_000
 _CACHED_MAX: Final = 256
 _CACHED_BYTES_MAX: Final = 16 * KiB
 _KEPT_BYTES_MIN: Final = 40
 """Smallest size to which a value is cut; a time is shorter."""
 
-_decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
+_decode: Final = msgspec.json.Decoder(float_hook=Raw).decode
+_decode_shallow: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_text: Final = msgspec.json.Decoder(str).decode
-_decode_bytes: Final = msgspec.json.Decoder(list[int]).decode
 _encode: Final = msgspec.json.Encoder().encode
 _decode_leniently: Final = json.JSONDecoder(
     strict=False, parse_constant=str, parse_float=Raw, parse_int=Raw
@@ -89,9 +90,17 @@ class LineConverter:
         self._arrival = None if is_repeatable else _EPOCH + now_us * _MICROSECOND
         self._arrival_ms = None if is_repeatable else now_us // 1000
         self._layouts: dict[tuple[str, ...], _Layout] = {}
+        self._levels: dict[str, tuple[str | None, bool]] = {}
+        """For each text, the level that it means, and whether it differs in more than case."""
 
     def add(self, raw: bytes) -> None:
         """Add a line, unless it is blank."""
+        try:
+            self._add(raw)
+        except RecursionError:  # nested just deeply enough for decoding, but not for encoding
+            self._add(raw, may_be_json=False)
+
+    def _add(self, raw: bytes, *, may_be_json: bool = True) -> None:
         marks = []
         if not raw.isascii():
             raw, is_valid = _as_utf_8(raw.removeprefix(codecs.BOM_UTF8))
@@ -100,20 +109,27 @@ class LineConverter:
             return
         line: dict[str, Any] = {"time": self._arrival}
         headers: dict[str, str] = {}
-        fields = fields_in(bare) if bare[0] == ord("{") else None
-        if fields is None:
-            fields, ms, has_time = {}, None, False
-            line["message"] = _message_of(raw, bare)
+        ms, needs_time = None, self._time_field is not None
+        if bare[0] == _BRACE and may_be_json and (fields := fields_in(bare)) is not None:
+            if type(fields.get("log")) is dict or type(fields.get("service")) is dict:
+                _flatten(fields)
+            layout = self._layouts.get(tuple(fields)) or self._layout(fields, len(bare))
+            for name in layout.time:
+                needs_time, given = True, fields[name]
+                us = timestamp_us(given if type(given) is str else _encode(given).decode())
+                if us is not None and _EARLIEST_US <= us <= self._latest_us:
+                    line["time"], ms = _EPOCH + us * _MICROSECOND, us // 1000
+                    del fields[name]
+                    break
+            self._take_others(fields, layout, line, headers)
         else:
-            layout = self._layout(fields, len(bare))
-            has_time = bool(layout.time)
-            ms = self._take_time(fields, layout.time, line)
-            _take_others(fields, layout, line, headers)
-        if ms is None and (has_time or self._time_field is not None):
+            fields, line["message"] = {}, _message_of(raw, bare)
+        if ms is None and needs_time:
             marks.append("redated")
         for mark in marks:
             line[mark] = True
-        add_fields(line, fields, "attribute")
+        if fields:
+            add_fields(line, fields, "attribute")
         if line["time"] is None:
             del line["time"]
         value, packer = _encode(line), self._packer
@@ -123,98 +139,87 @@ class LineConverter:
                 value = _cut(line, room) or _cut(_as_text(line, raw), room) or value
                 marks.append("cut")
         if packer.add((None, value, headers, ms or self._arrival_ms)):
-            if ms is None and "redated" not in marks:
+            if ms is None and not needs_time:
                 marks.append("undated")
             for mark in marks:
                 self._counts[mark] += 1
 
-    def _layout(self, fields: dict[str, Raw], size: int) -> _Layout:
-        for name in _NESTED:
-            if name in fields and name != self._time_field:
-                _flatten(fields, name)
-        if (layout := self._layouts.get(names := tuple(fields))) is None:
-            layout = _Layout([], [], [], [], [])
-            ranked = ((_RANKS.get(name) or _RANKS.get(name.lower()), name) for name in names)
-            for (role, _), name in sorted((rank, name) for rank, name in ranked if rank):
+    def _layout(self, fields: dict[str, Any], size: int) -> _Layout:
+        layout = _Layout([], [], [], [], [])
+        ranked = ((_RANKS.get(name) or _RANKS.get(name.lower()), name) for name in fields)
+        for (role, _), name in sorted((rank, name) for rank, name in ranked if rank):
+            if name != self._time_field:
                 layout[role].append(name)
-            if self._time_field is not None:
-                layout.time[:] = [self._time_field] if self._time_field in fields else []
-            if "name" in fields and "levelname" in fields:  # Python's `logging`
-                layout.logger.append("name")
-            if len(self._layouts) < _CACHED_MAX and size <= _CACHED_BYTES_MAX:
-                self._layouts[names] = layout
+        if self._time_field is not None:
+            layout.time[:] = [self._time_field] if self._time_field in fields else []
+        if "name" in fields and "levelname" in fields and self._time_field != "name":
+            layout.logger.append("name")  # Python's `logging`
+        if len(self._layouts) < _CACHED_MAX and size <= _CACHED_BYTES_MAX:
+            self._layouts[tuple(fields)] = layout
         return layout
 
-    def _take_time(
-        self, fields: dict[str, Raw], names: list[str], line: dict[str, Any]
-    ) -> int | None:
-        """Move the first possible time from `fields` to `line`, and return it in ms."""
-        for name in names:
-            us = timestamp_us(_text(fields[name]))
-            if us is not None and _EARLIEST_US <= us <= self._latest_us:
+    def _level(self, text: str) -> tuple[str | None, bool]:
+        level = normalized_level(text)
+        found = level, text.upper() != level
+        if len(self._levels) < _CACHED_MAX and len(text) <= _NAME_CHARS_MAX:
+            self._levels[text] = found
+        return found
+
+    def _take_others(
+        self, fields: dict[str, Any], layout: _Layout, line: dict[str, Any], headers: dict[str, str]
+    ) -> None:
+        """Move level, logger, service and message from `fields` to `line`."""
+        _, levels, loggers, services, messages = layout
+        for name in levels:
+            given = fields[name]
+            text = given if type(given) is str else _encode(given).decode()
+            level, differs = self._levels.get(text) or self._level(text)
+            if level:
+                line["level"] = headers["level"] = level
                 del fields[name]
-                line["time"] = _EPOCH + us * _MICROSECOND
-                return us // 1000
-        return None
+                if differs:
+                    line["severity"] = given
+                    if len(text) == 2 and "name" in fields and not loggers:  # pino and bunyan
+                        services = [*services, "name"]
+                break
+        else:
+            if unknown := _take_text(fields, [name for name in levels if name != "PRIORITY"]):
+                line["level"] = unknown = unknown.upper()
+                if len(unknown) <= _NAME_CHARS_MAX:
+                    headers["level"] = unknown
+        if loggers and (logger := _take_text(fields, loggers)):
+            line["logger"] = logger
+            if len(logger) <= _NAME_CHARS_MAX:
+                headers["logger"] = logger
+        if services and (service := _take_text(fields, services)):
+            line["service"] = service
+        for name in messages:
+            if type(text := fields[name]) is str and text:
+                del fields[name]
+                line["message"] = text.rstrip("\r\n") if name == "log" else text  # Docker
+                return
+        if type(fields.get("MESSAGE")) is list:  # journald, if the text has control characters
+            with suppress(TypeError, ValueError):
+                line["message"] = bytes(fields["MESSAGE"]).decode(errors="replace")
+                del fields["MESSAGE"]
 
 
-def _take_others(
-    fields: dict[str, Raw], layout: _Layout, line: dict[str, Any], headers: dict[str, str]
-) -> None:
-    """Move level, logger, service and message from `fields` to `line`."""
-    services = layout.service
-    for each in layout.level:
-        if each in fields and (level := normalized_level(text := _text(fields[each]))):
-            line["level"] = headers["level"] = level
-            given = fields.pop(each)
-            if text.upper() != level:
-                line["severity"] = given
-                if len(text) == 2 and text.isdigit() and "name" in fields:  # pino and bunyan
-                    services = [*services, "name"]
-            break
-    else:
-        if name := _first_text(fields, [each for each in layout.level if each != "PRIORITY"]):
-            level = line["level"] = _text(fields.pop(name)).upper()
-            if len(level) <= _NAME_CHARS_MAX:
-                headers["level"] = level
-    if layout.logger and (name := _first_text(fields, layout.logger)):
-        logger = line["logger"] = _text(fields.pop(name))
-        if len(logger) <= _NAME_CHARS_MAX:
-            headers["logger"] = logger
-    if services and (name := _first_text(fields, services)):
-        line["service"] = fields.pop(name)
-    if name := _first_text(fields, layout.message):
-        message = fields.pop(name)
-        # Docker keeps the end of the line.
-        line["message"] = _text(message).rstrip("\r\n") if name == "log" else message
-    elif "MESSAGE" in fields:  # journald writes text with control characters as numbers
-        with suppress(ValueError):
-            line["message"] = bytes(_decode_bytes(fields["MESSAGE"])).decode(errors="replace")
-            del fields["MESSAGE"]
-
-
-def _first_text(fields: dict[str, Raw], names: list[str]) -> str | None:
-    """Return the first of the names whose value is a string that is not empty."""
+def _take_text(fields: dict[str, Any], names: list[str]) -> str | None:
+    """Remove and return the first of these fields that is a string and not empty."""
     for name in names:
-        value = fields.get(name)
-        if value is not None and len(value) > 2 and bytes(value)[0] == ord('"'):
-            return name
+        if type(text := fields[name]) is str and text:
+            del fields[name]
+            return text
     return None
 
 
-def _text(value: Raw) -> str:
-    """Return a string's text, or other JSON as it is written."""
-    written = bytes(value)
-    return _decode_text(written) if written[0] == ord('"') else written.decode()
-
-
-def _flatten(fields: dict[str, Raw], name: str) -> None:
-    """Replace the field `name`, if it is an object, by its members with dotted names."""
-    if bytes(fields[name])[0] == ord("{") and (members := _decode_object(fields[name])):
-        del fields[name]
-        add_fields(
-            fields, {f"{name}.{each}": value for each, value in members.items()}, "attribute"
-        )
+def _flatten(fields: dict[str, Any]) -> None:
+    """Give the members of the objects `log` and `service` dotted names; ECS allows both."""
+    for name in ("log", "service"):
+        if type(members := fields.get(name)) is dict and members:
+            del fields[name]
+            dotted = {f"{name}.{each}": value for each, value in members.items()}
+            add_fields(fields, dotted, "attribute")
 
 
 def _as_utf_8(raw: bytes) -> tuple[bytes, bool]:
@@ -231,23 +236,31 @@ def _as_utf_8(raw: bytes) -> tuple[bytes, bool]:
     return raw, True
 
 
-def fields_in(text: bytes) -> dict[str, Raw] | None:
-    """Return the fields of a JSON object; None if `text` is none, or has too many to decode."""
-    if len(text) > 8 * _FIELDS_MAX and text.count(b'":') - text.count(b'\\":') > _FIELDS_MAX:
-        return None
-    if b"\\u" in text:
-        text = valid_unicode(text)
+def fields_in(text: bytes) -> dict[str, Any] | None:
+    """Return the fields of text that begins with a brace; None unless it is a JSON object."""
     try:
-        fields = _decode_object(text)
-        if b"\n" in text or b"\r" in text:  # a record is printed as one line
-            fields = _decode_object(msgspec.json.format(text, indent=-1))
+        if len(text) <= _DECODED_BYTES_MAX:
+            return _decode(text)  # type: ignore[no-any-return]
     except (msgspec.DecodeError, RecursionError):
-        # Loggers write NaN and control characters, and a piece of an array ends in a comma.
-        with suppress(ValueError, RecursionError):
-            if text.count(b",") <= _FIELDS_MAX:
-                return _decode_object(_encode(_decode_leniently(text.decode().removesuffix(","))))
+        pass
+    if text.count(b'":') - text.count(b'\\":') > _FIELDS_MAX:
         return None
-    return fields
+    text = valid_unicode(text)
+    with suppress(msgspec.DecodeError, RecursionError):
+        fields = _decode_shallow(msgspec.json.format(text, indent=-1))  # records have one line
+        return {
+            name: _decode(raw) if _is_shallow(name, raw) else raw for name, raw in fields.items()
+        }
+    # Loggers write NaN and control characters, and a piece of an array ends in a comma.
+    with suppress(ValueError, RecursionError):
+        if text.count(b",") <= _FIELDS_MAX:
+            return _decode_leniently(text.decode().removesuffix(","))  # type: ignore[no-any-return]
+    return None
+
+
+def _is_shallow(name: str, value: Raw) -> bool:
+    """Return whether a value of a long line is a string, or small and may be looked at."""
+    return memoryview(value)[0] == ord('"') or (name in _RANKS and len(value) <= _CACHED_BYTES_MAX)
 
 
 def _message_of(raw: bytes, bare: bytes) -> str:

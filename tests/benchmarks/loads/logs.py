@@ -66,7 +66,7 @@ async def logs(
 
     Requests have 512 lines, each with a time, host, service and level. Wanted: at most 30 bytes a
     line on disk, shippers' lines at least as fast as OTLP, and 100 MiB for one request of 64 MiB.
-    syslog-ng, if installed, relays the lines with the manual's settings, and with a batch-timeout.
+    syslog-ng, if installed, relays the lines with the manual's settings, and with others.
     """
     texts = list(islice(cycle(_texts(Path(folder))), lines))
     trial.remark(f"The lines have {sum(map(len, texts)) / lines:.0f} characters on average.")
@@ -132,11 +132,17 @@ async def _syslog_ng(trial: Trial, cluster: ProcessCluster, texts: list[str]) ->
     url, node, recipe = cluster.urls[0], cluster.processes["n1"].pid, recipes()[0]
     waiting = recipe.replace("batch-lines(1000)", "batch-lines(500) batch-timeout(200)")
     async with AsyncClient(url) as log:
-        for name, text, count in (("manual", recipe, len(texts)), ("timeout", waiting, 3000)):
+        for name, text, window, count in (
+            ("manual", recipe, 100_000, len(texts)),
+            ("default-window", recipe, 1000, len(texts)),
+            ("batch-timeout", waiting, 100_000, len(texts)),
+            ("batch-timeout-and-default-window", waiting, 1000, 3000),
+        ):
             await log.create_stream(name, {"compression.type": "zstd"})
             text = text.replace(_LINES, f"{_LINES}?stream={name}")  # noqa: PLW2901
             data = b"".join(syslog_line(each.encode()) for each in texts[:count])
-            with shipping(partial(syslog_ng, trial.folder, url, recipe=text)) as (devices, pid):
+            command = partial(syslog_ng, trial.folder, url, recipe=text, window=window)
+            with shipping(command) as (devices, pid):
                 began, before = time.monotonic(), (cpu_s(pid), cpu_s(node))
                 await asyncio.to_thread(devices.sendall, data)
                 while (info := await log.stream(name)).high_watermark < count:  # noqa: ASYNC110
@@ -147,7 +153,7 @@ async def _syslog_ng(trial: Trial, cluster: ProcessCluster, texts: list[str]) ->
                     "CPU µs per line, node": (cpu_s(node) - before[1]) * 1e6 / count,
                     "bytes per line": info.bytes / count,
                 }
-            trial.note("syslog-ng" + " with batch-timeout(200)" * (name == "timeout"), figures)
+            trial.note(f"syslog-ng, {name}", figures)
 
 
 def _large(name: str, texts: list[str], size: int) -> bytes:
