@@ -33,7 +33,10 @@ LOG_BYTES_MAX: Final = 64 * MiB
 
 
 class Default(int):
-    """A setting's default, where it matters whether the same number was set explicitly."""
+    """A setting's default, where it matters whether the same number was set explicitly.
+
+    msgspec does not encode subclasses, so responses need `int(…)`.
+    """
 
 
 class ConfigError(ValueError):

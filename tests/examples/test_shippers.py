@@ -36,7 +36,7 @@ async def test_lines_arrive_after_odd_ones_and_a_restart(tmp_path, shipper) -> N
         token = await log.create_token("shipper", "write", streams=["logs"])
         with shipping(partial(shipper, tmp_path, cluster.urls[0]), token) as (devices, _):
             devices.sendall(b"".join(odd))
-            while (await log.stream("logs")).high_watermark < len(odd):  # noqa: ASYNC110
+            while (await log.stream("logs")).high_watermark < len(odd):
                 await asyncio.sleep(0.05)
             cluster.kill("n1")
             lines = b"".join(syslog_line(each.encode()) for each in later)

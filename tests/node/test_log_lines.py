@@ -288,6 +288,22 @@ async def test_a_long_line_is_cut_and_keeps_its_other_fields(node) -> None:
     assert counts(await post(node, b"a", Cute_Stream="tiny")) == {"rejected": 1}
 
 
+async def test_a_line_too_long_to_read_whole_keeps_its_first_fields(node, monkeypatch) -> None:
+    await node.create("logs", **{"max.message.bytes": 1000})
+    monkeypatch.setattr(lines, "_PARSED_BYTES_MAX", 1000)
+    sent = [
+        json.dumps({"level": "err", "msg": "a" * shift + text * 1000}, ensure_ascii=is_ascii)
+        for text in '€😀\\"'
+        for shift in range(12)
+        for is_ascii in (True, False)
+    ]
+    response = await post(node, "\n".join(sent).encode())
+    assert counts(response) == dict.fromkeys(("stored", "cut", "undated"), len(sent))
+    for found, text in zip(await objects(node), sent, strict=True):
+        assert (found["level"], found["cut"]) == ("ERROR", True)
+        assert json.loads(text)["msg"].startswith(found["message"].rstrip("\ufffd"))
+
+
 async def test_a_large_or_deep_line_that_fits_is_stored_whole(node) -> None:
     large = {"log": {"level": "error"}, "ts": MS, "msg": "\ud83d", "v": [[1.5]] * 30_000}
     await post(node, json.dumps(large, indent=1).encode())

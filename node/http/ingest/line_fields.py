@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -18,7 +20,7 @@ from msgspec import Raw
 from cute_logger.common.log_levels import normalized_level
 from cute_logger.common.log_lines import add_fields
 from cute_logger.common.moments import timestamp_us
-from cute_logger.common.units import KiB
+from cute_logger.common.units import KiB, MiB
 from cute_logger.storage.batches.record import row_size
 
 from .batches import Packer
@@ -54,7 +56,11 @@ _NAME_CHARS_MAX: Final = 250
 _HEADERS_BYTES_MAX: Final = 8 * _NAME_CHARS_MAX + len("levellogger")
 _DECODED_BYTES_MAX: Final = 64 * KiB
 """Longest line whose nested values are decoded: they can take seventy times their size."""
-_FIELDS_MAX: Final = 50_000
+_DEPTH_MAX: Final = 500
+"""Nesting that is safe to decode and encode again, within Python's recursion limit."""
+_FIELDS_MAX: Final = 100_000
+_NAME_END: Final = re.compile(rb'"\s*+:')
+_CONTINUATION: Final = bytes(range(0x80, 0xC0))
 _CACHED_MAX: Final = 256
 _CACHED_BYTES_MAX: Final = 16 * KiB
 _KEPT_BYTES_MIN: Final = 40
@@ -93,14 +99,8 @@ class LineConverter:
         self._levels: dict[str, tuple[str | None, bool]] = {}
         """For each text, the level that it means, and whether it differs in more than case."""
 
-    def add(self, raw: bytes) -> None:
+    def add(self, raw: bytes, *, is_cut: bool = False) -> None:
         """Add a line, unless it is blank."""
-        try:
-            self._add(raw)
-        except RecursionError:  # nested just deeply enough for decoding, but not for encoding
-            self._add(raw, may_be_json=False)
-
-    def _add(self, raw: bytes, *, may_be_json: bool = True) -> None:
         marks = []
         if not raw.isascii():
             raw, is_valid = _as_utf_8(raw.removeprefix(codecs.BOM_UTF8))
@@ -109,40 +109,53 @@ class LineConverter:
             return
         line: dict[str, Any] = {"time": self._arrival}
         headers: dict[str, str] = {}
-        ms, needs_time = None, self._time_field is not None
-        if bare[0] == _BRACE and may_be_json and (fields := fields_in(bare)) is not None:
+        ms, has_time = None, False
+        if bare[0] == _BRACE and (fields := fields_in(bare)) is not None:
             if type(fields.get("log")) is dict or type(fields.get("service")) is dict:
                 _flatten(fields)
             layout = self._layouts.get(tuple(fields)) or self._layout(fields, len(bare))
-            for name in layout.time:
-                needs_time, given = True, fields[name]
-                us = timestamp_us(given if type(given) is str else _encode(given).decode())
-                if us is not None and _EARLIEST_US <= us <= self._latest_us:
-                    line["time"], ms = _EPOCH + us * _MICROSECOND, us // 1000
-                    del fields[name]
-                    break
+            has_time, ms = bool(layout.time), self._take_time(fields, layout.time, line)
             self._take_others(fields, layout, line, headers)
         else:
-            fields, line["message"] = {}, _message_of(raw, bare)
-        if ms is None and needs_time:
+            fields, line["message"] = {}, _message_of(raw, bare, self._packer.record_bytes_max)
+        is_undated = ms is None and not has_time and self._time_field is None
+        if ms is None and not is_undated:
             marks.append("redated")
-        for mark in marks:
-            line[mark] = True
+        if marks:
+            line.update(dict.fromkeys(marks, True))
         if fields:
             add_fields(line, fields, "attribute")
         if line["time"] is None:
             del line["time"]
         value, packer = _encode(line), self._packer
-        if len(value) + _HEADERS_BYTES_MAX > packer.record_bytes_max:
-            room = packer.record_bytes_max - row_size((None, None, headers, None))
-            if len(value) > room:
-                value = _cut(line, room) or _cut(_as_text(line, raw), room) or value
-                marks.append("cut")
+        is_large = len(value) + _HEADERS_BYTES_MAX > (limit := packer.record_bytes_max)
+        if is_cut or (is_large and row_size((None, value, headers, None)) > limit):
+            room = limit - row_size((None, None, headers, None))
+            value = _cut(line, room) or _cut(_as_text(line, raw[:limit]), room) or value
+            marks.append("cut")
         if packer.add((None, value, headers, ms or self._arrival_ms)):
-            if ms is None and not needs_time:
-                marks.append("undated")
-            for mark in marks:
+            for mark in [*marks, "undated"] if is_undated else marks:
                 self._counts[mark] += 1
+
+    def add_beginning(self, raw: bytes) -> None:
+        """Add a line that is too long to read whole; an object keeps its first fields."""
+        raw = raw.rstrip(_CONTINUATION)[:-1]  # it may end within a character
+        closed = raw[: _end_of_text(raw)] + b'"}'
+        is_object = raw.startswith(b"{") and fields_in(closed) is not None
+        self.add(closed if is_object else raw, is_cut=True)
+
+    def _take_time(
+        self, fields: dict[str, Any], names: list[str], line: dict[str, Any]
+    ) -> int | None:
+        """Move the first possible time from `fields` to `line`, and return it in ms."""
+        for name in names:
+            given = fields[name]
+            us = timestamp_us(given if type(given) is str else _encode(given).decode())
+            if us is not None and _EARLIEST_US <= us <= self._latest_us:
+                line["time"] = _EPOCH + us * _MICROSECOND
+                del fields[name]
+                return us // 1000
+        return None
 
     def _layout(self, fields: dict[str, Any], size: int) -> _Layout:
         layout = _Layout([], [], [], [], [])
@@ -193,14 +206,13 @@ class LineConverter:
                 headers["logger"] = logger
         if services and (service := _take_text(fields, services)):
             line["service"] = service
-        for name in messages:
-            if type(text := fields[name]) is str and text:
-                del fields[name]
-                line["message"] = text.rstrip("\r\n") if name == "log" else text  # Docker
-                return
-        if type(fields.get("MESSAGE")) is list:  # journald, if the text has control characters
+        had_log = "log" in fields
+        if message := _take_text(fields, messages):
+            is_from_docker = had_log and "log" not in fields  # which keeps the end of the line
+            line["message"] = message.rstrip("\r\n") if is_from_docker else message
+        elif type(numbers := fields.get("MESSAGE")) is list:  # journald, for control characters
             with suppress(TypeError, ValueError):
-                line["message"] = bytes(fields["MESSAGE"]).decode(errors="replace")
+                line["message"] = bytes(numbers).decode(errors="replace")
                 del fields["MESSAGE"]
 
 
@@ -239,42 +251,58 @@ def _as_utf_8(raw: bytes) -> tuple[bytes, bool]:
 def fields_in(text: bytes) -> dict[str, Any] | None:
     """Return the fields of text that begins with a brace; None unless it is a JSON object."""
     try:
-        if len(text) <= _DECODED_BYTES_MAX:
+        if len(text) <= _DEPTH_MAX or (len(text) <= _DECODED_BYTES_MAX and _is_shallow(text)):
             return _decode(text)  # type: ignore[no-any-return]
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         pass
-    if text.count(b'":') - text.count(b'\\":') > _FIELDS_MAX:
+    if next(islice(_NAME_END.finditer(text), _FIELDS_MAX, None), None):
         return None
     text = valid_unicode(text)
     with suppress(msgspec.DecodeError, RecursionError):
         fields = _decode_shallow(msgspec.json.format(text, indent=-1))  # records have one line
         return {
-            name: _decode(raw) if _is_shallow(name, raw) else raw for name, raw in fields.items()
+            name: _decode(raw) if _is_needed(name, raw) else raw for name, raw in fields.items()
         }
     # Loggers write NaN and control characters, and a piece of an array ends in a comma.
-    with suppress(ValueError, RecursionError):
-        if text.count(b",") <= _FIELDS_MAX:
+    with suppress(ValueError):
+        if len(text) <= MiB and text.count(b",") <= _FIELDS_MAX and _is_shallow(text):
             return _decode_leniently(text.decode().removesuffix(","))  # type: ignore[no-any-return]
     return None
 
 
-def _is_shallow(name: str, value: Raw) -> bool:
-    """Return whether a value of a long line is a string, or small and may be looked at."""
-    return memoryview(value)[0] == ord('"') or (name in _RANKS and len(value) <= _CACHED_BYTES_MAX)
+def _end_of_text(raw: bytes) -> int:
+    """Return a place near the end of a JSON string's beginning that is not within an escape."""
+    if (at := raw.rfind(b"\\", -6)) < 0:
+        return len(raw)
+    return at - (at - len(raw[:at].rstrip(b"\\"))) % 2
 
 
-def _message_of(raw: bytes, bare: bytes) -> str:
+def _is_shallow(text: bytes) -> bool:
+    return text.count(b"[") + text.count(b"{") <= _DEPTH_MAX
+
+
+def _is_needed(name: str, value: Raw) -> bool:
+    """Return whether a value of a long line is a string, or small and may be a standard field."""
+    is_text = memoryview(value)[0] == ord('"')
+    return is_text or (
+        name in _RANKS and len(value) <= _CACHED_BYTES_MAX and _is_shallow(bytes(value))
+    )
+
+
+def _message_of(raw: bytes, bare: bytes, bytes_max: int) -> str:
     """Return the text of a line that is not an object; a JSON string loses its quotes."""
     if bare[0] == bare[-1] == ord('"'):
         with suppress(msgspec.DecodeError):
             return _decode_text(valid_unicode(bare))
-    return raw.lstrip(b"\0").rstrip(b"\r").decode()
+    return raw.lstrip(b"\0").rstrip(b"\r")[:bytes_max].decode(errors="ignore")
 
 
 def _as_text(line: dict[str, Any], raw: bytes) -> dict[str, Any]:
     """Return a line with so many fields that their names alone are too long, as a message."""
     kept = ("time", "level", "logger", "service", "redated", "recoded")
-    return {name: line[name] for name in kept if name in line} | {"message": raw.decode()}
+    return {name: line[name] for name in kept if name in line} | {
+        "message": raw.decode(errors="ignore")
+    }
 
 
 def _cut(line: dict[str, Any], bytes_max: int) -> bytes | None:
@@ -283,11 +311,11 @@ def _cut(line: dict[str, Any], bytes_max: int) -> bytes | None:
     marked["cut"] = True
     add_fields(marked, {name: value for name, value in line.items() if name != "time"}, "attribute")
     values = {name: _encode(value) for name, value in marked.items()}
-    sizes = sorted(map(len, values.values()))
+    sizes = sorted(map(len, values.values()), reverse=True)
     room = bytes_max - (len(_encode(marked)) - sum(sizes))
-    while sizes and sizes[0] * len(sizes) <= room:
-        room -= sizes.pop(0)
-    if (size_max := room // max(len(sizes), 1)) < _KEPT_BYTES_MIN:
+    while sizes and sizes[-1] * len(sizes) <= room:
+        room -= sizes.pop()
+    if (size_max := room // len(sizes) if sizes else bytes_max) < _KEPT_BYTES_MIN:
         return None
     for name, value in values.items():
         if len(value) > size_max:

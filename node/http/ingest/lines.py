@@ -34,7 +34,7 @@ from .spool import Bytes, slices
 
 PATH: Final = "/v1/logs/lines"
 LINES_MAX: Final = 2_000_000
-_PARSED_BYTES_MAX: Final = 8 * MiB
+_PARSED_BYTES_MAX: Final = 4 * MiB
 """Size above which only the beginning of a line is read, unless the stream takes such records."""
 _MAGIC: Final = {GZIP: "gzip", b"\x28\xb5\x2f\xfd": "zstd"}
 _BEGINNINGS: Final = {
@@ -105,12 +105,15 @@ def convert(
     is_repeatable: bool = False,
 ) -> None:
     """Add the lines of a body in UTF-8 to `packer`. Raises Problem if they are too many."""
-    add = LineConverter(packer, time_field, is_repeatable=is_repeatable).add
+    converter = LineConverter(packer, time_field, is_repeatable=is_repeatable)
     bytes_max = max(_PARSED_BYTES_MAX, packer.record_bytes_max)
     for count, line in enumerate(_split(body, bytes_max, is_json=is_json)):
         if count == LINES_MAX:
             raise too_many("lines", LINES_MAX)
-        add(line)
+        if len(line) <= bytes_max:
+            converter.add(line)
+        else:
+            converter.add_beginning(line[:bytes_max])
 
 
 def _unzipped(body: Bytes) -> Iterable[bytes] | None:

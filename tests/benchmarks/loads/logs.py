@@ -139,13 +139,13 @@ async def _syslog_ng(trial: Trial, cluster: ProcessCluster, texts: list[str]) ->
             ("batch-timeout-and-default-window", waiting, 1000, 3000),
         ):
             await log.create_stream(name, {"compression.type": "zstd"})
-            text = text.replace(_LINES, f"{_LINES}?stream={name}")  # noqa: PLW2901
+            text = text.replace(_LINES, f"{_LINES}?stream={name}")
             data = b"".join(syslog_line(each.encode()) for each in texts[:count])
             command = partial(syslog_ng, trial.folder, url, recipe=text, window=window)
             with shipping(command) as (devices, pid):
                 began, before = time.monotonic(), (cpu_s(pid), cpu_s(node))
                 await asyncio.to_thread(devices.sendall, data)
-                while (info := await log.stream(name)).high_watermark < count:  # noqa: ASYNC110
+                while (info := await log.stream(name)).high_watermark < count:
                     await asyncio.sleep(0.05)
                 figures = {
                     "lines/s": count / (time.monotonic() - began),
