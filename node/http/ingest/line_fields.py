@@ -192,7 +192,7 @@ class LineConverter:
                 del fields[name]
                 if differs:
                     line["severity"] = given
-                    if len(text) == 2 and "name" in fields and not loggers:  # pino and bunyan
+                    if len(text) == 2 and "name" in fields and "name" not in loggers:  # pino
                         services = [*services, "name"]
                 break
         else:

@@ -19,6 +19,7 @@ from msgspec import UNSET, UnsetType
 from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NoPlainText, plain
 from cute_logger.common.units import MiB
 
+from ...requests.admission.log_tally import LINES_PATH
 from ...requests.problems import invalid
 from ...requests.queries import WriteQuery
 from ..bodies import JSON
@@ -32,7 +33,7 @@ from .log_requests import store_logs
 from .plain import short_array
 from .spool import Bytes, slices
 
-PATH: Final = "/v1/logs/lines"
+PATH: Final = LINES_PATH
 LINES_MAX: Final = 2_000_000
 _PARSED_BYTES_MAX: Final = 4 * MiB
 """Size above which only the beginning of a line is read, unless the stream takes such records."""

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from cute_logger.common.units import MiB
 
+from ...requests.admission.log_tally import OTLP_PATH
 from ...requests.problems import RETRY_AFTER_S, invalid
 from ...requests.queries import WriteQuery
 from ..bodies import JSON
@@ -19,7 +20,7 @@ from .otlp_lines import convert
 from .otlp_messages import protobuf_field
 from .spool import Bytes
 
-PATH: Final = "/v1/logs"
+PATH: Final = OTLP_PATH
 PROTOBUF: Final = "application/x-protobuf"
 
 

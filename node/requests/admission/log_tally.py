@@ -18,7 +18,9 @@ from ..problems import TABLE, Problem
 
 logger = logging.getLogger(__name__)
 
-OUTCOMES: Final = ("stored", "cut", "redated", "undated", "recoded", "rejected")
+OTLP_PATH: Final = "/v1/logs"
+LINES_PATH: Final = "/v1/logs/lines"
+_USUAL_CODES: Final = ("invalid_request", "batch_too_large", "unauthenticated", "forbidden")
 _ODD: Final = ("cut", "redated", "recoded", "rejected")
 """Outcomes that an operator should hear of. Many senders never give a time, so not `undated`."""
 _REPORTED_S: Final = 3600.0
@@ -41,11 +43,16 @@ class _Recent:
         return "; ".join(parts)
 
 
+def _zeros(*names: str) -> Counter[tuple[str, str]]:
+    """Return counts that start at 0: Prometheus misses the first event of a new series."""
+    return Counter({(route, name): 0 for route in (OTLP_PATH, LINES_PATH) for name in names})
+
+
 class LogTally:
     def __init__(self) -> None:
-        self.lines: Counter[tuple[str, str]] = Counter()
+        self.lines = _zeros("stored", "undated", *_ODD)
         """Numbers of lines by route and outcome."""
-        self.refusals: Counter[tuple[str, str]] = Counter()
+        self.refusals = _zeros(*_USUAL_CODES)
         """Numbers of refused requests by route and error code."""
         self._recent: dict[str, _Recent] = {}
 
