@@ -147,11 +147,11 @@ def notes(survey: Survey) -> Iterator[Finding]:
     """Yield the findings that do not affect the verdict."""
     if survey.views and spare_count(info := survey.best()) > 0:
         yield from _joining(info)
-    yield from group_gaps(survey.groups)
     for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
         for stream, problems in view.log_problems.items():
             reason = f"logs sent to {view.node} for the stream {stream} had {problems}"
             yield Finding("log_lines", reason, "log-lines", view.node, url)
+    yield from group_gaps(survey.groups)
 
 
 def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:

@@ -123,4 +123,13 @@ async def append_lines(run: Run) -> None:
     path = f"/v1/logs/lines?stream={quote(partition.name)}"
     counts = json.loads(await _post(run, path, body, {"Content-Type": kind}))
     require((counts["stored"], counts["redated"]) == (len(lines), redated), f"counts: {counts}")
-    run.model.write(each_to(partition, contents))
+    receipts = []
+
+    async def get_receipt() -> None:
+        url = f"{run.cluster.url(run.node())}/v1/streams/{partition.name}/idempotency"
+        async with run.http.get(url, params={"key": f"step-{len(run.steps)}"}) as response:
+            require(response.status == 200, f"{url}: {await response.read()!r}")
+            receipts.append(await response.json())
+
+    await eventually(get_receipt)
+    run.model.acknowledge(partition, contents, SimpleNamespace(**receipts[-1]))
