@@ -19,6 +19,7 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from cute_logger.node.cli.health.findings import Survey, diagnose, notes
 from cute_logger.node.http.ingest import batches, json_scanner, lines, spool
+from cute_logger.node.http.ingest.line_fields import LineConverter
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.node.logs import RateLimit
 from cute_logger.node.requests.admission import context, log_tally
@@ -475,6 +476,38 @@ async def test_a_malformed_large_request_stores_nothing(node, monkeypatch) -> No
     )
     await post(node, reordered, JSON, OTLP)
     assert [each["logger"] for each in await objects(node)] == ["cart"] * 9 + ["c"] * 9
+
+
+@pytest.mark.parametrize("time_field", [None, "ts", "service", "msg"])
+def test_the_path_for_usual_lines_gives_the_same_records(time_field) -> None:
+    rng, odd = random.Random(1), ["", None, 7, {"name": "a"}, "x" * 300, "y" * 5000, "\ud83d"]
+    usual = {"ts": [MS, TIME, 0], "level": ["err", "INFO", "50", 50, "audit"], "msg": ["é\n"]}
+    others = ["time", "severity", "logger", "logger_name", "service", "app", "name", "log", "cut"]
+    sent = []
+    for _ in range(3000):
+        fields = {name: rng.choice(values) for name, values in usual.items()}
+        fields |= dict.fromkeys(rng.sample(others, rng.randrange(3)), "a\n")
+        if rng.random() < 0.3:
+            fields[rng.choice([*fields])] = rng.choice(odd)
+        if rng.random() < 0.2:
+            fields[rng.choice(["message", "log"])] = fields.pop("msg")
+        sent.append(json.dumps(fields).encode())
+    slow, fast, usual_count = (
+        batches.Packer(4000, MIB, 1 << 30),
+        batches.Packer(4000, MIB, 1 << 30),
+        0,
+    )
+    converters = [LineConverter(each, time_field, is_repeatable=True) for each in (slow, fast)]
+    for raw in sent:
+        converters[0].add(raw)
+        if converters[1].add_usual(raw):
+            usual_count += 1
+        else:
+            converters[1].add(raw)
+    slow.flush()
+    fast.flush()
+    assert (slow.batches, slow.counts) == (fast.batches, fast.counts)
+    assert (usual_count > 200) is (time_field in (None, "ts"))
 
 
 def _odd_line(rng: random.Random, *, in_array: bool) -> bytes:

@@ -137,6 +137,43 @@ class LineConverter:
             for mark in [*marks, "undated"] if is_undated else marks:
                 self._counts[mark] += 1
 
+    def add_usual(self, raw: bytes) -> bool:
+        """Do what `add` does in less time; return False, and add nothing, for an unusual line.
+
+        A usual one has a layout and a level that `add` has seen, one candidate for each standard
+        field, and nothing to repair.
+        """
+        if len(raw) > _DEPTH_MAX and (len(raw) > _CACHED_BYTES_MAX or not _is_shallow(raw)):
+            return False
+        try:
+            fields = _decode(raw)
+            (time_name,), (level_name,), loggers, services, (name,) = self._layouts[tuple(fields)]
+            at, given, message = fields.pop(time_name), fields.pop(level_name), fields.pop(name)
+            level, differs = self._levels[given]
+        except (msgspec.DecodeError, ValueError, KeyError, TypeError):
+            return False
+        us = timestamp_us(at if type(at) is str else _encode(at).decode()) or 0
+        is_text = type(message) is str and message and name != "log"
+        if not (level and is_text and _EARLIEST_US <= us <= self._latest_us) or "name" in fields:
+            return False
+        line = {"time": _EPOCH + us * _MICROSECOND, "level": level}
+        headers = {"level": level}
+        if differs:
+            line["severity"] = given
+        if loggers:
+            line["logger"] = headers["logger"] = logger = fields.pop(loggers[0])
+            if type(logger) is not str or not 0 < len(logger) <= _NAME_CHARS_MAX or loggers[1:]:
+                return False
+        if services:
+            line["service"] = service = fields.pop(services[0])
+            if type(service) is not str or not service or services[1:]:
+                return False
+        line["message"] = message
+        value, packer = _encode(line | fields), self._packer
+        if "time" in fields or len(value) + _HEADERS_BYTES_MAX > packer.record_bytes_max:
+            return False
+        return packer.add((None, value, headers, us // 1000))
+
     def add_beginning(self, raw: bytes) -> None:
         """Add a line that is too long to read whole; an object keeps its first fields."""
         raw = raw.rstrip(_CONTINUATION)[:-1]  # it may end within a character

@@ -111,10 +111,10 @@ def convert(
     for count, line in enumerate(_split(body, bytes_max, is_json=is_json)):
         if count == LINES_MAX:
             raise too_many("lines", LINES_MAX)
-        if len(line) <= bytes_max:
-            converter.add(line)
-        else:
+        if len(line) > bytes_max:
             converter.add_beginning(line[:bytes_max])
+        elif line[:1] != b"{" or not converter.add_usual(line):
+            converter.add(line)
 
 
 def _unzipped(body: Bytes) -> Iterable[bytes] | None:
