@@ -134,6 +134,9 @@ class ClusterInfo:
     """Time at which a backup was last verified as sound, ms since the epoch; None if never."""
     verify_failed_at: int | None = None
     """Time at which a backup last failed its verification, ms since the epoch; None if never."""
+    log_problems: dict[str, str] = field(default_factory=dict)
+    """Changed or rejected log lines and refused log requests at the responding node, by stream;
+    until an hour after the last."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

@@ -151,3 +151,6 @@ class ClusterStatus:
     """Time at which a backup was last verified as sound, ms since the epoch; null if never."""
     verify_failed_at: int | None = None
     """Time at which a backup last failed its verification, ms since the epoch; null if never."""
+    log_problems: dict[str, str] = field(default_factory=dict)
+    """Changed or rejected log lines and refused log requests at the responding node, by stream;
+    until an hour after the last."""

@@ -53,6 +53,7 @@ LOADS = {
     "conditions": Load("benchmarks.loads.events", "--records 5000 --rounds 1 --seconds 0.5"),
     "aggregates": Load("benchmarks.loads.events", "--records 20000 --loads 50 --rounds 1"),
     "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),
+    "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "otlp": Load("benchmarks.loads.otlp", "--lines 20000 --kills 1 --rounds 1"),
     "handler": Load("benchmarks.loads.handler", "--lines 500 --rounds 1"),
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
