@@ -120,10 +120,12 @@ class Order:
         check_order_level(self._machine)
         self.is_used = True
         if rights is None:
-            return self._selections.get(patterns.text, patterns.match)
+            return self._selections.get(patterns.text, patterns.match, len(patterns.text))
         key, allows = rights
         return self._selections.get(
-            (patterns.text, key), lambda name: patterns.match(name) and allows(name)
+            (patterns.text, key),
+            lambda name: patterns.match(name) and allows(name),
+            len(patterns.text),
         )
 
     def streams(self, patterns: Patterns, after: int = 0) -> list[Stream]:
