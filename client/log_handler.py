@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Any, cast
 from weakref import WeakSet
 
-from ..common.log_lines import add_fields
+from ..common.log_lines import LOG_STREAM_CONFIG, add_fields
 from .api.base import nodes_and_trust
 from .arguments import checked_stream, checked_token
 from .async_client import CLOSING_S
@@ -39,7 +39,6 @@ RECONFIGURING_S = 1.0
 """Longest flush inside `dictConfig` and `fileConfig`, which hold a lock that all loggers need."""
 DEFERRED_MAX = 10_000
 """Maximum number of records that were logged on the client's thread and are not sent yet."""
-_NEW_STREAM = {"compression.type": "zstd"}
 _ASYNCIO_LOG = logging.getLogger("asyncio")
 _STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime"}
 """Attributes that every log record has; the others come from `extra` or a record factory."""
@@ -185,7 +184,7 @@ class LogHandler(logging.Handler):
 
     def _open(self) -> None:
         client, stream, config = self._new_client(), self._stream, self._config
-        settings = _NEW_STREAM if self._creates else None
+        settings = LOG_STREAM_CONFIG if self._creates else None
 
         def make() -> tuple[LoopThread, BatchingProducer]:
             return client._thread, client._client._log_producer(stream, config, settings)

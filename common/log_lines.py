@@ -1,9 +1,12 @@
-"""The JSON object of a log line, as `LogHandler` and a node's OTLP endpoint write it."""
+"""The JSON object of a log line, as `LogHandler` and a node's log routes write it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
+
+LOG_STREAM_CONFIG: Final = {"compression.type": "zstd"}
+"""Settings of a stream that a sender of logs creates."""
 
 
 def add_fields(line: dict[str, Any], fields: Mapping[str, Any], origin: str) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Record, StreamExists
 from cute_logger.node.cli.health.findings import Survey, diagnose, notes
 from cute_logger.node.http.ingest import batches, json_scanner, lines, spool
 from cute_logger.node.http.ingest.line_fields import LineConverter
@@ -337,6 +337,19 @@ async def test_created_streams_get_zstd_and_others_stay_as_they_are(cluster) -> 
         is_new = each["name"] != "old"
         assert (each["config"]["compression.type"] == "zstd") is is_new
         assert (each["bytes"] < 2000) is is_new
+
+
+async def test_plain_create_is_still_safe_after_a_sender_created_the_stream(node) -> None:
+    await post(node, b"a line")
+    async with AsyncClient(node.config.http_url) as log:
+        assert (await log.create_stream("logs")).config["compression.type"] == "zstd"
+        await log.create_stream("other", {"compression.type": "zstd", "retention.ms": "1d"})
+        for name, config in (
+            ("logs", {"compression.type": "lz4"}),
+            ("other", {"retention.ms": "1d"}),
+        ):
+            with pytest.raises(StreamExists, match="compression"):
+                await log.create_stream(name, config)
 
 
 async def doctors_notes(node: Any) -> list[str]:

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from cute_logger.common.log_lines import LOG_STREAM_CONFIG
 from cute_logger.common.units import MiB
 from cute_logger.replication.model.types import Receipt
 
@@ -33,7 +34,6 @@ from .spool import MEMORY_BYTES, Bytes, Spool, SpooledBatches, slices
 STREAM: Final = "logs"
 RECORDS_BYTES_MAX: Final = 512 * MiB
 """Limit on the records of one request, each of which has a copy of its OTLP resource."""
-_CONFIG: Final = {"compression.type": "zstd"}
 _SMALL_BYTES_MAX: Final = MiB
 """Largest body that is converted in turn with other decodes; one above may take seconds."""
 
@@ -97,7 +97,7 @@ async def store_logs(
             return stored(None)
         creating = AppendQuery(redirect=query.redirect, timeout_ms=query.timeout_ms, create=1)
         if not context.stream_config(stream):
-            response = await create_stream(request, creating, stream, _CONFIG)
+            response = await create_stream(request, creating, stream, LOG_STREAM_CONFIG)
             if response.status == 307:
                 return response
         return await append_all(request, creating, stream, batches, stored)
