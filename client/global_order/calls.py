@@ -153,7 +153,8 @@ class LogCalls(GroupCalls):
         ).at(after)
 
         async def read(options: LogOptions) -> LogPage:
-            return in_time_range(await self._log_page(options, timeout), since, before)
+            page = await self._log_page(replace(options, times=(since, before)), timeout)
+            return in_time_range(page, since, before)
 
         resume = LogPages(read, options, on_gap).to_end
         if limit is None:
@@ -312,6 +313,10 @@ class LogCalls(GroupCalls):
             session.reset(lost.detail)  # retry, checking only `after`
             return await self._request_log_page(options, timeout, origin)
         except Refused as refusal:
+            field = refusal.facts.get("field")
+            if field in ("from_time", "to_time") and options.times != (None, None):  # before 0.4.0
+                untimed = replace(options, times=(None, None))
+                return await self._request_log_page(untimed, timeout, origin)
             if options.text is not None and TextFilter.is_unknown(refusal):
                 page = await self._request_log_page(replace(options, text=None), timeout, origin)
                 return replace(page, records=options.text.apply(page.records))

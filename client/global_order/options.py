@@ -51,6 +51,8 @@ class LogOptions:
     cursor_term: int | None = None
     """The term in a stored cursor, 0 if it has none. None unless `cluster` comes from a cursor."""
     text: TextFilter | None = None
+    times: tuple[int | None, int | None] = (None, None)
+    """`from_time` and `to_time` in ms, by which a node skips. The caller filters by them too."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -76,6 +78,7 @@ class LogOptions:
             query[name] = None if count is None else checked_count(name, count)
         if self.timestamp is not None:
             query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_position)
+        query["from_time"], query["to_time"] = self.times
         if self.text is not None:
             query |= self.text.query()
         return query | _header_parameters({} if self.headers is None else self.headers)

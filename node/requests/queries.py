@@ -115,7 +115,7 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     """Return only records with this time or a later one, anywhere in the range; same format as
     `timestamp`."""
     to_time: Count | str | UnsetType = UNSET
-    """Return only records with an earlier time, anywhere in the range, all of which is scanned."""
+    """Return only records with an earlier time, anywhere in the range."""
     contains: str | UnsetType = UNSET
     """Return only records whose value contains this text, also where JSON has escaped it."""
     ignore_case: Literal[0, 1] = 0

@@ -241,6 +241,9 @@ class _Filling:
             )
         size = self._expected_bytes(streams)
         merge = await order.merge(streams, position, last, bytes_max=size, is_down=is_down)
+        if (times := self._query.times) is not None:
+            skip = self._context.live_replica().reads.searches.time_skip(times)
+            merge.skip = skip.down if is_down else skip.up
         done = await self._fill(merge, last)
         # `within` is client input, and the remembered merge is shared by all readers.
         if page.within is None and wanted.within is None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from math import inf
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -18,7 +17,7 @@ from cute_logger.storage.batches.record import StoredRecord
 
 from ..names import checked_patterns
 from ..problems import invalid
-from ..queries import Count, LevelQuery, text_filter
+from ..queries import INTEGER_MAX, Count, LevelQuery, text_filter
 
 _WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
 """Format of `within`: four dot-separated numbers, and an optional term that is ignored.
@@ -46,7 +45,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     """Return only records with this time or a later one, anywhere in the range; same format as
     `timestamp`."""
     to_time: Count | str | UnsetType = UNSET
-    """Return only records with an earlier time, anywhere in the range, all of which is scanned."""
+    """Return only records with an earlier time, anywhere in the range."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records. With `desc` the newest come first, and `next` is the next `until`."""
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 500
@@ -108,12 +107,19 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         found = _WITHIN.fullmatch(self.within) if self.within else None
         return GlobalPosition(*map(int, found[1].split("."))) if found and found[1] else None
 
+    @property
+    def times(self) -> range | None:
+        """The requested timestamps, or None for any."""
+        if self.from_time is self.to_time is UNSET:
+            return None
+        since = self.from_time if isinstance(self.from_time, int) else -INTEGER_MAX - 1
+        return range(since, self.to_time if isinstance(self.to_time, int) else INTEGER_MAX + 1)
+
     def filter(self) -> Callable[[StoredRecord], bool] | None:
         """Return a predicate for the key, header and time filters; None if there are none."""
         if self.key is self.from_time is self.to_time is UNSET and not self.headers:
             return None
-        since = self.from_time if isinstance(self.from_time, int) else -inf
-        until = self.to_time if isinstance(self.to_time, int) else inf
+        times = self.times
         key = None if isinstance(self.key, UnsetType) else self.key.encode(errors="surrogateescape")
         wanted = [
             (name, {_ESCAPED.sub(r"\1", each) for each in _VALUE.findall(f",{text}")})
@@ -121,7 +127,9 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         ]
 
         def passes(record: StoredRecord) -> bool:
-            if (key is not None and record.key != key) or not since <= record.timestamp < until:
+            if key is not None and record.key != key:
+                return False
+            if times is not None and record.timestamp not in times:
                 return False
             headers = record.headers
             if HEADER_LIST in headers:

@@ -21,6 +21,8 @@ PIECE_BYTES_MAX: Final = 256 * KiB
 
 Read: TypeAlias = Callable[[Stream, int, int], Awaitable[list[Batch]]]
 """Reads about the given number of bytes of a stream from an offset; at least one batch."""
+Skip: TypeAlias = Callable[[Stream, int, int], Awaitable[int]]
+"""Returns how far a read of the offsets `[start, end)` may jump, in the merge's direction."""
 _Key: TypeAlias = tuple[int, int, int]
 _FIRST: Final = -(2**63)
 """Placeholder batch number for an unread batch; it sorts first within its Raft entry."""
@@ -90,6 +92,10 @@ class Merge:
         """Size of the buffered batches."""
         self.swaps = 0
         """`BatchCache.swaps` from before the first read; `Order` sets it."""
+        self.skip: Skip | None = None
+        """Consulted before each read, if the caller sets it."""
+        self.has_skipped = False
+        """True once records were skipped; `spots` is then true for no other reader."""
         self._read = read
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index
@@ -195,6 +201,14 @@ class Merge:
         source.batches, source.head, source.parts, source.held_bytes = [], None, iter(()), 0
 
     async def _fill(self, source: _Source) -> None:
+        if self.skip is not None:
+            stream, at = source.stream, source.offset
+            ends = (at, stream.next_offset) if self._sign > 0 else (stream.log_start_offset, at)
+            source.offset = await self.skip(stream, *ends)
+            if source.offset != at:
+                self.has_skipped = True
+                if not self._has_more(source):
+                    return
         read = self._read if self._sign > 0 else self._read_below
         self._hold(source, await read(source.stream, source.offset, source.piece_bytes))
         source.piece_bytes = min(2 * source.piece_bytes, PIECE_BYTES_MAX)

@@ -191,6 +191,8 @@ class Order:
 
     def remember(self, merge: Merge, index: int, *, is_down: bool = False) -> None:
         """Cache where a page ended, at Raft index `index`, so that the next one need not seek."""
+        if merge.has_skipped:
+            return
         position = GlobalPosition(index if is_down else index + 1)
         _remember(self._spots, position, merge.spots(index))
         while len(self._spots) > 2 and sum(map(len, self._spots.values())) > _SPOTS_MAX:

@@ -5,6 +5,7 @@
                                   <segment>.bloom   a bloom index: a filter per sealed segment
     indexes/0000000042/0000000007.new/           the tree that will replace it, see rebuild.py
     indexes/0000000042/key/<segment>.bloom       the filters that reads with `key=` use
+    indexes/0000000042/times/<segment>.blocks    the time blocks that reads of a range of time use
 
 `<segment>` is its base offset, end offset and generation.
 
@@ -25,6 +26,7 @@ from typing import Final, NamedTuple, TypeAlias
 from cute_logger.storage.filesystem import make_folders
 from cute_logger.storage.indexes.open_trees import OpenTrees
 from cute_logger.storage.indexes.segment_filter import SegmentFilter, load_filter
+from cute_logger.storage.indexes.time_blocks import Block, load_blocks, save_blocks
 from cute_logger.storage.indexes.value_tree import Origin, ValueIndex
 
 from ...runtime.descriptors import descriptor_shares
@@ -33,19 +35,21 @@ FILTERS_BYTES_MAX: Final = 64 << 20
 """Maximum size of the loaded filters; the least recently used are evicted first."""
 KEY: Final = "key"
 """Folder name of a stream's key filters, which belong to no defined index."""
+TIMES: Final = "times"
+"""Folder name of a stream's time blocks."""
 _STREAM_NAME: Final = re.compile(r"[0-9]{10}", re.ASCII)
-_FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})-(0|[1-9][0-9]*)\.bloom", re.ASCII)
+_FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})-(0|[1-9][0-9]*)(\.\w+)", re.ASCII)
 _REPLACEMENT: Final = ".new"
 
 IndexRef: TypeAlias = tuple[int, int | str]
 """Identifies an index folder: a stream id, and an index id or a folder name.
 
-The folder name is `KEY`, or comes from `replacement_of`.
+The folder name is `KEY` or `TIMES`, or comes from `replacement_of`.
 """
 
 
 class FilterName(NamedTuple):
-    """Identifies a Bloom filter by the segment that it covers."""
+    """Identifies a Bloom filter, or a file of time blocks, by the segment that it covers."""
 
     base_offset: int
     end_offset: int
@@ -85,22 +89,22 @@ class IndexFiles:
 
     # ---- on the index thread
 
-    def clean(self, kept: Iterable[IndexRef]) -> list[int]:
-        """Remove all folders except those of `kept`; return the ids of streams with key filters."""
+    def clean(self, kept: Iterable[IndexRef]) -> list[IndexRef]:
+        """Remove all folders except those of `kept`; return the remaining `KEY` and `TIMES`."""
         paths = {self._folder(ref) for ref in kept}
         streams = {os.path.dirname(path) for path in paths}
-        keyed = []
+        found: list[IndexRef] = []
         for name in _listed(self._root):
             stream = f"{self._root}/{name}"
             for inner in _listed(stream):
                 path = f"{stream}/{inner}"
-                if inner == KEY and stream in streams and _STREAM_NAME.fullmatch(name):
-                    keyed.append(int(name))
+                if inner in (KEY, TIMES) and stream in streams and _STREAM_NAME.fullmatch(name):
+                    found.append((int(name), inner))
                 elif path not in paths:
                     shutil.rmtree(path, ignore_errors=True)
             if stream not in streams:
                 shutil.rmtree(stream, ignore_errors=True)
-        return keyed
+        return found
 
     def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
         """Open a btree index's tree. Raises NoRoom, OSError.
@@ -138,8 +142,8 @@ class IndexFiles:
         folder, kept = self._folder(ref), set()
         make_folders(folder)
         for name in _listed(folder):
-            if match := _FILTER_NAME.fullmatch(name):
-                kept.add(FilterName(*map(int, match.groups())))
+            if (match := _FILTER_NAME.fullmatch(name)) and match[4] == _suffix(ref):
+                kept.add(FilterName(*map(int, match.groups()[:3])))
             else:
                 with contextlib.suppress(IsADirectoryError):
                     os.unlink(f"{folder}/{name}")
@@ -148,6 +152,12 @@ class IndexFiles:
     def keep_filter(self, ref: IndexRef, name: FilterName, built: SegmentFilter) -> None:
         built.save(self._filter_path(ref, name), self._identity(ref))
 
+    def keep_blocks(self, ref: IndexRef, name: FilterName, blocks: list[Block]) -> None:
+        save_blocks(self._filter_path(ref, name), self._blocks_identity(ref, name), blocks)
+
+    def _blocks_identity(self, ref: IndexRef, name: FilterName) -> bytes:
+        return b"%b %d %d %d\n" % (self._identity(ref), *name)
+
     def remove_filters(self, ref: IndexRef, names: Iterable[FilterName]) -> None:
         for name in names:
             with contextlib.suppress(FileNotFoundError):
@@ -155,7 +165,9 @@ class IndexFiles:
 
     def _filter_path(self, ref: IndexRef, name: FilterName) -> str:
         base_offset, end_offset, generation = name
-        return f"{self._folder(ref)}/{base_offset:020d}-{end_offset:020d}-{generation}.bloom"
+        return (
+            f"{self._folder(ref)}/{base_offset:020d}-{end_offset:020d}-{generation}{_suffix(ref)}"
+        )
 
     # ---- on the streams thread
 
@@ -174,11 +186,19 @@ class IndexFiles:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].size_bytes
         return found
 
+    def blocks_of(self, ref: IndexRef, name: FilterName) -> list[Block] | None:
+        """Return a segment's time blocks; None if their file is missing or damaged."""
+        return load_blocks(self._filter_path(ref, name), self._blocks_identity(ref, name))
+
     def close(self) -> None:
         """Close all trees; call it after the worker threads have stopped."""
         for tree in self._trees.values():
             tree.close()
         self._trees.clear()
+
+
+def _suffix(ref: IndexRef) -> str:
+    return ".blocks" if ref[1] == TIMES else ".bloom"
 
 
 def _listed(folder: str) -> list[str]:

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
@@ -34,10 +35,11 @@ from ...state.machine import StateMachine
 from ...state.stream import Stream
 from ..disk.stream_files import StreamFiles
 from ..repair.scrub import Damages
-from .files import KEY, IndexFiles, IndexRef, replacement_of
+from .files import KEY, TIMES, IndexFiles, IndexRef, replacement_of
 from .filter_content import FilterContent
 from .rebuild import Rebuild, is_rebuild_due
 from .steps import Content, Read
+from .time_content import BlockCache, TimeContent
 from .tree_content import TreeContent, find_source
 
 logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the released name
@@ -90,6 +92,7 @@ class Indexer:
         is_short: Callable[[], bool],
     ) -> None:
         self.files = files
+        self.blocks = BlockCache()
         self._jobs = jobs
         self._machine = machine
         self._stream_files = stream_files
@@ -126,6 +129,15 @@ class Indexer:
         if found is None:
             found = FilterContent(self.files, self._machine, stream, "(key filters)", ref, "key")
             if self._machine.streams.get(stream.name) is stream:  # else it was deleted meanwhile
+                self._add(found)
+        return found
+
+    def time_files(self, stream: Stream) -> TimeContent:
+        """Return the files of a stream's time blocks; the first call starts building them."""
+        found = self._contents.get((stream.id, TIMES))
+        if not isinstance(found, TimeContent):
+            found = TimeContent(self.files, self._machine, stream, self.blocks)
+            if self._machine.streams.get(stream.name) is stream:
                 self._add(found)
         return found
 
@@ -187,7 +199,8 @@ class Indexer:
             for stream in self._machine.streams.values()
             for name, index in stream.indexes.items()
         }
-        kept = {*wanted, *((stream.id, KEY) for stream in self._machine.streams.values())}
+        ids = [stream.id for stream in self._machine.streams.values()]
+        kept = {*wanted, *product(ids, (KEY, TIMES))}
         allowed = kept.union(map(replacement_of, wanted))
         self._remove(*(each for ref, each in self._contents.items() if ref not in allowed))
         files, machine = self.files, self._machine
@@ -202,7 +215,7 @@ class Indexer:
             self._is_busy = True
             self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._cleaned)
 
-    def _cleaned(self, done: Future[list[int]]) -> None:
+    def _cleaned(self, done: Future[list[IndexRef]]) -> None:
         self._is_busy = False
         if (error := done.exception()) is not None:
             logger.warning(
@@ -213,10 +226,12 @@ class Indexer:
             self._seen = -1
             self._rest(AGAIN_S)
             return
-        keyed = set(done.result())
+        found = set(done.result())
         for stream in self._machine.streams.values():
-            if stream.id in keyed:
+            if (stream.id, KEY) in found:
                 self.key_filters(stream)
+            if (stream.id, TIMES) in found:
+                self.time_files(stream)
 
     def _add(self, content: Content) -> None:
         self._contents[content.ref] = content

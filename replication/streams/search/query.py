@@ -67,7 +67,7 @@ class Query:
         """Create the query; `times` limits the records' timestamps (ms), unless it is None."""
         # Users write the common term first (a type before a tag); the rare one rules out more.
         self._items = [item[::-1] for item in items]
-        self._times = times
+        self.times = times
         self.values_seen = 0
 
     @property
@@ -88,7 +88,7 @@ class Query:
 
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches."""
-        if self._times is not None and record.timestamp not in self._times:
+        if self.times is not None and record.timestamp not in self.times:
             return False
         if self.contains is not None and not self.contains.matches(record.value):
             return False

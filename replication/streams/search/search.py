@@ -1,7 +1,8 @@
 """One page of a search by query, in offset order; a key or a single value is also a query.
 
 An ascending search uses the index entries first, then scans what they do not cover; a descending
-one does the reverse. A scan skips the segments that Bloom filters rule out.
+one does the reverse. A scan skips the segments that Bloom filters rule out. Both skip the blocks
+that are outside the query's range of time.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from cute_logger.storage.indexes.value_tree import BadIndex
 from ...errors import OffsetTrimmed
 from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
-from ..indexes.filter_content import filter_name
+from ..indexes.segment_content import filter_name
 from .downward import Descent
 from .parts import FilterCounts, Page, size_of
 from .query import Query
 from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, Shared
+from .time_skip import TimeSkip
 
 ON_LOOP_SEEKS: Final = 500
 """Maximum number of in-memory seeks on the event loop, about 5 µs each."""
@@ -42,12 +44,14 @@ class Search(Scan):
         *,
         files: IndexFiles,
         counts: FilterCounts,
+        skip: TimeSkip,
     ) -> None:
         super().__init__(stream, query, page, shared, identity)
         self._query = query
         self._contains = query.contains
         self._files = files
         self._counts = counts
+        self._skip = skip
         self._filter_term = query.filtered()
         self._maybe: set[int] = set()
         """Base offsets of segments that no filter could rule out."""
@@ -89,6 +93,14 @@ class Search(Scan):
         """
         page = self.page
         for least in ROUNDS:
+            if self._query.times is not None:
+                start, end = offsets.start, offsets.stop
+                if is_reverse:
+                    offsets = range(start, await self._skip.down(self.stream, start, end))
+                else:
+                    offsets = range(await self._skip.up(self.stream, start, end), end)
+                if not offsets:
+                    return offsets, False
             count = max(least, page.room + page.looks_ahead)
             matched = await self._look_up(items, offsets, count, is_reverse=is_reverse)
             if matched is None:
@@ -140,6 +152,7 @@ class Search(Scan):
         while at is not None and at < end:
             if self.page.is_full or self._left_bytes <= 0:
                 return at
+            at = await self._skip.up(self.stream, at, end)
             records, at = await self._read_matches(await self.skip_up(at), end)
             for record in records:
                 if not self.page.take(record, size_of(record)):
@@ -153,7 +166,8 @@ class Search(Scan):
         while descent.at > start:
             if self.page.is_full or self._left_bytes <= 0:
                 return descent.at
-            top, bottom = await self.skip_down(start, descent.at)
+            top = await self._skip.down(self.stream, start, descent.at)
+            top, bottom = await self.skip_down(start, top)
             bottom, descent.at = max(bottom, start), top
             try:
                 batches = await descent.next(bottom, PIECE_BYTES)

@@ -33,6 +33,7 @@ from .query import Query, Term
 from .scan import Shared
 from .search import MAPPED_SEEKS, Search
 from .terms import Asked, Terms, parsed
+from .time_skip import TimeSkip
 
 logger = logging.getLogger("cute_logger.replication.search.searches")  # the released name
 
@@ -234,7 +235,15 @@ class Searches:
     def of(self, stream: Stream, query: Query, page: Page, identity: Hashable = None) -> Search:
         """Return a search that fills `page`; see `Scan` for `identity`."""
         files, shared = self._indexer.files, self._shared()
-        return Search(stream, query, page, shared, identity, files=files, counts=self.counts)
+        has_index = any(term.tree or term.filters for item in query.items for term in item)
+        skip = self.time_skip(query.times, may_read=not has_index)
+        return Search(
+            stream, query, page, shared, identity, files=files, counts=self.counts, skip=skip
+        )
+
+    def time_skip(self, times: range | None, *, may_read: bool = True) -> TimeSkip:
+        """Return the means for one page to skip records outside `times`; see `TimeSkip`."""
+        return TimeSkip(self._indexer, self._reader, times, may_read=may_read)
 
     def _shared(self) -> Shared:
         return self._leading if self._is_leader() else self._following

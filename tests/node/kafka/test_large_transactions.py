@@ -452,3 +452,12 @@ async def test_forced_recovery_keeps_links_and_drops_open_transactions(shop: Sho
     assert (await values_at(node), len(shop.machine.staging_streams)) == (ALL, 1)
     await shop.settle()
     assert await values_at(node) == ALL
+
+
+async def test_range_of_time_is_exact_before_and_after_settling(shop: Shop) -> None:
+    await shop.fill()
+    times = {"from_time": LONG_AGO_MS + 30, "to_time": LONG_AGO_MS + 33}
+    for _ in range(2):
+        assert await offsets(shop.node, **times) == [32, 33, 34]
+        assert await offsets(shop.node, **times, order="desc") == [34, 33, 32]
+        await shop.settle()

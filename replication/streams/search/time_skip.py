@@ -1,0 +1,157 @@
+"""Skips the parts of a stream that have no record in a range of time.
+
+Clients set timestamps in any order, so a range of time has no first and last offset. Instead a scan
+asks before each read how far it may jump, by the times of segments and of their blocks.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.indexes.time_blocks import BLOCK_BYTES, Block, SegmentBlocks, blocks_of
+
+from ...errors import OffsetTrimmed
+from ...state.segment_table import SegmentRow
+from ...state.stream import Stream
+from ..indexes.indexer import Indexer
+from ..indexes.segment_content import filter_name
+from ..indexes.time_content import TimeContent
+from .downward import Descent
+from .parts import Reader
+
+BUDGET_BYTES: Final = 256 << 20
+"""Cost that one page may spend on making and loading blocks, about half a second of CPU time."""
+SAVED_FROM_BYTES: Final = 4 << 20
+"""Size of a stream from which the blocks of its sealed segments are saved."""
+NEWEST_BYTES: Final = 32 << 10
+"""Stored bytes at a stream's end that are scanned rather than given a block, which may be tiny."""
+_STEP_COST: Final = 1 << 10
+"""Cost of passing one known block or segment."""
+_STEPS_AT_A_TIME: Final = 1_000
+
+
+class _Gone(Exception):
+    """The stream was deleted."""
+
+
+class TimeSkip:
+    """The skips of one page, in one stream or several.
+
+    The results are hints: every record that is read must still be checked. Once the budget is spent
+    nothing more is skipped, and the next page continues. Both methods raise Unreadable.
+    """
+
+    def __init__(
+        self, indexer: Indexer, reader: Reader, times: range | None, *, may_read: bool = True
+    ) -> None:
+        """Skip by `times` (ms), or never if that is None.
+
+        Without `may_read` only existing blocks are used: for a search whose index reads less than
+        making them would.
+        """
+        self._indexer = indexer
+        self._reader = reader
+        self._times = times
+        self._may_read = may_read
+        self._left = BUDGET_BYTES
+        self._steps = 0
+
+    async def up(self, stream: Stream, start: int, end: int) -> int:
+        """Return the first offset from `start` on that may be in the range; at most `end`."""
+        end = min(end, stream.next_offset)
+        while start < end and (block := await self._outside(stream, start, is_down=False)):
+            start = min(block.end, end)
+        return start
+
+    async def down(self, stream: Stream, start: int, end: int) -> int:
+        """Return the last offset below `end` that may be in the range, plus 1; at least `start`."""
+        while start < end and (block := await self._outside(stream, end - 1, is_down=True)):
+            end = max(block.start, start, min(end - 1, stream.log_start_offset))
+        return end
+
+    async def _outside(self, stream: Stream, offset: int, *, is_down: bool) -> Block | None:
+        """Return a block that holds `offset` and has no record in the range, if there is one."""
+        if self._times is None or self._left <= 0 or offset < stream.log_start_offset:
+            return None
+        if (row := stream.segments.row_at(offset)) is None:
+            return None
+        self._left -= _STEP_COST
+        self._steps += 1
+        if not self._steps % _STEPS_AT_A_TIME:
+            await self._reader.give_way()
+        name = filter_name(row)
+        content = self._indexer.time_files(stream) if _is_saved(stream) else None
+        known = self._indexer.blocks.of(stream, name)
+        if content is not None and row is not stream.segments.newest():
+            if name not in content.totals and not known.blocks:
+                await self._load(content, row, known)
+            total = content.totals.get(name)
+            if total is not None and total.start <= offset and not total.overlaps(self._times):
+                return total
+            if total is not None and not known.blocks:  # evicted
+                await self._load(content, row, known)
+        offsets = range(max(row.base_offset, stream.log_start_offset), row.end_offset)
+        if offset not in offsets:
+            return None
+        found = known.at(offset, offsets)
+        if isinstance(found, range) and self._may_read and not _is_newest(stream, row, found):
+            for block in await self._made(stream, row, found, offset, is_down=is_down):
+                known.add(block, offsets)
+            self._indexer.blocks.of(stream, name)
+            found = known.at(offset, offsets)
+        return None if isinstance(found, range) or found.overlaps(self._times) else found
+
+    async def _load(self, content: TimeContent, row: SegmentRow, known: SegmentBlocks) -> None:
+        """Fill `known` from the segment's file, if it has a valid one."""
+        name = filter_name(row)
+        if content.built is not None and name not in content.built:
+            return
+        self._left -= BLOCK_BYTES
+        blocks = await self._reader.run(partial(self._indexer.files.blocks_of, content.ref, name))
+        if blocks is None:
+            content.discard(name)
+        else:
+            known.blocks = blocks
+            content.note(name, blocks)
+            self._indexer.blocks.of(content.stream, name)
+
+    async def _made(
+        self, stream: Stream, row: SegmentRow, gap: range, offset: int, *, is_down: bool
+    ) -> list[Block]:
+        """Read the part of `gap` that begins or ends with `offset`, and return its blocks."""
+
+        async def read(start: int, bytes_max: int) -> list[Batch]:
+            if not (found := await self._reader.batches(stream, start, bytes_max)):
+                raise _Gone
+            return found
+
+        try:
+            if is_down:
+                descent = Descent(read, offset + 1, _offset_bytes(row))
+                batches = await descent.next(gap.start, 2 * BLOCK_BYTES)
+            else:
+                batches = await read(offset, 2 * BLOCK_BYTES)
+                batches = [each for each in batches if each.base_offset < gap.stop]
+        except (OffsetTrimmed, _Gone):
+            return []  # the caller's read finds out
+        if not batches:
+            return []
+        blocks, cost = await self._reader.run_apart(partial(blocks_of, batches))
+        self._left -= max(cost, BLOCK_BYTES)
+        await self._reader.give_way()
+        return blocks
+
+
+def _is_saved(stream: Stream) -> bool:
+    return len(stream.segments) > 1 and stream.size_bytes >= SAVED_FROM_BYTES
+
+
+def _is_newest(stream: Stream, row: SegmentRow, gap: range) -> bool:
+    """Return whether `gap` is a short end of the stream, as a subscriber finds at every append."""
+    return gap.stop >= stream.next_offset and len(gap) * _offset_bytes(row) < NEWEST_BYTES
+
+
+def _offset_bytes(row: SegmentRow) -> float:
+    return row.size_bytes / (row.end_offset - row.base_offset)

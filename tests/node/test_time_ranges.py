@@ -1,0 +1,221 @@
+"""A range of time is exact whatever the order of timestamps, and reads little besides itself."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from cute_logger.client import AsyncClient, OffsetTrimmed, Record
+from cute_logger.replication.api.batch_reads import BatchReads
+from cute_logger.replication.streams.indexes import time_content
+from cute_logger.replication.streams.search import time_skip
+from cute_logger.replication.streams.search.downward import Descent
+from cute_logger.storage.indexes import time_blocks
+from support.data_folders import flip
+from support.extent import extent
+
+from .conftest import Node
+
+BASE = 1_769_000_000_000
+YEAR = 365 * 86_400_000
+COUNT = 6_000
+SMALL = {"segment.bytes": "128KiB"}
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (time_blocks, time_skip):
+        monkeypatch.setattr(module, "BLOCK_BYTES", 4_000)
+    monkeypatch.setattr(time_skip, "SAVED_FROM_BYTES", 0)
+    monkeypatch.setattr(time_skip, "NEWEST_BYTES", 500)
+
+
+@pytest.fixture
+async def log(node: Node) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(node.config.http_url) as client:
+        yield client
+
+
+@pytest.fixture
+def touched(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """The offsets of the batches that requests have read, in pieces as small as the blocks."""
+    offsets: set[int] = set()
+    batches = BatchReads.batches
+
+    async def noting(self: Any, stream: Any, offset: int, bytes_max: int) -> Any:
+        found = await batches(self, stream, offset, min(bytes_max, 16 << 10))
+        offsets.update(*(range(each.base_offset, each.next_offset) for each in found))
+        return found
+
+    monkeypatch.setattr(BatchReads, "batches", noting)
+    descend = Descent.next
+    monkeypatch.setattr(Descent, "next", lambda self, low, *_: descend(self, low, 16 << 10))
+    return offsets
+
+
+def ways(log: AsyncClient, size: int = 500) -> dict[str, Callable[..., Awaitable[list[Record]]]]:
+    """Every way to read a range of time of the stream `s`."""
+
+    async def read(**options: Any) -> list[Record]:
+        return [each async for each in log.read_iter("s", page_records=size, **options)]
+
+    async def search(items: Any = (), **options: Any) -> list[Record]:
+        pages = log.query_pages("s", items or [], limit=size, **options)
+        return [each async for page in pages for each in page.records]
+
+    async def of_topic(**options: Any) -> list[Record]:
+        return [each for each in await search(partition="all", **options) if each.stream == "s"]
+
+    async def pattern(**options: Any) -> list[Record]:
+        found = await log.read_log("s*", page_records=size, on_gap="skip", **options)
+        return [each for each in found if each.stream == "s"]
+
+    return {
+        "read": read,
+        "read of text": partial(read, contains="line"),
+        "search": search,
+        "search by index": partial(search, {"app": "shop"}),
+        "search of all partitions": of_topic,
+        "pattern": pattern,
+    }
+
+
+def line(timestamp: int | None, key: str = "k") -> Record:
+    return Record("line" + 100 * "x", key, headers={"app": "shop"}, timestamp=timestamp)
+
+
+async def fill(node: Node, log: AsyncClient) -> None:
+    """Append a line per millisecond; every fiftieth comes from a clock that is ten years ahead."""
+    await log.create_stream("s", SMALL)
+    await log.create_index("s", "app", "header:app")
+    await log.create_index("s", "keys", "key")
+    for first in range(0, COUNT, 50):
+        stamps = [BASE + 10 * YEAR, *range(BASE + first + 1, BASE + first + 50)]
+        await log.produce("s", [*map(line, stamps)])
+    for index in ("app", "keys"):
+        await node.until(lambda: node.replica.indexes.info("s", index).coverage == 1)  # noqa: B023
+
+
+def files(node: Node) -> list[Path]:
+    return sorted(Path(node.config.data).glob("indexes/*/times/*.blocks"))
+
+
+async def until_saved(node: Node) -> None:
+    await node.until(lambda: len(files(node)) == len(node.replica.reads.find("s").segments) - 1)
+
+
+MIDDLE = {"from_time": BASE + 3_001, "to_time": BASE + 3_050}
+
+
+@pytest.mark.parametrize("order", ["asc", "desc"])
+async def test_range_reads_little_besides_itself(node, log, touched, order) -> None:
+    await fill(node, log)
+    await ways(log)["read"](**MIDDLE, order=order)
+    for name, way in {**ways(log), "key": partial(ways(log)["read"], key="k")}.items():
+        touched.clear()
+        found = await way(**MIDDLE, order=order)
+        assert sorted(each.offset for each in found) == [*range(3_001, 3_050)], name
+        assert len(touched) < COUNT / 8, name
+
+
+async def test_saved_blocks_are_used_after_a_restart_and_rebuilt_if_damaged(node, log, touched):
+    await fill(node, log)
+    read = partial(ways(log)["read"], **MIDDLE)
+    await read()
+    await until_saved(node)
+    await node.restart()
+    touched.clear()
+    assert len(await read()) == 49
+    assert len(touched) < COUNT / 4  # the active segment has no file
+
+    saved = {path: path.read_bytes() for path in files(node)}
+    *_, swapped, flipped, cut, last = saved
+    swapped.write_bytes(saved[last])
+    flip(flipped, len(saved[flipped]) - 20)
+    cut.write_bytes(saved[cut][:-48])
+    damaged = {path: path.read_bytes() for path in (swapped, flipped, cut)}
+    await node.restart()
+    assert len(await ways(log)["read"](to_time=BASE + COUNT)) == COUNT - COUNT // 50
+    await node.until(lambda: all(path.read_bytes() != bad for path, bad in damaged.items()))
+
+
+async def test_saved_blocks_are_removed_with_their_records(node, log) -> None:
+    await fill(node, log)
+    await log.read("s", **MIDDLE)
+    await until_saved(node)
+    before = len(files(node))
+    await log.trim("s", 4_000)
+    await until_saved(node)
+    assert len(files(node)) < before
+    with pytest.raises(OffsetTrimmed):
+        await log.read("s", 0, **MIDDLE)
+    await log.delete_stream("s")
+    await node.until(lambda: not files(node))
+    await log.produce("s", [line(BASE + 3_001)], create=True)
+    assert len(await log.read("s", **MIDDLE)) == 1
+
+
+async def test_skipping_leaves_no_trace_in_other_readers_of_a_pattern(node, log) -> None:
+    for stream, timestamp in (("s", BASE + 9), ("s2", BASE), ("s2", BASE), ("s", BASE + 9)):
+        await log.produce(stream, [line(timestamp)] * 50, create=True)
+    query = {"streams": "s*", "to_time": BASE + 1, "limit": 1}
+    after = (await node.call("GET", "/v1/log", status=200, params=query))["next"]
+    rest = await node.call("GET", "/v1/log", status=200, params={"streams": "s*", "after": after})
+    assert [each["stream"] for each in rest["records"]] == ["s2"] * 50 + ["s"] * 50
+
+
+def some_stamps(random: Random, now: int) -> list[int | None]:
+    odd = [None, BASE + 10 * YEAR, BASE - 20 * YEAR, 2**63 - 1, now - random.randrange(2_000)]
+    share = random.choice([0, 0, 0, 0.05, 1])
+    count = random.choice([1, 10, 60])
+    return [random.choice(odd) if random.random() < share else now + n for n in range(count)]
+
+
+@pytest.mark.parametrize("seed", range(extent(2, 40)))
+async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch, seed) -> None:
+    random = Random(seed)
+    monkeypatch.setattr(time_content, "BLOCKS_MAX", random.choice([8, 50_000]))
+    monkeypatch.setattr(time_skip, "BUDGET_BYTES", random.choice([20_000, 1 << 28]))
+    node = await start_node(
+        compaction_period=50, compaction_bytes_per_s=1 << 30, cache_bytes=20_000
+    )
+    config: dict[str, Any] = {"segment.bytes": "16KiB"}
+    if seed % 2:
+        config |= {"cleanup.policy": "compact,delete", "min.cleanable.dirty.ratio": "0.1"}
+    now, matched = BASE, 0
+    async with AsyncClient(node.config.http_url) as log:
+        await log.create_stream("s", config, partitions=2)
+        await log.create_index("s", "app", "header:app")
+        for _ in range(8):
+            codec = random.choice(["none", "none", "zstd", "lz4"])
+            await log.alter_stream("s", {"compression.type": codec})
+            for _ in range(15):
+                stamps = some_stamps(random, now := now + 60)
+                records = [line(each, f"k{random.randrange(900)}") for each in stamps]
+                await log.produce(random.choice(["s", "s", "s", "s@1"]), records)
+            if random.random() < 0.3:
+                await log.trim("s", (await log.stream("s")).high_watermark // 4)
+            if random.random() < 0.3:
+                await node.restart()
+            for name, way in ways(log, random.choice([20, 500])).items():
+                before = await ways(log)["read"]()
+                edges = [each.timestamp for each in before if each.timestamp < 2**62]
+                since = random.choice(edges) + random.randrange(2)
+                until = random.choice([since + 1, since + 100, random.choice(edges)])
+                since, until = random.choice([(since, until)] * 3 + [(since, None), (None, until)])
+                order, step = random.choice([("asc", 1), ("desc", -1)])
+                found = await way(from_time=since, to_time=until, order=order)
+                kept = {each.offset for each in await ways(log)["read"]()}  # compaction goes on
+                times = range(since or 0, until or 2**63)
+                wanted = [each.offset for each in before if each.timestamp in times]
+                offsets = [each.offset for each in found][::step]
+                assert set(offsets) <= set(wanted), (name, order, times)
+                expected = [each for each in wanted if each in kept]
+                assert [each for each in offsets if each in kept] == expected, (name, order, times)
+                matched += len(offsets)
+    assert matched > 100
