@@ -71,11 +71,14 @@ export async function post(path, body, { signal }) {
   return parse(await (await fromAny(path, options)).text());
 }
 
-/** A timestamp may exceed the precision of a number: keep its digits for downloads. */
-function parse(text) {
-  if (!JSON.rawJSON || !/"timestamp":\d{16}/.test(text)) return JSON.parse(text);
-  return JSON.parse(text, (key, value, { source }) =>
-    key === "timestamp" && typeof value === "number"
+/** A timestamp or a counted value may exceed the precision of a number. */
+const parse = (text) => (/"(timestamp|value)":-?\d{16}/.test(text) ? parseExactly(text) : JSON.parse(text));
+
+/** Parse JSON so that `JSON.stringify` gives a long integer its digits back. */
+export function parseExactly(text) {
+  if (!JSON.rawJSON || !/\d{16}/.test(text)) return JSON.parse(text);
+  return JSON.parse(text, (_, value, { source }) =>
+    typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER
       ? Object.assign(Object(value), { toJSON: () => JSON.rawJSON(source) })
       : value,
   );

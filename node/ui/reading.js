@@ -3,7 +3,7 @@
 import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
-import { searchByQuery, timeOf } from "./views/query.js";
+import { searchByQuery, timeOf, withFilter } from "./views/query.js";
 import { withText } from "./views/text_search.js";
 
 const PAGE = 50;
@@ -14,10 +14,10 @@ const PAGES = 40; // Pages scanned for a match before the user must ask for more
 const KEPT = 300; // Records of a tail.
 const READABLE = 100; // Records a second; of more, only the newest are shown.
 
-const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
+export const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
 
 /**
- * `asked`: `{by, q, index, type, from, to, contains, ignore_case, all}`, as in the address.
+ * `asked`: `{by, q, index, type, level, from, to, order, contains, ignore_case, all}`, as in the address.
  *
  * Returns `{records, isBusy, problem, more, pages}`.
  */
@@ -28,9 +28,16 @@ export function usePages(stream, asked) {
     under.current?.abort();
     const { signal } = (under.current = new AbortController());
     setState({ records: old, isBusy: true });
+    // A filter's matches may be far apart: show them as they come, until they fill a page.
+    const wanted = old.length + (asked.by === "query" ? PAGE : 0);
+    const left = { pages: PAGES };
     try {
-      const page = await look(stream, asked, next, signal);
-      if (!signal.aborted) setState({ records: [...old, ...page.records], next: page.next });
+      for (let isBusy = true; isBusy && !signal.aborted; ) {
+        const page = await look(stream, asked, next, signal, left);
+        [old, next] = [[...old, ...page.records], page.next];
+        isBusy = next !== null && old.length < wanted && left.pages > 0;
+        if (!signal.aborted) setState(isBusy ? { records: old, isBusy } : { records: old, next });
+      }
     } catch (problem) {
       if (!signal.aborted) setState({ records: old, next, problem });
     }
@@ -51,9 +58,10 @@ export function usePages(stream, asked) {
 }
 
 /** Return the next page that has records, `next` being where to continue, or null at the end. */
-async function look(stream, asked, next, signal) {
+async function look(stream, asked, next, signal, left = { pages: PAGES }) {
   let page = { records: [], next };
-  for (let pages = 0; pages < PAGES; pages += 1) {
+  while (left.pages > 0) {
+    left.pages -= 1;
     page = await (coversAll(stream, asked) ? fromAll : fromOne)(stream, asked, page.next, signal);
     if (page.records.length || page.next === null) break;
   }
@@ -78,7 +86,7 @@ async function fromAll(stream, asked, known, signal) {
     }
     parts.push({ records: records.map((record) => ({ ...record, stream: each.name })), next });
   }
-  const sign = asked.by === "time" ? 1 : -1;
+  const sign = asked.by === "time" || asked.order === "asc" ? 1 : -1;
   const earlier = (a, b) => (sign * (b.records[0].timestamp - a.records[0].timestamp) < 0 ? b : a);
   const records = [];
   for (;;) {
@@ -171,7 +179,7 @@ async function lap(stream, from, next, signal, show) {
 }
 
 /**
- * The global order of `asked`: `{streams, key, contains, ignore_case, until, jump, group, origin}`.
+ * The global order of `asked`: `{streams, q, level, key, contains, ignore_case, until, jump, group, origin}`.
  * `group` and `origin` select dead letters. A time in `until` selects records by their own time;
  * with `jump` only those before the first later record.
  *
@@ -238,9 +246,9 @@ function beginOf({ until, jump }) {
 
 /** Return the next page of the global order that has records, the newest first, or the last page. */
 async function lookDown(asked, from, signal) {
-  const { streams, key, contains, until, group, origin } = asked;
-  const query = withText(new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from }), asked);
-  if (contains) query.set("max_bytes", SEARCH_BYTES);
+  const { streams, q, level, key, contains, until, group, origin } = asked;
+  const query = withFilter(new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from }), asked);
+  if (contains || q || level) query.set("max_bytes", SEARCH_BYTES);
   if (key) query.set("key", key);
   if (group) query.set("header.cute-group", group);
   if (origin) query.set("header.cute-stream", origin);

@@ -4,11 +4,17 @@ import { plural } from "../format.js";
 import { Empty } from "../parts.js";
 import { html } from "../vendor/preact.js";
 
-/** The headings above rows of one stream, with `isLog` of the global order, with `isTopic` of all partitions. */
-export const Columns = ({ isLog, isTopic }) =>
-  html`<div class=${isLog || isTopic ? "columns log" : "columns"}>
-    ${(isLog ? ["Index", "Stream"] : isTopic ? ["Offset", "Partition"] : ["Offset"]).concat("Time", "Key", "Value").map((name) => html`<span>${name}</span>`)}
-  </div>`;
+const hasKeys = (records) => records.some((record) => record.key != null || record.key_b64 != null);
+
+/** The classes that give a list of `records` its columns; one that would be empty is left out. */
+export const layoutOf = (records) => `${records[0]?.stream ? "log" : ""} ${hasKeys(records) ? "" : "keyless"}`;
+
+/** The headings above `records` of one stream or its partitions; with `isLog` of the global order. */
+export function Columns({ isLog, records }) {
+  const first = isLog ? ["Index", "Stream"] : records[0].stream ? ["Offset", "Partition"] : ["Offset"];
+  const names = [...first, "Time", ...(hasKeys(records) ? ["Key"] : []), "Value"];
+  return html`<div class="columns ${layoutOf(records)}">${names.map((name) => html`<span>${name}</span>`)}</div>`;
+}
 
 /** `found`: `{records, isBusy, problem, more}`. The children say that there is no record at all. */
 export function Outcome({ found: { records, isBusy, problem, more }, children }) {

@@ -6,13 +6,13 @@ import { isTime, useLog } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
-import { Columns, Outcome } from "./found.js";
+import { Columns, Outcome, layoutOf } from "./found.js";
 import { Row } from "./record.js";
 import { TextFields, patternOf } from "./text_search.js";
 
 export function Log({ query }) {
-  const { key, contains, ignore_case, until, jump, group, origin } = query;
-  const asked = { streams: query.streams || "*", key, contains, ignore_case, until, jump, group, origin };
+  const { q, key, contains, ignore_case, until, jump, group, origin } = query;
+  const asked = { streams: query.streams || "*", q, key, contains, ignore_case, until, jump, group, origin };
   const isFollowing = query.follow === "1";
   const identity = JSON.stringify([asked, isFollowing]);
   return html`<h1>Log</h1>
@@ -34,7 +34,7 @@ function Finder({ asked, isFollowing }) {
     go(["log"], { ...wanted, streams: wanted.streams.trim(), jump: null });
   };
   return html`<form class="finder" onSubmit=${submit}>
-    ${field("streams", "Streams: orders-*,stock")} ${field("key", "Key")}
+    ${field("streams", "Streams: orders-*,stock")} ${field("q", "Filter: level=ERROR")} ${field("key", "Key")}
     ${field("until", "Up to index or time: -10m")}
     <${TextFields} asked=${wanted} onInput=${(changed) => setWanted({ ...wanted, ...changed })} />
     <button>Find</button>
@@ -62,8 +62,8 @@ function Found({ asked, isFollowing }) {
     </p>
     ${records.length > 0 &&
     html`<${Download} name="log" pages=${isFollowing ? () => [records] : found.pages} />
-      <${Columns} isLog />`}
-    <ul class="records log" aria-label="Records" aria-busy=${Boolean(isBusy)}>
+      <${Columns} isLog records=${records} />`}
+    <ul class="records ${layoutOf(records)}" aria-label="Records" aria-busy=${Boolean(isBusy)}>
       ${records.map(
         (record) => html`<${Row}
           key=${`${record.id}/${record.offset}`}

@@ -1,12 +1,12 @@
-// A search by query: `level=error,fatal service=mail or tag=urgent`, within a range of time.
+// A search by a filter such as `level=error,fatal service!=mail`, within a range of time. Nodes parse it.
 
-import { Problem, get, post } from "../api.js";
-import { html } from "../vendor/preact.js";
+import { get, post } from "../api.js";
+import { list } from "../format.js";
+import { html, useEffect, useState } from "../vendor/preact.js";
+import { withText } from "./text_search.js";
 
-const QUOTED = /"(?:[^"\\]|\\.)*"/.source;
-const WORD = new RegExp(`(?:${QUOTED}|\\S)+`, "g");
-const VALUE = new RegExp(`(?<=^|,)(?:${QUOTED}(?=,|$)|[^,]*)`, "g");
-const EXAMPLE = "level=error,fatal service=mail or tag=urgent";
+const EXAMPLE = "level=error,fatal service!=mail or tag=urgent";
+const UNITS = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
 
 /** `asked`: `{q, from, to}`; `onInput` gets the one that changed. */
 export function QueryFields({ asked, onInput }) {
@@ -23,11 +23,19 @@ export function QueryFields({ asked, onInput }) {
     ${field("to", "To", "To: 2026-01-31 12:00")}`;
 }
 
-/** Return one page of matches, the newest first, and where to continue. */
+/** Add `asked`, `{q, level, from, to, contains, ignore_case}`, to a request's parameters. */
+export function withFilter(query, asked) {
+  const { q, level, from, to } = asked;
+  const given = { where: q, level, from_time: from && timeOf(from), to_time: to && timeOf(to) };
+  for (const [name, value] of Object.entries(given)) if (value) query.set(name, value);
+  return withText(query, asked);
+}
+
+/** Return one page of matches, by default the newest first, and where to continue. */
 export async function searchByQuery(path, asked, cursor, limit, signal) {
-  const { q, from, to, contains, ignore_case, partition } = asked;
-  const { indexes } = await get(`${path}/indexes`, { signal });
-  const body = { any: itemsOf(q ?? "", indexes), order: "desc", limit, cursor };
+  const { q, level, from, to, contains, ignore_case, order, partition } = asked;
+  const body = { ...(q ? { where: q } : { any: [[]] }), order: order === "asc" ? "asc" : "desc", limit, cursor };
+  if (level) body.level = level;
   if (from) body.from_time = timeOf(from);
   if (to) body.to_time = timeOf(to);
   if (contains) Object.assign(body, { contains, ignore_case: ignore_case === "1" });
@@ -35,34 +43,42 @@ export async function searchByQuery(path, asked, cursor, limit, signal) {
   return { records: page.records, next: page.cursor };
 }
 
-function itemsOf(text, indexes) {
-  const items = [[]];
-  for (const word of text.match(WORD) ?? []) {
-    if (/^or$/i.test(word)) items.push([]);
-    else if (!/^and$/i.test(word)) items.at(-1).push(termOf(word, indexes));
-  }
-  if (items.some((item) => !item.length)) throw unclear(`A query looks like ${EXAMPLE}.`);
-  return items;
+/**
+ * Return `{groups, indexes}`: the terms of the filter `q` as a node reads them, and the indexes that
+ * names may refer to. Null until then, and if the node refuses the filter.
+ */
+export function useTerms(stream, q) {
+  const [known, setKnown] = useState(null);
+  useEffect(() => {
+    const stop = new AbortController();
+    const { signal } = stop;
+    const { name, high_watermark } = stream.all[0];
+    const path = `v1/streams/${encodeURIComponent(name)}`;
+    const ofNothing = { where: q, after: high_watermark - 1, limit: 1 };
+    Promise.all([get(`${path}/indexes`, { signal }), q ? post(`${path}/search`, ofNothing, { signal }) : {}]).then(
+      ([{ indexes }, { terms }]) => setKnown({ q, indexes, groups: terms ?? [[]] }),
+      () => {}, // The search itself reports it.
+    );
+    return () => stop.abort();
+  }, [q]);
+  return known && known.q === q ? known : null;
 }
 
-function termOf(word, indexes) {
-  const [, name, typed] = word.match(/^([^=]*)=(.*)$/s) ?? [];
-  if (name === undefined) throw unclear(`${word} is not INDEX=VALUE. Put "quotes" around a value with spaces.`);
-  const index = indexes.find((each) => each.name === name);
-  const names = indexes.map((each) => each.name).join(", ") || "none";
-  if (!index) throw unclear(`There is no index ${name}. This stream has ${names}.`);
-  const values = typed.match(VALUE);
-  // The node reads JSON itself: here a number of twenty digits would lose some.
-  if (index.on.startsWith("value:")) return { index: name, in: values, type: "auto" };
-  return { index: name, in: values.map(unquoted) };
+/** Return the filter whose groups have the terms that `change` returns for their texts. */
+export function changed(groups, change) {
+  const texts = groups.map((group) => [...new Set(change(group.map((term) => term.text)))].join(" "));
+  return [...new Set(texts.filter(Boolean))].join(" or ");
 }
 
-function unquoted(value) {
-  try {
-    return value.startsWith('"') ? JSON.parse(value) : value;
-  } catch {
-    return value;
-  }
+/** The names in a filter that are scanned for, so that a misspelt one shows. */
+export function Scanned({ stream, q }) {
+  const { groups = [], indexes } = useTerms(stream, q) ?? {};
+  const names = new Set(groups.flat().flatMap((term) => (term.indexed ? [] : term.name)));
+  if (!names.size) return null;
+  return html`<p class="hint">
+    There is no index ${list(names)}. This stream has ${indexes.map((index) => index.name).join(", ") || "none"}.
+    The records are scanned instead.
+  </p>`;
 }
 
 /** A date or a time of day without a zone is one of this browser; the node reads all others. */
@@ -73,4 +89,19 @@ export function timeOf(typed) {
   return new Date(`${day ?? today}T${clock ?? "00:00"}`).getTime() || typed;
 }
 
-const unclear = (detail) => new Problem({ title: "Invalid query", detail });
+/** Return the ms of a time in one of the common forms, for a chart's axis; else undefined. */
+export function estimateOf(typed = "") {
+  const [, amount, unit] = typed.trim().match(/^-([\d.]+) ?([smhdw])$/) ?? [];
+  if (unit) return Date.now() - amount * UNITS[unit];
+  if (typed.trim() === "now") return Date.now();
+  const time = timeOf(typed);
+  return (/^\d{4}-/.test(time) ? Date.parse(time.replace(" ", "T")) : Number(time)) || undefined;
+}
+
+/** Write a time with its zone, so that a link means the same everywhere. */
+export function written(at) {
+  const minutes = -new Date(at).getTimezoneOffset();
+  const local = new Date(at + minutes * 60_000).toISOString().replace("T", " ").replace(/(\.000)?Z$/, "");
+  const zone = new Date(Math.abs(minutes) * 60_000).toISOString().slice(11, 16);
+  return local + (minutes ? `${minutes < 0 ? "-" : "+"}${zone}` : "Z");
+}

@@ -1,10 +1,12 @@
 // One record: a line, and all of it once it is opened. What clients wrote is only ever text.
 
 import { NOTHING, count, moment, size } from "../format.js";
+import { lineOf } from "../lines.js";
 import { Copy, Time } from "../parts.js";
 import { link } from "../router.js";
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
 import { Resend, originOf } from "./jobs.js";
+import { Level, Message, Value } from "./line_text.js";
 import { excerpt, marked } from "./text_search.js";
 
 const LINE_CHARS = 400;
@@ -22,7 +24,7 @@ export function Row({ stream, record, isOpen, pattern }) {
   }, []);
   const toggle = (event) => setIsUnfolded(event.target.open);
   const [key, value, headers] = useMemo(
-    () => [line(record, "key"), line(record, "value", pattern), headerLine(record)],
+    () => [line(record, "key"), ...(logLine(record, pattern) ?? [line(record, "value", pattern), headerLine(record)])],
     [record, pattern],
   );
   return html`<li><details ref=${element} open=${isUnfolded} onToggle=${toggle}>
@@ -46,6 +48,14 @@ function line(record, name, pattern) {
   if (text == null) return null;
   if (!pattern) return text.slice(0, LINE_CHARS).replace(/\s+/g, " ");
   return excerpt(text, pattern, LINE_CHARS);
+}
+
+/** The text of a log line, which includes its headers; null for another record. */
+function logLine(record, pattern) {
+  const line = lineOf(record);
+  if (!line.isLog) return null;
+  const service = html`<${Value} field=${line.service} kind="service" pattern=${pattern} />`;
+  return [html`<${Level} line=${line} /> ${service} <${Message} line=${line} pattern=${pattern} />`];
 }
 
 const headersOf = (record) => record.header_list ?? Object.entries(record.headers ?? {});
@@ -94,6 +104,7 @@ function Whole({ stream, record, pattern }) {
     <p class="does">
       ${originOf(record) !== undefined &&
       html`<button type="button" onClick=${() => setIsSending(true)}>Resend</button>`}
+      <a class="button" href=${link(["streams", stream], { show: "lines", around: record.offset })}>Surrounding lines</a>
       ${record.value != null && html`<${Copy} text=${record.value} label="Copy the value" />`}
       <${Copy} text=${new URL(address, document.baseURI).href} label="Copy the link" />
     </p>

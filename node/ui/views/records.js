@@ -1,16 +1,18 @@
 // The records of a stream: found by offset, time, key, index, query or text, or followed as they come.
 
 import { count } from "../format.js";
+import { termOf } from "../lines.js";
 import { Failure } from "../parts.js";
 import { coversAll, usePages, useTail } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
-import { Columns, Outcome } from "./found.js";
-import { QueryFields } from "./query.js";
+import { Columns, Outcome, layoutOf } from "./found.js";
+import { QueryFields, Scanned } from "./query.js";
 import { Row } from "./record.js";
 import { Switch, TextFields, patternOf } from "./text_search.js";
 
+const LITERAL = /^(-?\d[\d.eE+-]*|true|false|null)$/;
 const WAYS = {
   newest: "Newest first",
   offset: "From offset",
@@ -20,8 +22,10 @@ const WAYS = {
   query: "By query",
 };
 
-export function Records({ stream, offset, query }) {
+/** With `isChosen` the stream opens in another view, so addresses must name this one. */
+export function Records({ stream, offset, query, isChosen }) {
   const asked = offset === undefined ? { ...query } : { by: "offset", q: offset };
+  if (isChosen) asked.show = "records";
   if (!WAYS[asked.by]) asked.by = "newest";
   const isFollowing = asked.by === "newest" && query.follow === "1";
   return html`<${Finder} key=${JSON.stringify(asked)} stream=${stream} asked=${asked} />
@@ -35,7 +39,7 @@ function Finder({ stream, asked }) {
   const [wanted, setWanted] = useState(asked.q ?? "");
   const [index, setIndex] = useState(asked.index ?? "");
   const [times, setTimes] = useState({ from: asked.from, to: asked.to });
-  const { contains, ignore_case } = asked;
+  const { contains, ignore_case, show } = asked;
   const [text, setText] = useState({ contains, ignore_case });
   const isTopic = stream.all.length > 1 && by !== "offset";
   // A new search covers all partitions; one in the address covers what it says.
@@ -44,17 +48,19 @@ function Finder({ stream, asked }) {
   const choose = (event) => {
     setBy(event.target.value);
     setWanted("");
-    if (event.target.value === "newest") go(path);
+    if (event.target.value === "newest") go(path, { show });
   };
   const submit = (event) => {
     event.preventDefault();
     const way = { by, q: wanted, index: by === "index" ? index : null, ...(by === "query" && times) };
-    go(path, { ...way, ...text, all: isTopic ? all : null });
+    go(path, { show, ...way, ...text, all: isTopic ? all : null });
   };
   const isFollowing = by === "newest" && asked.follow === "1";
-  const live = contains
-    ? link(["log"], { streams: stream.name, contains, ignore_case, follow: "1" })
-    : link(path, { follow: isFollowing ? null : "1" });
+  const filter = filterOf(asked);
+  const live =
+    contains || filter
+      ? link(["log"], { streams: stream.name, ...filter, contains, ignore_case, follow: "1" })
+      : link(path, { show, follow: isFollowing ? null : "1" });
   return html`<form class="finder" onSubmit=${submit}>
     <select aria-label="Which records" value=${by} onChange=${choose}>
       ${Object.entries(WAYS).map(([key, text]) => html`<option value=${key}>${text}</option>`)}
@@ -86,11 +92,18 @@ function Finder({ stream, asked }) {
     <${TextFields} asked=${text} onInput=${(changed) => setText({ ...text, ...changed })} />
     ${isTopic && html`<${Switch} label="All partitions" value=${all} onInput=${setAll} />`}
     <button>Find</button>
-    ${by === "newest" &&
+    ${(by === "newest" || filter) &&
     html`<a class="button" role="button" aria-pressed=${isFollowing} href=${live}
       >${isFollowing ? "Stop following" : "Follow live"}</a
     >`}
   </form>`;
+}
+
+/** What the global order needs to follow the search in `asked`, if that has a filter. */
+function filterOf({ by, q, index, type }) {
+  if (!q) return null;
+  const term = type !== "text" && LITERAL.test(q) ? `${index}=${q}` : termOf(index ?? "", [q]);
+  return { key: { key: q }, query: { q }, index: { q: term } }[by];
 }
 
 function Pages({ stream, asked, opened }) {
@@ -98,6 +111,7 @@ function Pages({ stream, asked, opened }) {
   const pattern = useMemo(() => patternOf(asked), [asked.contains, asked.ignore_case]);
   return html`<${Failure} problem=${found.problem} />
     ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
+    ${asked.by === "query" && html`<${Scanned} stream=${stream} q=${asked.q} />`}
     ${found.records.length > 0 && html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} />`}
     <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} pattern=${pattern} />
     <${Outcome} found=${found}>
@@ -113,7 +127,7 @@ const noneIn = (stream, asked) =>
 /** An index has the number 4711 and the text "4711" in different places. */
 function Meant({ stream, asked }) {
   const { q, type } = asked;
-  if (!/^(-?\d[\d.eE+-]*|true|false|null)$/.test(q)) return null;
+  if (!LITERAL.test(q)) return null;
   const value = /\d/.test(q) ? "number" : "value";
   const [meant, other] = type === "text" ? ["text", value] : [value, "text"];
   const query = { ...asked, type: other === "text" ? "text" : null };
@@ -139,8 +153,8 @@ function Tail({ stream }) {
 }
 
 const List = ({ stream, records, opened, isBusy, pattern }) =>
-  html`${records.length > 0 && html`<${Columns} isTopic=${records[0].stream} />`}
-  <ul class=${records[0]?.stream ? "records log" : "records"} aria-label="Records" aria-busy=${Boolean(isBusy)}>
+  html`${records.length > 0 && html`<${Columns} records=${records} />`}
+  <ul class="records ${layoutOf(records)}" aria-label="Records" aria-busy=${Boolean(isBusy)}>
     ${records.map(
       (record) => html`<${Row}
         key=${`${record.stream}/${record.offset}`}

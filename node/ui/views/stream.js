@@ -2,20 +2,22 @@
 
 import { get } from "../api.js";
 import { count, plural, size } from "../format.js";
+import { areLines } from "../lines.js";
 import { ForAdmins } from "../live.js";
 import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
 import { partitionsOf, useStreams } from "../rates.js";
 import { link } from "../router.js";
 import { inWords, kept } from "../settings.js";
 import { usePolled } from "../store.js";
-import { html, useState } from "../vendor/preact.js";
+import { html, useEffect, useState } from "../vendor/preact.js";
 import { Positions } from "./groups.js";
 import { CreateIndex, DropIndex } from "./index_dialogs.js";
 import { IndexTable } from "./indexes.js";
+import { Lines, sampleOf } from "./lines.js";
 import { Records } from "./records.js";
 import { AlterStream, DeleteStream, TrimStream } from "./stream_dialogs.js";
 
-const TABS = { records: "Records", groups: "Groups", indexes: "Indexes", settings: "Settings" };
+const TABS = { lines: "Log lines", records: "Records", groups: "Groups", indexes: "Indexes", settings: "Settings" };
 const NEAR = 10; // Number of partitions linked before and after this one.
 
 export function Stream({ path: [name, offset], query }) {
@@ -35,8 +37,11 @@ export function Stream({ path: [name, offset], query }) {
 
 function Whole({ stream, offset, query }) {
   const [Open, setOpen] = useState(null);
-  const tab = TABS[query.show] ? query.show : "records";
-  const Shown = { records: Records, groups: Groups, indexes: Indexes, settings: Settings }[tab];
+  const sample = useSample(stream);
+  const usual = sample && areLines(sample) ? "lines" : "records";
+  const isOfRecords = offset !== undefined || ["offset", "time", "key", "index"].includes(query.by);
+  const tab = TABS[query.show] ? query.show : isOfRecords ? "records" : sample && usual;
+  const Shown = { lines: sample && Lines, records: Records, groups: Groups, indexes: Indexes, settings: Settings }[tab];
   const button = (dialog, text, kind) =>
     html`<button type="button" class=${kind} onClick=${() => setOpen(() => dialog)}>${text}</button>`;
   return html`<div class="heading">
@@ -54,19 +59,34 @@ function Whole({ stream, offset, query }) {
       <${Fact} name="Next offset">${count(stream.high_watermark)}<//>
       <${Fact} name="Retention">${kept(stream.config)}<//>
     </dl>
-    ${stream.all.length > 1 && html`<${OneOfSeveral} stream=${stream} query=${query} />`}
+    ${stream.all.length > 1 && tab && tab !== "lines" && html`<${OneOfSeveral} stream=${stream} query=${query} />`}
     <nav class="tabs" aria-label="Stream views">
       ${Object.entries(TABS).map(
         ([key, text]) =>
           html`<a
-            href=${link(["streams", stream.name], { show: key === "records" ? null : key })}
+            href=${link(["streams", stream.name], { show: key === usual && sample ? null : key })}
             aria-current=${key === tab ? "page" : undefined}
             >${text}</a
           >`,
       )}
     </nav>
-    <${Shown} key=${stream.id} stream=${stream} offset=${offset} query=${query} />
+    ${Shown
+      ? html`<${Shown} key=${stream.id} ...${{ stream, offset, query, sample }} isChosen=${usual === "lines"} />`
+      : html`<div class="loading"></div>`}
     ${Open && html`<${Open} stream=${stream} onClose=${() => setOpen(null)} />`}`;
+}
+
+/** Return some of the newest records, by which the view is chosen; null until they are read. */
+function useSample(stream) {
+  const [sample, setSample] = useState(null);
+  const filled = [stream, ...stream.all].find((each) => each.count);
+  useEffect(() => {
+    const stop = new AbortController();
+    const reading = filled ? sampleOf(filled, "desc", stop.signal) : Promise.resolve([]);
+    reading.then(setSample, () => stop.signal.aborted || setSample([])); // The view reports the error.
+    return () => stop.abort();
+  }, [stream.id, Boolean(filled)]);
+  return sample;
 }
 
 /** The view shows one partition; the links apply the same query to the others. */

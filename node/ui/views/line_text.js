@@ -1,0 +1,62 @@
+// The text of a log line in a row: level, service, message, other fields and traceback.
+
+import { plural } from "../format.js";
+import { isScalar, levelOf, textOf } from "../lines.js";
+import { html } from "../vendor/preact.js";
+import { excerpt, marked } from "./text_search.js";
+
+const MESSAGE_CHARS = 600;
+const VALUE_CHARS = 120;
+const FIELDS = 12;
+const TRACE_LINES = 4;
+const CONTROL = /[\0-\x08\x0b\x0c\x0e-\x1f]/g;
+
+/** Show control characters as their symbols, such as ␛. */
+export const visible = (text) => text.replace(CONTROL, (char) => String.fromCharCode(0x2400 + char.charCodeAt(0)));
+
+/** The beginning of a text, or the part around a match. */
+function brief(whole, length, pattern) {
+  const text = visible(whole.trimEnd());
+  if (text.length <= length) return marked(text, pattern);
+  return [pattern ? excerpt(text, pattern, length) : text.slice(0, length), "…"];
+}
+
+/** A field's value. With `onPick(field, isNegated)` a click filters by it; the opened line has buttons for that. */
+export function Value({ field, pattern, onPick, kind = "" }) {
+  if (!field) return html`<span class=${kind}></span>`;
+  const text = brief(textOf(field.value), VALUE_CHARS, pattern);
+  if (!onPick || !isScalar(field.value)) return html`<bdi class=${kind}>${text}</bdi>`;
+  const pick = (event) => {
+    event.preventDefault();
+    if (getSelection().isCollapsed) onPick(field, event.altKey);
+  };
+  const title = `Show only this ${field.label}. With Alt: exclude it.`;
+  return html`<span class=${kind}><bdi class="pick" title=${title} onClick=${pick}>${text}</bdi></span>`;
+}
+
+export const Level = ({ line, onPick }) =>
+  html`<${Value} field=${line.level} kind="level ${levelOf(line.level?.value)}" onPick=${onPick} />`;
+
+/** The message, then the other fields; those that have a match first. */
+export function Message({ line, pattern, onPick }) {
+  const text = line.message ? textOf(line.message.value) : line.text;
+  const has = (field) => pattern?.fold(textOf(field.value)).includes(pattern.needle);
+  const fields = pattern ? line.rest.toSorted((a, b) => has(b) - has(a)) : line.rest;
+  return html`${text != null && html`<bdi class="message">${brief(text, MESSAGE_CHARS, pattern)}</bdi>`}
+    ${fields.slice(0, FIELDS).map(
+      (field) => html`${" "}<span class="pair-of"
+          ><i><bdi>${brief(field.label, VALUE_CHARS)}</bdi>=</i><${Value} field=${field} pattern=${pattern} onPick=${onPick}
+        /></span>`,
+    )}
+    ${fields.length > FIELDS && html` <i>and ${fields.length - FIELDS} more</i>`}`;
+}
+
+/** The ends of a traceback: Java names the error in the first line, Python in the last. */
+export function Trace({ line, pattern }) {
+  if (!line.trace) return null;
+  const all = textOf(line.trace.value).trimEnd().split("\n");
+  const shown = (text) => [brief(text, MESSAGE_CHARS, pattern), "\n"];
+  if (all.length <= TRACE_LINES) return html`<span class="traceback">${all.map(shown)}</span>`;
+  const gap = html`<i>${`  … ${plural(all.length - 3, "more line")}\n`}</i>`;
+  return html`<span class="traceback">${shown(all[0])}${gap}${all.slice(-2).map(shown)}</span>`;
+}
