@@ -12,6 +12,8 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ...common.contains import Contains, contains_of
 from ...common.moments import is_time_not_offset
+from ...common.where import WHERE_CHARS_MAX, Groups, level_term, names_of, parse_where, source_named
+from ...storage.indexes.values import source_of
 from .problems import invalid
 
 INTEGER_MAX: Final = 2**63 - 1
@@ -36,6 +38,33 @@ def text_filter(contains: str | UnsetType, ignore_case: int) -> Contains | None:
         return None if contains is UNSET else contains_of(contains, bool(ignore_case))
     except ValueError as error:
         raise invalid("contains", str(error)) from error
+
+
+def field_filter(where: str | UnsetType, level: str | UnsetType) -> Groups | None:
+    """Return the filter that these two parameters describe. Raises Problem `invalid_request`."""
+    if where is level is UNSET:
+        return None
+    try:
+        groups = parse_where(where or "")
+    except ValueError as error:
+        raise invalid("where", str(error)) from error
+    for name in names_of(groups):
+        check_field_name("where", name)
+    try:
+        return groups if level is UNSET else tuple((*each, level_term(level)) for each in groups)
+    except ValueError as error:
+        raise invalid("level", str(error)) from error
+
+
+def check_field_name(parameter: str, name: str) -> str:
+    """Validate and return a name as in a filter. Raises Problem `invalid_request`."""
+    try:
+        if not 0 < len(name.encode()) <= WHERE_CHARS_MAX:
+            raise ValueError(f"expected a name of 1 to {WHERE_CHARS_MAX} bytes")
+        source_of(source_named(name, {}))
+    except ValueError as error:
+        raise invalid(parameter, f"{error}; got {name!r:.80}") from error
+    return name
 
 
 class Query(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -120,12 +149,27 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     """Return only records whose value contains this text, also where JSON has escaped it."""
     ignore_case: Literal[0, 1] = 0
     """If 1, `contains` ignores case, by Unicode's case folding."""
+    where: str | UnsetType = UNSET
+    """Return only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    level: str | UnsetType = UNSET
+    """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
 
     def __post_init__(self) -> None:
         if self.contains is not UNSET:
             text_filter(self.contains, self.ignore_case)
+        field_filter(self.where, self.level)
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
             raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
+
+    @property
+    def has_fields(self) -> bool:
+        """True if the read filters by fields; its scanned bytes then count against a quota."""
+        return not self.where is self.level is UNSET
+
+    @property
+    def is_search(self) -> bool:
+        """True if the read filters by fields or by text."""
+        return not self.contains is self.where is self.level is UNSET
 
     @property
     def times(self) -> range | None:

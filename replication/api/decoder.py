@@ -7,9 +7,10 @@ Python. Stored sizes are no guide: 600 bytes of zstd can hold 16 MiB, or million
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from ...common.contains import Contains
@@ -22,6 +23,9 @@ from ...storage.batches.record import Record, StoredRecord
 from ...storage.batches.text_scan import TextScan
 from ...storage.errors import UnpacksTooLarge
 from ...storage.filesystem import Buffer
+from ..streams.search.parts import size_of
+from ..streams.search.query import Query
+from ..streams.search.sieve import pieces
 
 T = TypeVar("T")
 
@@ -38,11 +42,15 @@ _LIST_WEIGHT: Final = 4
 """Weight of one byte in the value of a record's `HEADER_LIST` header."""
 _CANDIDATE_WEIGHT: Final = 64
 """Weight of decoding one record and searching its value for text, not counting its bytes."""
+_PARSE_WEIGHT: Final = 2
+"""Weight of a byte of a document in which one field is looked up."""
 _LOCATED_MAX: Final = 50_000
 """Most records of a batch that a search for text locates on the event loop."""
 _JOB_WEIGHT: Final = KiB // 4
 _THREADS_MAX: Final = 2
 """Maximum concurrent heavy jobs. Decoded records can take fifty times their size."""
+
+_value_of = itemgetter(1)
 
 
 class Decoder:
@@ -77,11 +85,29 @@ class Decoder:
             return await self.run(batch_weight(batch), batch.unpacked)
         return await self.run(HEAVY, batch.unpacked)
 
-    async def matching(self, batch: Batch, contains: Contains) -> tuple[list[StoredRecord], int]:
-        """Return the batch's records that contain a text, and its decompressed size in bytes.
+    async def matching(
+        self, batch: Batch, wanted: Query, pause: Callable[[], Awaitable[object]]
+    ) -> tuple[list[StoredRecord], int]:
+        """Return the batch's records that pass a filter, and its decompressed size in bytes.
 
-        Raises CorruptBatch.
+        `pause` is awaited between the steps of a large batch. Raises CorruptBatch, Unreadable.
         """
+        if wanted.contains is not None:
+            records, size = await self._containing(batch, wanted.contains)
+            return await self.filtered(records, wanted) if wanted.sieve else records, size
+        assert wanted.sieve is not None
+        body = await self.unpacked(batch)
+        offsets, rows = await self.run(len(body), partial(batch.rows, body))
+        records = []
+        for part in pieces(range(len(rows)), len(body) / max(1, len(rows))):
+            if part.start:
+                await pause()
+            sift = partial(wanted.sieve.records, batch, offsets[part], some := rows[part])
+            size = sum(map(len, filter(None, map(_value_of, some))))
+            records += await self.run(size * _parse_weight(wanted), sift)
+        return records if wanted.sieve.is_exact else await self.filtered(records, wanted), len(body)
+
+    async def _containing(self, batch: Batch, contains: Contains) -> tuple[list[StoredRecord], int]:
         try:
             scan = TextScan(batch, contains, INLINE_WEIGHT if batch.count <= _LOCATED_MAX else 1)
         except UnpacksTooLarge:
@@ -93,10 +119,17 @@ class Decoder:
         weight += _CANDIDATE_WEIGHT * len(scan.candidates)
         return await self.run(weight, scan.records), scan.size
 
-    async def filtered(self, records: list[StoredRecord], contains: Contains) -> list[StoredRecord]:
-        """Return those of the decoded `records` that contain a text."""
+    async def filtered(self, records: list[StoredRecord], wanted: Query) -> list[StoredRecord]:
+        """Return those of the decoded `records` that pass a filter. Raises Unreadable."""
         weight = sum([_CANDIDATE_WEIGHT + len(each.value or b"") for each in records])
-        return await self.run(weight, lambda: [r for r in records if contains.matches(r.value)])
+        if wanted.sieve is not None:
+            weight = (weight + sum(map(size_of, records))) * _parse_weight(wanted)
+        return await self.run(weight, partial(wanted.kept, records))
+
+
+def _parse_weight(wanted: Query) -> int:
+    """Return the weight of a byte from which the filter's values are extracted."""
+    return _PARSE_WEIGHT * sum([4 if each.is_array else 1 for each in wanted.sources])
 
 
 def batch_weight(batch: Batch) -> int:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 from functools import partial
 
 from ...storage.batches.record import StoredRecord
@@ -17,7 +19,8 @@ from ..streams.indexes.tree_content import find_source
 from ..streams.search.cursors import unpack_cursor
 from ..streams.search.parts import FilterCounts, Page
 from ..streams.search.query_pages import AskedQuery, query_page
-from ..streams.search.searches import definition_of, kept
+from ..streams.search.searches import definition_of, index_on, kept
+from ..streams.search.tally import Counts, Tally
 from ..streams.search.terms import Asked, Terms
 from .conditions import check_query_level
 from .reads import Reads, lag_ms
@@ -45,6 +48,9 @@ class SearchResult:
     """The type that each of `eq`, `ge` and `lt` was interpreted as."""
     partition: str | None = None
     """Name of the partition that the page is from, in a search of a topic."""
+    counts: Counts = field(default_factory=Counter)
+    """The page's partial counts, instead of `records`, if the query asks for them."""
+    scanned_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,16 +224,24 @@ class Indexes:
         applied_index = core.applied_index()
         first = None if topic is None else self._reads.find(topic)
         used = [self._used(found, name, first) for name in asked.indexes]
+        sources = self._reads.sources_in(found, asked.names)
+        names = [index_on(found, on) for on in sources.values()]
+        used += [self.info(stream, name) for name in names if name is not None]
         coverage = min((each.coverage for each in used), default=1.0)
+        page = Page(limit, bytes_max)
+        if asked.count is not None:
+            step_ms, by = asked.count
+            page = Tally(step_ms, None if by is None else find_source(sources[by]))
         records, next_cursor, high_watermark = await query_page(
             self._reads.searches,
             found,
             asked,
-            Page(limit, bytes_max),
+            page,
             cursor=cursor,
             applied_index=applied_index,
             find_timestamp=partial(self._reads.find_timestamp, stream),
             topic=first,
+            sources=sources,
         )
         return SearchResult(
             records,
@@ -240,7 +254,15 @@ class Indexes:
             core.term(),
             lag_ms(core),
             {},
+            counts=page.counts if isinstance(page, Tally) else Counter(),
+            scanned_bytes=page.scanned_bytes,
         )
+
+    def indexed_names(self, stream: str, names: Iterable[str]) -> set[str]:
+        """Return those of a filter's names that an index serves. Raises UnknownStream."""
+        found = self._reads.find(stream)
+        sources = self._reads.sources_in(found, names)
+        return {name for name, on in sources.items() if index_on(found, on) is not None}
 
     def _used(self, stream: Stream, index: str, topic: Stream | None) -> IndexInfo:
         """Describe the index that a search uses; one that the partition lacks covers nothing."""

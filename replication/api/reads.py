@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from ...common.contains import Contains
+from ...common.where import Groups, names_of
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
@@ -31,7 +33,9 @@ from ..raft.fence import why_fenced
 from ..state.duplicates import receipt
 from ..state.stream import Stream, describe
 from ..streams.global_order.order import Order
+from ..streams.search.query import Query
 from ..streams.search.searches import Searches
+from ..streams.search.where import scanning, sources_in
 from .batch_reads import BatchReads, T, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 
@@ -138,6 +142,15 @@ class Reads(BatchReads):
         if stream_id not in (None, stream.identity):
             raise stream_replaced(name, stream_id, stream.identity)
         return stream
+
+    def sources_in(self, stream: Stream, names: Iterable[str]) -> dict[str, str]:
+        """Return the source that each of a filter's names means in a stream."""
+        return sources_in(self._machine.streams, stream, names)
+
+    def filter_for(self, stream: Stream, where: Groups | None, contains: Contains | None) -> Query:
+        """Return the filter that the decoder applies to the records of a stream."""
+        sources = {} if where is None else self.sources_in(stream, names_of(where))
+        return scanning(where, tuple(sources.items()), contains)
 
     def idempotency_receipt(self, stream: str, key: str) -> Receipt:
         """Return the original receipt of the append that used `key`."""

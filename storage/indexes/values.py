@@ -64,7 +64,7 @@ _SIGN = 1 << 63
 _EXACT = 0x80
 _TEXT_TAG = bytes([TEXT])
 _END = b"\0\0"
-_BAD_DOCUMENT = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
+BAD_DOCUMENT: Final = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _EACH = "*"
 _LISTED_MAX = 10_000
 """The most values of one record that are returned as a list; more become a `_LargeArray`."""
@@ -131,6 +131,8 @@ class Source(NamedTuple):
     is_json: bool = False
     """True if the values have JSON's types; else all are texts."""
     is_array: bool = False
+    member: str | None = None
+    """The name of the top-level member, if that is all that a pointer names."""
 
     @property
     def escapes(self) -> tuple[bytes, ...]:
@@ -158,7 +160,8 @@ def source_of(on: str) -> Source:
         return _source(partial(_header, rest), is_json=False, is_array=False)
     if kind == "value" and colon:
         parts = _parts(rest)
-        return _source(partial(_inside, parts), is_json=True, is_array=_EACH in parts)
+        source = _source(partial(_inside, parts), is_json=True, is_array=_EACH in parts)
+        return source._replace(member=parts[0] if len(parts) == 1 and not source.is_array else None)
     raise ValueError("expected key, header:NAME, header:NAME[] or value:/json/pointer")
 
 
@@ -233,7 +236,7 @@ def _elements(header: str) -> list[bytes]:
         return [header.encode()]
     try:
         return [each.encode() for each in _texts_decoder.decode(header)]
-    except _BAD_DOCUMENT:
+    except BAD_DOCUMENT:
         pass
     data = header.encode()
     try:
@@ -242,7 +245,7 @@ def _elements(header: str) -> list[bytes]:
         return [data]
     try:
         _array_decoder.decode(data)
-    except _BAD_DOCUMENT:
+    except BAD_DOCUMENT:
         found.append(data)
     return found
 
@@ -298,7 +301,7 @@ def _document(data: bytes, parts: list[str]) -> Any:
     if len(data) <= DECODED_BYTES_MAX:
         try:
             return msgspec.json.decode(data) if data[0] < 0x80 else msgspec.msgpack.decode(data)
-        except _BAD_DOCUMENT:
+        except BAD_DOCUMENT:
             if len(data) == 1 and data[0] < 0x80:
                 return data[0]  # not a digit, so an integer in msgpack
     return scan(data, parts)
@@ -328,7 +331,7 @@ def parse_literal(asked: bytes) -> Value:
     """Parse a search term as a JSON scalar; if it is not one, return it as a text value."""
     try:
         found = value_of(msgspec.json.decode(asked))
-    except _BAD_DOCUMENT:
+    except BAD_DOCUMENT:
         found = value_of(scan(asked, ())) if _ODD_LITERAL.fullmatch(asked) else None
     return text(asked) if found is None else found
 

@@ -28,6 +28,7 @@ from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.replication.streams.global_order.selections import Selection
 from cute_logger.replication.streams.search.parts import size_of
+from cute_logger.replication.streams.search.query import Query
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch
 from cute_logger.storage.batches.codec import CODEC_NONE
 from cute_logger.storage.batches.record import StoredRecord
@@ -37,9 +38,9 @@ from ..admission.access import Caller
 from ..admission.context import Context
 from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
-from ..queries import INTEGER_MAX, text_filter
+from ..queries import INTEGER_MAX, field_filter, text_filter
 from .log_query import LogQuery, time_of
-from .pages import SEARCH_SLICE_US, is_search_late
+from .pages import SEARCH_SLICE_US, Pauses, is_search_late
 
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""
@@ -172,6 +173,8 @@ async def read_log_page(
             await _Filling(context, query, page, as_bodies).run(
                 streams.appended_after(wanted.after), wanted
             )
+            if query.has_fields:
+                caller.charge(page.scanned_bytes)
             return page
         except BaseException as error:
             context.responses.give_back(page.held_bytes)
@@ -209,10 +212,16 @@ class _Filling:
         self._page = page
         self._is_down = query.order == "desc"
         self._passes = query.filter()
-        self._contains = (
-            None if query.contains is UNSET else text_filter(query.contains, query.ignore_case)
+        self._filter_for = partial(
+            context.live_replica().reads.filter_for,
+            where=field_filter(query.where, query.level),
+            contains=text_filter(query.contains, query.ignore_case),
         )
-        self._as_bodies = as_bodies and self._passes is None and self._contains is None
+        self._filters: dict[int, Query] = {}
+        """The filter for fields and text by stream id, since names depend on a stream's indexes."""
+        self._is_search = query.has_fields or query.contains is not UNSET
+        self._pause = Pauses(context).pause
+        self._as_bodies = as_bodies and self._passes is None and not self._is_search
         self._scanned_bytes = 0
         self._taken_bytes = 0
         """Memory that the page's records take."""
@@ -254,7 +263,7 @@ class _Filling:
 
     def _expected_bytes(self, streams: Sequence[Stream]) -> int:
         """Estimate the bytes to read for a full page, from the streams' average record size."""
-        if self._passes is not None or self._contains is not None:
+        if self._passes is not None or self._is_search:
             return self._query.max_bytes
         streams = streams[:_SAMPLED_STREAMS]
         size = sum([each.size_bytes for each in streams])
@@ -307,8 +316,8 @@ class _Filling:
         batch, page = part.batch, self._page
         self._worked_us += _PART_US
         is_whole = part.end - part.start == batch.span
-        if is_whole and self._contains is not None:
-            records, size = await self._decoder.matching(batch, self._contains)
+        if is_whole and self._is_search:
+            records, size = await self._decoder.matching(batch, self._filter(part), self._pause)
             self._scanned_bytes += BATCH_HEADER_SIZE + size
         elif is_whole:
             body = batch.body if batch.codec == CODEC_NONE else await self._decoder.unpacked(batch)
@@ -330,8 +339,8 @@ class _Filling:
                 headers_weight(records), partial(sum, map(size_of, records))
             )
             self._scanned_bytes += BATCH_HEADER_SIZE + size
-            if self._contains is not None:
-                records = await self._decoder.filtered(records, self._contains)
+            if self._is_search:
+                records = await self._decoder.filtered(records, self._filter(part))
         self._worked_us += _RECORD_US * len(records) + _KIB_US * size // KiB
         if self._passes is not None:
             passing = filter(self._passes, records)
@@ -340,6 +349,11 @@ class _Filling:
             page.pieces.append(Piece(part, records))
             page.count += len(records)
             self._taken_bytes += size + _RECORD_BYTES * len(records)
+
+    def _filter(self, part: Part) -> Query:
+        if (stream := part.stream).id not in self._filters:
+            self._filters[stream.id] = self._filter_for(stream)
+        return self._filters[stream.id]
 
     async def _records_of(self, part: Part) -> list[StoredRecord]:
         """Return the records of a part of a batch, which is decoded once for all its parts."""
@@ -366,9 +380,9 @@ class _Filling:
         if (more := held - page.held_bytes) > _UNCOUNTED_BYTES:
             self._context.responses.take(more, more)
             page.held_bytes = held
-        if self._worked_us > (SLICE_US if self._contains is None else SEARCH_SLICE_US):
+        if self._worked_us > (SEARCH_SLICE_US if self._is_search else SLICE_US):
             await self._context.time_slices.take(self._share, self._worked_us)
             self._worked_us = 0
-            if self._contains is not None:
+            if self._is_search:
                 await self._context.live_replica().reads.give_way()
                 self._is_late = is_search_late(self._began)

@@ -18,7 +18,7 @@ from cute_logger.storage.batches.record import StoredRecord
 
 from ..names import checked_patterns
 from ..problems import invalid
-from ..queries import Count, LevelQuery, text_filter
+from ..queries import Count, LevelQuery, field_filter, text_filter
 
 _WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
 """Format of `within`: four dot-separated numbers, and an optional term that is ignored.
@@ -65,6 +65,10 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     """Return only records whose value contains this text, also where JSON has escaped it."""
     ignore_case: Literal[0, 1] = 0
     """If 1, `contains` ignores case, by Unicode's case folding."""
+    where: str | UnsetType = UNSET
+    """Return only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    level: str | UnsetType = UNSET
+    """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
     within: str | UnsetType = UNSET
     """The `within` of the previous page, to continue in the middle of an entry. An empty value
     allows a page to end there, which happens only in an entry of more than 32 MiB."""
@@ -86,6 +90,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
             raise invalid("within", "expected the `within` of a response, or an empty value")
         if self.contains is not UNSET:
             text_filter(self.contains, self.ignore_case)
+        field_filter(self.where, self.level)
         if "" in self.headers:
             raise invalid("header.", "expected a header name after the dot")
         for name in ("from_time", "to_time"):
@@ -96,6 +101,11 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     @property
     def patterns(self) -> Patterns:
         return patterns_of(self.streams.replace(", ", ","))
+
+    @property
+    def has_fields(self) -> bool:
+        """True if the read filters by fields; its scanned bytes then count against a quota."""
+        return not self.where is self.level is UNSET
 
     @property
     def until_index(self) -> int | None:

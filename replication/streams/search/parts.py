@@ -17,6 +17,7 @@ from ...errors import Unreadable
 from ...state.stream import Stream
 from ..indexes.newest import STEP_BYTES
 from ..indexes.tree_content import TreeContent
+from .sieve import Sieve
 
 T = TypeVar("T")
 
@@ -106,6 +107,8 @@ class Page:
     """True to look for one more hit than fits, to find out whether there is a next page."""
     records: list[StoredRecord] = field(default_factory=list)
     size: int = 0
+    scanned_bytes: int = 0
+    """Cost of the scan that filled the page: about its decompressed bytes."""
 
     @property
     def room(self) -> int:
@@ -143,21 +146,53 @@ class Scanned(NamedTuple):
     cost: int
 
 
+class Hints(NamedTuple):
+    """The parts of a predicate that rule records out before they are decoded one by one."""
+
+    contains: Contains | None = None
+    sieve: Sieve | None = None
+    times: range | None = None
+
+    def candidates(self, batch: Batch, wanted: Wanted) -> tuple[list[StoredRecord], int]:
+        """Return the batch's records that may match, and its decompressed size in bytes.
+
+        With an exact sieve, all of them match. Raises CorruptBatch.
+        """
+        contains, sieve, times = self
+        if contains is not None:
+            scan = TextScan(batch, contains)
+            records, size = scan.records(), scan.size
+            if sieve is not None:
+                records = [records[at] for at in sieve.passing([each.value for each in records])]
+        else:
+            size = len(body := batch.unpacked())
+            if sieve is not None:
+                records = sieve.records(batch, *batch.rows(body))
+            else:
+                records = batch.records(body) if wanted.may_be_in(bytes(body)) else []
+        if times is not None:
+            records = [each for each in records if each.timestamp in times]
+        return records, size
+
+
+NO_HINTS: Final = Hints()
+
+
 def matches(
     batches: Iterable[Batch],
     offsets: range,
     wanted: Wanted,
     *,
     is_down: bool = False,
-    contains: Contains | None = None,
+    hints: Hints = NO_HINTS,
 ) -> Scanned:
     """Scan `batches` for the records within `offsets` that `wanted` accepts.
 
     The scan stops early once the matches exceed `MATCH_BYTES`, or its cost exceeds `JOB_COST`.
 
-    With `is_down`, `batches` must be newest first, and so is the result. `contains` is a text
-    that `wanted` requires; only the records with it are decoded. Raises Unreadable.
+    With `is_down`, `batches` must be newest first, and so is the result. Raises Unreadable.
     """
+    is_decided = hints.sieve is not None and hints.sieve.is_exact
     found: list[StoredRecord] = []
     left, size, seen = MATCH_BYTES, 0, wanted.values_seen
     seen_max = seen + JOB_COST // VALUE_COST
@@ -171,20 +206,14 @@ def matches(
             return result(batch.next_offset if is_down else batch.base_offset)
         size += BATCH_HEADER_SIZE
         try:
-            if contains is not None:
-                scan = TextScan(batch, contains)
-                size += scan.size
-                records = scan.records()
-            else:
-                body = batch.unpacked()
-                size += len(body)
-                records = batch.records(body) if wanted.may_be_in(bytes(body)) else []
+            records, unpacked_size = hints.candidates(batch, wanted)
         except CorruptBatch:
             continue  # these are the bytes as appended, so no node can decode them
+        size += unpacked_size
         for record in reversed(records) if is_down else records:
             if record.offset not in offsets:
                 continue
-            if is_match(wanted, record):
+            if is_decided or is_match(wanted, record):
                 found.append(record)
                 left -= size_of(record)
             if left < 0 or wanted.values_seen >= seen_max:

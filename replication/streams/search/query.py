@@ -12,14 +12,18 @@ from cute_logger.storage.indexes.values import TEXT, UNKNOWN, UNKNOWN_NEEDLE, So
 
 from ..indexes.filter_content import FilterContent
 from ..indexes.tree_content import TreeContent
-from .parts import Reader, index_newest
+from .parts import Reader, index_newest, is_match
+from .sieve import Sieve, SieveTerm
 
 _NEEDLES_MAX: Final = 8
 """Most values of a term for which batches are byte-searched; with more, decoding is cheaper."""
 
 
 class Term:
-    """One query term: it matches records in which `source` has any of `values`."""
+    """One query term: it matches records in which `source` has any of `values`.
+
+    A negated term matches all other records, and has neither `tree` nor `filters`.
+    """
 
     def __init__(
         self,
@@ -27,7 +31,10 @@ class Term:
         values: Iterable[Value],
         tree: TreeContent | None = None,
         filters: FilterContent | None = None,
+        *,
+        is_negated: bool = False,
     ) -> None:
+        self.is_negated = is_negated
         self.source = source
         self.values = frozenset(values)
         self.tree = tree
@@ -35,7 +42,7 @@ class Term:
         self.points = sorted({encode(value) for value in self.values})
         """The values, encoded as in a secondary index."""
         self._needles = [source.needle(each.exact) for each in self.values if each.rank == TEXT]
-        if not len(self._needles) == len(self.values) <= _NEEDLES_MAX:
+        if is_negated or not len(self._needles) == len(self.values) <= _NEEDLES_MAX:
             self._needles = [b""]
         else:
             self._needles += source.escapes
@@ -61,13 +68,14 @@ class Query:
     """
 
     contains: Contains | None = None
-    """Text that a matching record's value must contain; only searches set it."""
+    """Text that a matching record's value must contain; conditions never set it."""
+    sieve: Sieve | None = None
 
     def __init__(self, items: Sequence[Sequence[Term]], times: range | None = None) -> None:
         """Create the query; `times` limits the records' timestamps (ms), unless it is None."""
         # Users write the common term first (a type before a tag); the rare one rules out more.
         self._items = [item[::-1] for item in items]
-        self._times = times
+        self.times = times
         self.values_seen = 0
 
     @property
@@ -82,13 +90,29 @@ class Query:
                 term.include_unknown()
         return self
 
+    def sieved(self) -> Query:
+        """Give the query a sieve, which makes scans faster but knows no conditions; return it."""
+        items = [
+            [SieveTerm(t.source, t.values, t.is_negated) for t in item] for item in self._items
+        ]
+        self.sieve = Sieve(items)
+        return self
+
+    def kept(self, records: Sequence[StoredRecord]) -> list[StoredRecord]:
+        """Return the records that match a query without `times`. Raises Unreadable."""
+        if (sieve := self.sieve) is not None:
+            records = [records[number] for number in sieve.passing([r.value for r in records])]
+            if not sieve.is_exact:
+                return [record for record in records if is_match(self, record)]
+        return [r for r in records if self.contains is None or self.contains.matches(r.value)]
+
     @property
     def items(self) -> Sequence[Sequence[Term]]:
         return self._items
 
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches."""
-        if self._times is not None and record.timestamp not in self._times:
+        if self.times is not None and record.timestamp not in self.times:
             return False
         if self.contains is not None and not self.contains.matches(record.value):
             return False
@@ -99,7 +123,7 @@ class Query:
                 if values is None:
                     values = found[id(term.source)] = term.source.values(record)
                     self.values_seen += len(values)
-                if term.values.isdisjoint(values):
+                if term.values.isdisjoint(values) is not term.is_negated:
                     break
             else:
                 return True

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -11,6 +12,7 @@ from xxhash import xxh3_64_digest
 
 from cute_logger.common.contains import Contains
 from cute_logger.common.moments import END_MS
+from cute_logger.common.where import Groups, names_of
 from cute_logger.storage.batches.record import StoredRecord
 
 from ...errors import BadSearch
@@ -18,7 +20,10 @@ from ...model.types import AskedItems
 from ...state.stream import Stream
 from .cursors import Moment, pack_cursor
 from .parts import Page
+from .query import Query
 from .searches import Searches, check_kept, checked_cursor, definition_of
+from .tally import AskedCount
+from .where import terms_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +40,16 @@ class AskedQuery:
     is_descending: bool = False
     contains: Contains | None = None
     """Text that the value must contain. No cursor depends on it, so older nodes can continue."""
+    where: Groups | None = None
+    """A filter that the records must match too."""
+    count: AskedCount | None = None
+    """The way to count the matches, if they are not to be returned."""
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the fields that `where` and `count` refer to."""
+        by = [] if self.count is None or self.count.by is None else [self.count.by]
+        return names_of(self.where or ()) + by
 
     @property
     def indexes(self) -> list[str]:
@@ -61,17 +76,20 @@ async def query_page(
     applied_index: int,
     find_timestamp: Callable[[int], Awaitable[int]],
     topic: Stream | None = None,
+    sources: Mapping[str, str] | None = None,
 ) -> QueryPage:
     """Fill `page` with the records that match the query.
 
     `find_timestamp` returns the first offset for a timestamp. `topic` is as in `definition_of`.
+    `sources` has the source of each of `asked.names`. For a count, `page` must be a `Tally`.
 
     Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
     gone.
     """
     ids = [definition_of(stream, name, topic).id for name in asked.indexes]
     parts = (asked.items, ids, asked.after, asked.is_descending)
-    digest = xxh3_64_digest(msgspec.msgpack.encode(parts))
+    more = (asked.where, asked.count, sources) if asked.where or asked.count else ()
+    digest = xxh3_64_digest(msgspec.msgpack.encode((*parts, *more)))
     if cursor is None:
         end, start = stream.next_offset, 0 if asked.after is None else asked.after + 1
         if asked.after is not None:
@@ -89,6 +107,11 @@ async def query_page(
     to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
     times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
     query = searches.query(stream, asked.items, times, topic=topic)
+    if asked.where is not None:
+        # A count scans: fetching the hits of an index takes far longer, unless they are rare.
+        indexed = () if asked.count else (partial(searches.term_on, stream),)
+        groups = terms_of(asked.where, sources or {}, *indexed)
+        query = Query([[*item, *group] for item in query.items for group in groups], times).sieved()
     query.contains = asked.contains
     # `KnownMatches` would keep each text alive, and has no bound on their size.
     identity = (stream.id, digest, times) if asked.contains is None else None

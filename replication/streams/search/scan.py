@@ -11,16 +11,15 @@ awaits go through `Reader`, so that a simulator can drive a search.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from cute_logger.common.contains import Contains
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.value_tree import BadIndex
-from cute_logger.storage.indexes.values import DECODED_BYTES_MAX
+from cute_logger.storage.indexes.values import DECODED_BYTES_MAX, Source
 
 from ...errors import OffsetTrimmed, unknown_stream
 from ...runtime.mapped import MappedReads
@@ -28,11 +27,13 @@ from ...state.stream import Stream
 from .fetched import CHUNK, Fetched, KnownMatches, RecordCache
 from .parts import (
     JOB_COST,
+    NO_HINTS,
     ON_LOOP_BYTES,
     VALUE_COST,
     Page,
     Part,
     Reader,
+    Scanned,
     Wanted,
     is_match,
     matches,
@@ -76,7 +77,9 @@ class Shared(NamedTuple):
 class Scan:
     """One page of one search on one stream."""
 
-    _contains: Contains | None = None
+    _hints = NO_HINTS
+    _is_filter = False
+    """True for a search by text or by `where`, and for a count: their scans give way to writes."""
 
     def __init__(
         self, stream: Stream, wanted: Wanted, page: Page, shared: Shared, identity: Hashable
@@ -180,20 +183,26 @@ class Scan:
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
     ) -> tuple[list[StoredRecord], int]:
         size = sum(batch.size for batch in batches)
-        job = partial(
-            matches, batches, offsets, self._wanted, is_down=is_down, contains=self._contains
-        )
+        job = partial(self._scanned, batches, offsets, is_down=is_down)
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
         records, reached, cost = await (self._parse if is_small else self._run)(job, size)
         self._left_bytes -= cost
-        if self._contains is not None:
+        self.page.scanned_bytes += cost
+        if self._is_filter:
             await self._reader.give_way()
         return records, reached
 
+    def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
+        return matches(batches, offsets, self._wanted, is_down=is_down, hints=self._hints)
+
+    @property
+    def _sources(self) -> Collection[Source]:
+        return self._wanted.sources
+
     async def _parse(self, job: Callable[[], T], size: int) -> T:
         """Run a job that parses `size` bytes: on the event loop, or on a thread if over budget."""
-        weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._wanted.sources)
-        self._parsed_on_loop += size * (sum(weights) + (self._contains is not None))
+        weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._sources)
+        self._parsed_on_loop += size * (sum(weights) + self._is_filter)
         if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
             return job()
         self._parsed_on_loop = 0
@@ -201,5 +210,5 @@ class Scan:
 
     async def _run(self, job: Callable[[], T], size: int) -> T:
         """Run a job on the streams thread, or on another thread if it may parse a large array."""
-        is_long = size > DECODED_BYTES_MAX and any(each.is_array for each in self._wanted.sources)
+        is_long = size > DECODED_BYTES_MAX and any(each.is_array for each in self._sources)
         return await (self._reader.run_apart if is_long else self._reader.run)(job)

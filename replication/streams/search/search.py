@@ -6,21 +6,24 @@ one does the reverse. A scan skips the segments that Bloom filters rule out.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable, Sequence
 from functools import partial
 from typing import Final
 
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.indexes.leapfrog import Items, Matched, find_matches
 from cute_logger.storage.indexes.value_tree import BadIndex
+from cute_logger.storage.indexes.values import Source
 
 from ...errors import OffsetTrimmed
 from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
 from ..indexes.filter_content import filter_name
 from .downward import Descent
-from .parts import FilterCounts, Page, size_of
+from .parts import FilterCounts, Hints, Page, Scanned, size_of
 from .query import Query
 from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, Shared
+from .tally import Tally
 
 ON_LOOP_SEEKS: Final = 500
 """Maximum number of in-memory seeks on the event loop, about 5 µs each."""
@@ -45,7 +48,8 @@ class Search(Scan):
     ) -> None:
         super().__init__(stream, query, page, shared, identity)
         self._query = query
-        self._contains = query.contains
+        self._hints = Hints(query.contains, query.sieve, query.times)
+        self._is_filter = isinstance(page, Tally) or bool(query.contains or query.sieve)
         self._files = files
         self._counts = counts
         self._filter_term = query.filtered()
@@ -134,6 +138,16 @@ class Search(Scan):
             return None
 
     # ---- scans
+
+    def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
+        if isinstance(self.page, Tally):
+            return self.page.scan(batches, offsets, self._query, is_down=is_down)
+        return super()._scanned(batches, offsets, is_down=is_down)
+
+    @property
+    def _sources(self) -> Collection[Source]:
+        by = self.page.by if isinstance(self.page, Tally) else None
+        return self._query.sources if by is None else [*self._query.sources, by]
 
     async def _scan_up(self, start: int, end: int) -> int | None:
         at: int | None = start

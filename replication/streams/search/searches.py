@@ -265,6 +265,13 @@ class Searches:
         source = find_source(definition.on)
         return self._term(stream, definition, [parsed(*each, source) for each in asked.values])
 
+    def term_on(self, stream: Stream, on: str, values: list[Value]) -> Term:
+        """Return a term for the source `on`, with the stream's best index on it, if any."""
+        name = index_on(stream, on)
+        if name is None:
+            return Term(find_source(on), values)
+        return self._term(stream, stream.indexes[name], values)
+
     def _term(self, stream: Stream, index: IndexDefinition, values: list[Value]) -> Term:
         tree, filters = (
             self._indexer.tree(stream, index.id),
@@ -332,6 +339,12 @@ def definition_of(stream: Stream, index: str, topic: Stream | None = None) -> In
     if definition is None:
         raise unknown_index(stream.name, index)
     return definition
+
+
+def index_on(stream: Stream, on: str) -> str | None:
+    """Return the name of an index on this source, a btree if there is one; None without any."""
+    names = [name for name, each in stream.indexes.items() if each.on == on]
+    return min(names, key=lambda name: stream.indexes[name].kind != BTREE, default=None)
 
 
 def kept(record: StoredRecord | None) -> StoredRecord:

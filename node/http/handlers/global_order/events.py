@@ -68,7 +68,7 @@ class LogEvents(OpenRead):
     """
 
     def __init__(self, request: Request, query: LogQuery, wanted: Range, media_type: str) -> None:
-        super().__init__(request, query.limit, media_type, wanted.after, wanted.until)
+        super().__init__(request, query, media_type, wanted.after, wanted.until)
         self._is_sse = media_type == "text/event-stream"
         self._within = wanted.within
         self._query = msgspec.structs.replace(
@@ -89,7 +89,8 @@ class LogEvents(OpenRead):
         query, token = self._query, self.request.caller.token
         rights = None if token is None else (token.role, *token.streams)
         filters = query.key, frozenset(query.headers.items()), query.from_time, query.to_time
-        return self._encode, query.streams, filters, query.contains, query.ignore_case, rights
+        search = query.contains, query.ignore_case, query.where, query.level
+        return self._encode, query.streams, filters, search, rights
 
     async def _step(self) -> bool:
         context, caller = self._context, self.request.caller

@@ -1,0 +1,169 @@
+"""Counts of the records that match a filter, over time and by one field."""
+
+from __future__ import annotations
+
+import base64
+import math
+from decimal import Decimal
+from functools import partial
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, UnsetType
+
+from cute_logger.common.moments import END_MS
+from cute_logger.common.units import parse_span_ms
+from cute_logger.replication.api.decoder import RECORD_WEIGHT
+from cute_logger.replication.api.indexes import SearchResult
+from cute_logger.replication.streams.search.query_pages import AskedQuery
+from cute_logger.replication.streams.search.tally import VALUE_BYTES_MAX, AskedCount
+from cute_logger.storage.indexes.members import Cell
+from cute_logger.storage.indexes.values import TEXT, TRUE, Value
+
+from ...requests.problems import invalid
+from ...requests.queries import Count, check_field_name, field_filter, text_filter
+from ...requests.reads.freshness import check_lag, with_stream
+from ..bodies import JSON
+from ..request import Request, partitions_of
+from ..responses import deliver
+from .search import ParsedTerm, TopicQuery, find_page, parsed_terms, position_of, reach, time_ms
+
+_HELD_BYTES: Final = 4 * VALUE_BYTES_MAX
+
+
+class CountQuery(TopicQuery, frozen=True, kw_only=True):
+    where: str | UnsetType = UNSET
+    """Count only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    level: str | UnsetType = UNSET
+    """Count only records whose field `level` is this level, such as `warning`, or a higher one."""
+    contains: str | UnsetType = UNSET
+    """Count only records whose value contains this text, also where JSON has escaped it."""
+    ignore_case: Literal[0, 1] = 0
+    """If 1, `contains` ignores case, by Unicode's case folding."""
+    from_time: Count | str | UnsetType = UNSET
+    """Count only records with this timestamp or a later one. In ms since the Unix epoch, or as
+    text: `2026-01-31T12:00:00Z`, `-10m`."""
+    to_time: Count | str | UnsetType = UNSET
+    """Count only records with an earlier timestamp than this."""
+    step: Annotated[int, Meta(ge=1, le=END_MS)] | str | UnsetType = UNSET
+    """Count in buckets of this length, in ms or as text: `30s`, `1m`. They begin at multiples of
+    it since the Unix epoch."""
+    by: str | UnsetType = UNSET
+    """Count each value of this field separately. It is named as in `where`, without quotes."""
+    order: Literal["asc", "desc"] = "asc"
+    """Order of the scan; with `desc` the first page counts the newest records."""
+    cursor: str | UnsetType = UNSET
+    """The `cursor` of the previous page; the other parameters stay the same."""
+
+
+class CountEntry(msgspec.Struct, gc=False):
+    """The number of a page's records that are in one bucket and have one value."""
+
+    time: int | UnsetType
+    """Start of the bucket, in ms since the Unix epoch; missing without `step`."""
+    value: str | int | float | bool | UnsetType | None
+    """Value of the field `by`; missing for the records that lack it."""
+    value_b64: str | UnsetType
+    """The value in base64 instead, if it is a text that is not UTF-8."""
+    count: int
+
+
+class CountPage(msgspec.Struct):
+    """A page of partial counts."""
+
+    stream: str
+    id: str
+    counts: list[CountEntry]
+    """This page's share of the counts, in no order. Add up those with equal `time` and `value`."""
+    cursor: str | None
+    """The cursor of the next page, valid on any node; null at the end. An empty page may still
+    have one."""
+    log_start_offset: int
+    high_watermark: int
+    index: int
+    term: int
+    lag_ms: int
+    partitions: list[str] | UnsetType
+    """Names of the stream's partitions, if it has several. Without `partition`, only the first
+    is counted."""
+    terms: list[list[ParsedTerm]] | UnsetType
+    """The terms of `where`, in the groups that `or` separates."""
+
+
+async def count_records(request: Request, query: CountQuery) -> web.StreamResponse:
+    """Count the records that match a filter, over time and by one field.
+
+    Each page scans a part of one snapshot of the stream; the client adds the pages up. The
+    response is always JSON.
+    """
+    name, context = request.names["stream"], request.context
+    where, step_ms = field_filter(query.where, query.level), _step_ms(query.step)
+    contains = text_filter(query.contains, query.ignore_case)
+    by = None if query.by is UNSET else check_field_name("by", query.by)
+    number, cursor = position_of(query, query.cursor or None)
+    await reach(request, query, cursor)
+    info = await with_stream(context, name, query.stream_id)
+    asked = AskedQuery(
+        [[]],
+        from_ms=await time_ms(context, info, "from_time", query.from_time, 0),
+        to_ms=await time_ms(context, info, "to_time", query.to_time, END_MS),
+        is_descending=query.order == "desc",
+        contains=contains,
+        where=where,
+        count=AskedCount(step_ms, by),
+    )
+    replica = context.live_replica()
+    search = partial(replica.indexes.query, asked=asked, limit=0, bytes_max=0)
+    context.responses.take(_HELD_BYTES)
+    try:
+        result = await find_page(request, query, search, number, cursor, is_charged=True)
+        check_lag(query, result.lag_ms)
+        page = CountPage(
+            result.partition or name,
+            result.id,
+            [],
+            result.cursor,
+            result.log_start_offset,
+            result.high_watermark,
+            result.index,
+            result.term,
+            result.lag_ms,
+            partitions_of(request, name),
+            parsed_terms(request, result.partition or name, query.where),
+        )
+        weight = RECORD_WEIGHT // 4 * len(result.counts)
+        body = await replica.reads.decoder.run(weight, partial(_encoded, page, result, step_ms))
+        response = web.Response(body=body, content_type=JSON)
+        await deliver(request, response)
+    finally:
+        context.responses.give_back(_HELD_BYTES)
+    return response
+
+
+def _step_ms(step: int | str | UnsetType) -> int | None:
+    if not isinstance(step, str):
+        return None if step is UNSET else step
+    try:
+        return min(parse_span_ms(step), END_MS)
+    except ValueError as error:
+        raise invalid("step", str(error)) from error
+
+
+def _encoded(page: CountPage, result: SearchResult, step_ms: int | None) -> bytes:
+    page.counts = [
+        CountEntry(UNSET if step_ms is None else bucket * step_ms, *_in_json(cell), count)
+        for (bucket, cell), count in result.counts.items()
+    ]
+    return msgspec.json.encode(page)
+
+
+def _in_json(cell: Cell) -> tuple[Any, str | UnsetType]:
+    """Return an entry's `value` and `value_b64`; a number that no parser accepts becomes text."""
+    if isinstance(cell, Value):
+        if cell.rank == TEXT:
+            return UNSET, base64.b64encode(cell.exact).decode()
+        return cell.rank == TRUE, UNSET
+    if isinstance(cell, Decimal) or (isinstance(cell, float) and math.isinf(cell)):
+        return str(cell), UNSET
+    return cell, UNSET

@@ -1,0 +1,57 @@
+"""A `where` filter on one stream: the sources that its names mean there, and its query."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
+
+from cute_logger.common.contains import Contains
+from cute_logger.common.where import Groups, source_named
+from cute_logger.storage.indexes.values import Value, text
+
+from ...model.partitions import whole_of
+from ...state.stream import Stream
+from ..indexes.tree_content import find_source
+from .query import Query, Term
+
+
+def sources_in(
+    streams: Mapping[str, Stream], stream: Stream, names: Iterable[str]
+) -> dict[str, str]:
+    """Return the source of each name. A partition also knows the index names of the first one."""
+    first = streams.get(whole_of(stream.name), stream)
+    indexes = {name: each.on for name, each in (first.indexes | stream.indexes).items()}
+    return {name: source_named(name, indexes) for name in names}
+
+
+def _unindexed(on: str, values: list[Value]) -> Term:
+    return Term(find_source(on), values)
+
+
+def terms_of(
+    where: Groups,
+    sources: Mapping[str, str],
+    term_of: Callable[[str, list[Value]], Term] = _unindexed,
+) -> list[list[Term]]:
+    """Return the items of a query. `term_of` makes those terms that an index may serve."""
+    items: list[list[Term]] = [[] for _ in where]
+    for item, group in zip(items, where, strict=True):
+        for name, spelled, is_negated in group:
+            source = find_source(on := sources[name])
+            values = [
+                (text if is_text else source.parse)(each.encode()) for each, is_text in spelled
+            ]
+            item.append(
+                Term(source, values, is_negated=True) if is_negated else term_of(on, values)
+            )
+    return items
+
+
+@lru_cache(maxsize=128)
+def scanning(
+    where: Groups | None, sources: tuple[tuple[str, str], ...], contains: Contains | None
+) -> Query:
+    """Return the filter of a read, which uses no index. Reads share it, and must not change it."""
+    query = Query([[]]) if where is None else Query(terms_of(where, dict(sources))).sieved()
+    query.contains = contains
+    return query
