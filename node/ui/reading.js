@@ -253,9 +253,10 @@ async function lookDown(asked, from, signal) {
   if (group) query.set("header.cute-group", group);
   if (origin) query.set("header.cute-stream", origin);
   if (isTime(until)) query.set("to_time", timeOf(until));
-  for (let pages = 1; ; pages += 1) {
+  for (let pages = 1, top; ; pages += 1) {
     const page = await get(`v1/log?${query}`, { signal });
-    if (page.records.length || !page.more || pages === PAGES) return page;
+    top ??= page.until;
+    if (page.records.length || !page.more || pages === PAGES) return { ...page, until: top };
     query.set("until", page.next);
     query.set("within", page.within ?? "");
   }

@@ -15,6 +15,7 @@ import json
 import logging
 import random
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -23,6 +24,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import chromium, missing
 from support.command import start_cute
+from support.shop_logs import shop_lines
 
 DOCS: Final = Path(__file__).parents[2] / "docs"
 WIDE: Final = {"width": 1320, "height": 880}
@@ -34,6 +36,7 @@ VIEWS: Final = (
     ("cluster-narrow", "", "dark", NARROW),
     ("streams", "streams", "light", WIDE),
     ("record", "streams/orders/4021", "light", WIDE),
+    ("lines", "streams/logs?level=warning&q=service!=mail", "light", WIDE),
     ("groups", "groups", "dark", WIDE),
     ("indexes", "indexes", "light", WIDE),
     ("events", "events", "dark", WIDE),
@@ -55,6 +58,8 @@ async def work(log: AsyncClient) -> None:
         await log.create_stream(name, config)
     await log.create_index("orders", "by-user", "value:/user")
     await log.create_index("users", "by-city", "value:/city")
+    now_ms = int(time.time() * 1000)
+    await log.produce("logs", [*shop_lines(20_000, now_ms - 3 * 3_600_000, now_ms)], create=True)
     async with asyncio.TaskGroup() as group:
         group.create_task(fill(log, "orders", order, 12, 0.3))
         group.create_task(fill(log, "clicks", lambda n: f"GET /products/{n % 400}", 40, 0.1))

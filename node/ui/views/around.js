@@ -45,7 +45,7 @@ export function Around({ stream, asked, indexes, pattern, actions }) {
     if (state[side].records.length < size || size === LINES_MAX) return html`<p class="hint">The search stopped here.</p>`;
     return html`<p><a class="button" href=${link(path, { ...asked, [side]: 4 * size })}>${text}</a></p>`;
   };
-  return html`<div class="finder">
+  return html`<div class="finder around">
       <a class="button" href=${link(path, { ...asked, around: null, same: null, before: null, after: null })}>Back to the results</a>
       <select aria-label="Which lines" value=${same ?? ""} onChange=${(event) => go(path, { ...asked, same: event.target.value })}>
         <option value="">All lines</option>

@@ -10,10 +10,10 @@ const STEPS = [
   ...[1, 2, 5, 10, 30].map((each) => each * SECOND),
   ...[1, 2, 5, 10, 15, 30].map((each) => each * MINUTE),
   ...[1, 2, 6, 12].map((each) => each * HOUR),
-  ...[1, 2, 5, 10, 30, 90, 360, 3_600, 36_000].map((each) => each * DAY),
+  ...[1, 2, 5, 10, 30, 90, 360, 720, 3_600, 36_000].map((each) => each * DAY),
 ];
 const BARS_MAX = 120;
-const TICKS_MAX = 7;
+const TICKS_MAX = 9;
 const HEIGHT = 100;
 const THINNEST = 2; // One error among thousands of lines must still show.
 const STRAY_SHARE = 0.05;

@@ -19,7 +19,7 @@ export function LineList({ stream, records, pattern, actions, marks, isBusy, isL
   const [held, setHeld] = useState(null);
   const hold = () => setHeld(isLive && element.current.querySelector("details[open]") ? (held ?? records) : null);
   const shown = held ?? records;
-  return html`<ul ref=${element} class="records lines" aria-label="Lines" aria-busy=${Boolean(isBusy)}>
+  return html`<ul ref=${element} class="records log-lines" aria-label="Lines" aria-busy=${Boolean(isBusy)}>
       ${shown.map(
         (record) => html`<${Line}
           key=${`${record.stream}/${record.offset}`}

@@ -8,7 +8,7 @@ import { excerpt, marked } from "./text_search.js";
 const MESSAGE_CHARS = 600;
 const VALUE_CHARS = 120;
 const FIELDS = 12;
-const TRACE_LINES = 4;
+const TRACE_LINES = 3;
 const CONTROL = /[\0-\x08\x0b\x0c\x0e-\x1f]/g;
 
 /** Show control characters as their symbols, such as ␛. */
@@ -51,12 +51,15 @@ export function Message({ line, pattern, onPick }) {
     ${fields.length > FIELDS && html` <i>and ${fields.length - FIELDS} more</i>`}`;
 }
 
-/** The ends of a traceback: Java names the error in the first line, Python in the last. */
+/** The first match in a traceback, and its ends: Java names the error in the first line, Python in the last. */
 export function Trace({ line, pattern }) {
   if (!line.trace) return null;
   const all = textOf(line.trace.value).trimEnd().split("\n");
-  const shown = (text) => [brief(text, MESSAGE_CHARS, pattern), "\n"];
-  if (all.length <= TRACE_LINES) return html`<span class="traceback">${all.map(shown)}</span>`;
-  const gap = html`<i>${`  … ${plural(all.length - 3, "more line")}\n`}</i>`;
-  return html`<span class="traceback">${shown(all[0])}${gap}${all.slice(-2).map(shown)}</span>`;
+  const match = pattern ? all.findIndex((text) => pattern.fold(text).includes(pattern.needle)) : 0;
+  const shown = all.length <= TRACE_LINES ? [...all.keys()] : [...new Set([0, Math.max(0, match), all.length - 1])];
+  const pieces = shown.map((number, place) => {
+    const hidden = (shown[place + 1] ?? all.length) - number - 1;
+    return [brief(all[number], MESSAGE_CHARS, pattern), hidden > 0 && html`<i> … ${plural(hidden, "more line")}</i>`, "\n"];
+  });
+  return html`<span class="traceback">${pieces}</span>`;
 }

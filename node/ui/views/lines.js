@@ -7,7 +7,7 @@ import { LEVELS, isScalar, lineOf, nameOf, termOf } from "../lines.js";
 import { Empty, Failure } from "../parts.js";
 import { pathOf, useLog, usePages } from "../reading.js";
 import { go, link } from "../router.js";
-import { html, useEffect, useMemo, useState } from "../vendor/preact.js";
+import { html, useEffect, useLayoutEffect, useMemo, useState } from "../vendor/preact.js";
 import { Around } from "./around.js";
 import { Download } from "./download.js";
 import { Outcome } from "./found.js";
@@ -31,13 +31,15 @@ const SAMPLE = 21;
 const SAMPLE_BYTES = 64 << 10;
 const PARTITIONS_SAMPLED = 8;
 const NAMES_MAX = 100;
-const ROWS = 100;
 const NOT_AROUND = { around: null, same: null, before: null, after: null };
 
 /** Return a few of the newest records of a stream, or with `order` "asc" of the oldest. */
 export async function sampleOf(stream, order, signal) {
-  const query = new URLSearchParams({ order, limit: SAMPLE, max_bytes: SAMPLE_BYTES });
-  return (await get(`${pathOf(stream)}/records?${query}`, { signal })).records;
+  const path = `${pathOf(stream)}/records?order=${order}&limit=${SAMPLE}&max_bytes=${SAMPLE_BYTES}`;
+  const { records, next_offset, log_start_offset, high_watermark } = await get(path, { signal });
+  // A page ends before a batch that does not fit.
+  const isShort = records.length < SAMPLE / 2 && log_start_offset < next_offset && next_offset < high_watermark;
+  return isShort ? [...records, ...(await get(`${path}&offset=${next_offset}`, { signal })).records] : records;
 }
 
 /**
@@ -71,15 +73,16 @@ export function Lines({ stream, query, sample }) {
   const { top, ...selection } = asked;
   const identity = link([], selection);
   const Found = asked.follow === "1" ? Live : Stored;
-  return html`<${Finder} key=${identity} asked=${asked} sample=${sample} onFind=${find} />
+  return html`<${Finder} identity=${identity} asked=${asked} sample=${sample} onFind=${find} />
     ${terms && html`<${Terms} groups=${terms.groups} onChange=${(q) => change({ q })} />`}
     <${Found} key=${`${run} ${identity}`} ...${{ stream, asked, sample, terms, pattern, actions, change }} />`;
 }
 
-function Finder({ asked, sample, onFind }) {
+function Finder({ identity, asked, sample, onFind }) {
   const [wanted, setWanted] = useState(asked);
+  useLayoutEffect(() => setWanted(asked), [identity]); // A new form would lose the focus.
   const set = (changes) => setWanted({ ...wanted, ...changes });
-  const find = (changes) => onFind({ ...wanted, ...NOT_AROUND, ...changes });
+  const find = (changes) => onFind({ ...wanted, top: asked.top, ...NOT_AROUND, ...changes });
   const field = (name, label, placeholder) =>
     html`<input
       class=${name}
@@ -148,7 +151,7 @@ function Terms({ groups, onChange }) {
 function Stored(props) {
   const { stream, asked, sample, terms, pattern, actions } = props;
   const { top, ...selection } = asked;
-  const found = usePages(stream, { ...selection, by: "query", all: "1", limit: ROWS });
+  const found = usePages(stream, { ...selection, by: "query", all: "1" });
   const known = new Set(namesIn(sample, actions));
   const unknown = new Set(terms?.groups.flat().flatMap((term) => (term.indexed || known.has(term.name) ? [] : term.name)));
   return html`<${Results} ...${props} found=${found}>
@@ -239,7 +242,7 @@ function useSpan(stream, asked, isDue) {
   return span;
 }
 
-/** Return the typical times at both ends of the partitions: medians, which ignore a line with a wrong clock. */
+/** Return times from both ends of the partitions, without those of a line with a wrong clock. */
 async function endsOf(stream, signal) {
   const filled = stream.all.filter((each) => each.count).slice(0, PARTITIONS_SAMPLED);
   const samples = await Promise.all(filled.flatMap((each) => ["asc", "desc"].map((order) => sampleOf(each, order, signal))));

@@ -1,0 +1,227 @@
+"""The log view: readable lines, counts, filters by click, surrounding lines and live following."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.common.log_levels import SPELLINGS, normalized_level
+from cute_logger.testing.cluster import ProcessCluster
+from support.browser import ONE_LOOP
+from support.shop_logs import TRACEBACK, shop_lines
+
+pytestmark = ONE_LOOP
+
+MARKUP = "<img src=x onerror=alert(1)>"
+NOON_MS = 1_769_860_800_000
+HOUR_MS = 3_600_000
+TEXTS = "[...document.querySelectorAll(selector)].map((each) => each.textContent.trim())"
+
+
+@pytest.fixture(scope="module")
+def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    """One node for all tests of this file."""
+    processes = ProcessCluster(tmp_path_factory.mktemp("single"), 1)
+    processes.start()
+    yield processes
+    processes.kill(*processes.processes)
+
+
+def line(message: str, level: Any = "INFO", at: int | None = None, **fields: Any) -> Record:
+    value = {"level": level, "service": "shop", "message": message, **fields}
+    return Record(json.dumps(value), timestamp=at)
+
+
+async def stream_of(cluster: ProcessCluster, name: str, records: list[Record], **options) -> str:
+    """Create a stream with `records`, and return its address on the leader."""
+    url = cluster.url(await cluster.leader())
+    async with AsyncClient(url) as log:
+        await log.create_stream(name, **options)
+        await log.produce(name, records)
+    return f"{url}/#/streams/{name}"
+
+
+async def shows(tab: Any, selector: str, texts: list[str]) -> None:
+    """Wait until the elements have exactly these texts."""
+    same = f"([selector, texts]) => JSON.stringify({TEXTS}) === JSON.stringify(texts)"
+    try:
+        await tab.wait_for_function(same, arg=[selector, texts])
+    except Exception as error:
+        found = await tab.evaluate(f"(selector) => {TEXTS}", selector)
+        raise AssertionError(f"{selector}: expected {texts}, got {found}") from error
+
+
+async def counts(tab: Any, total: int) -> None:
+    await shows(tab, ".histogram[aria-busy=false] figcaption > b", [f"{total:,} lines"])
+
+
+async def test_an_incident_is_found_by_clicking(single: ProcessCluster, visit) -> None:
+    records = [*shop_lines(3_000, NOON_MS, NOON_MS + HOUR_MS)]
+    stray = line("boot", at=NOON_MS + 100_000 * HOUR_MS)
+    address = await stream_of(single, "shop", [stray, *records])
+    values = [json.loads(each.value) | {"at": each.timestamp} for each in records]
+    errors = [each for each in values if each["level"] == "ERROR"]
+    failed = [each for each in errors if each["service"] == "payments"]
+    tab = await visit(address, timezone_id="Asia/Kolkata")
+    await counts(tab, 3_001)
+    await tab.get_by_text("1 with a distant time is not drawn").wait_for()
+    assert await tab.locator(".message").first.inner_text() == values[-1]["message"]
+
+    await tab.get_by_role("button", name=f"error {len(errors)}").click()
+    await counts(tab, len(errors))
+    top = Counter(each["service"] for each in errors).most_common()
+    await shows(tab, ".top-values li > :is(.data, span:not(.share))", [*map(str, sum(top, ()))])
+    await tab.get_by_label("Exclude mail").click()
+    await counts(tab, len(failed))
+    assert await tab.get_by_label("Filter").input_value() == "level=ERROR service!=mail"
+
+    box = await tab.locator(".bars").bounding_box()
+    await tab.mouse.move(box["x"] + 0.665 * box["width"], box["y"] + 40)
+    await tab.mouse.down()
+    await tab.mouse.move(box["x"] + 0.504 * box["width"], box["y"] + 40)
+    await tab.mouse.up()
+    early = [each for each in failed if each["at"] < NOON_MS + HOUR_MS * 2 // 3]
+    await counts(tab, len(early))
+    assert await tab.get_by_label("From", exact=True).input_value() == "2026-01-31 18:00:00+05:30"
+    await tab.get_by_label("Order").select_option("Oldest first")
+    await tab.wait_for_url(re.compile("order=asc"))
+
+    shared = await visit(tab.url, timezone_id="America/Lima")
+    await counts(shared, len(early))
+    first = shared.locator(".log-lines li").first
+    assert failed[0]["trace_id"] in await first.inner_text()
+    await first.locator(".message").click()
+    assert await first.locator("pre").inner_text() == TRACEBACK
+
+    await tab.go_back()
+    await tab.go_back()
+    await counts(tab, len(failed))
+    await tab.get_by_label("Remove level=ERROR").click()
+    await counts(tab, 1 + sum(each["service"] != "mail" for each in values))
+
+
+async def test_any_value_can_be_picked_and_stays_text(single: ProcessCluster, visit):
+    odd = [MARKUP, 'a, "b" or c=d\\', "4711", 4711, 12345678901234567891, "true", True, None, ""]
+    odd += [12345678901234567890]
+    name = 'user "name"!'
+    records = [line(f"m{n}", **{name: each}) for n, each in enumerate(odd)]
+    records += [line(f"{MARKUP}\x1b[31m", MARKUP, request={"a/b": 500}, shadowed="x")]
+    address = await stream_of(single, "odd-lines", records)
+    async with AsyncClient(address.split("/#")[0]) as log:
+        await log.create_index("odd-lines", "shadowed", "header:other")
+    tab = await visit(address)
+    last = f"{MARKUP}␛[31m"
+    every = [last, *(f"m{n}" for n in reversed(range(len(odd))))]
+
+    async def pick(message: str, label: str, expected: list[str]) -> None:
+        await shows(tab, ".message", every)
+        await tab.locator(".message", has_text=message).click()
+        await tab.get_by_label(label).click()
+        await shows(tab, ".message", expected)
+        await tab.go_back()
+
+    for number in range(len(odd)):
+        await pick(f"m{number}", f"Only this {name}", [f"m{number}"])
+    await pick("m1", f"Exclude this {name}", [each for each in every if each != "m1"])
+    await pick("[31m", "Only this request.a/b", [last])
+    await pick("[31m", "Only this shadowed", [last])
+    await tab.get_by_label("Top values of").select_option(name)
+    await tab.get_by_role("button", name="12345678901234567891", exact=True).click()
+    await shows(tab, ".message", ["m4"])
+    await tab.goto(f"{address}?q=level=INFO or shadowed=none or service=shop")
+    await tab.locator(".level .pick", has_text="INFO").first.click(modifiers=["Alt"])
+    await shows(tab, ".message", [last])
+    assert await tab.locator("main img, main script").count() == 0
+
+
+async def test_surrounding_lines_are_those_of_the_partition(single: ProcessCluster, visit):
+    address = await stream_of(single, "parts", [line("elsewhere")], partitions=2)
+    records = [line(f"m{n}", service=("shop", "mail")[n % 2], n=n) for n in range(100)]
+    async with AsyncClient(address.split("/#")[0]) as log:
+        await log.produce("parts@1", records)
+    tab = await visit(f"{address}?q=n=50")
+    await tab.locator(".message").click()
+    await tab.get_by_role("link", name="In this service").click()
+    await shows(tab, ".message", [f"m{n}" for n in range(20, 81, 2)])
+    await shows(tab, "li[aria-current] .message", ["m50"])
+    await tab.get_by_label("Which lines").select_option("All lines")
+    await tab.get_by_role("link", name="Earlier lines").click()
+    await tab.reload()
+    await shows(tab, ".message", [f"m{n}" for n in range(66)])
+    await tab.get_by_text("This is the start of the stream.").wait_for()
+    await tab.get_by_role("link", name="Back to the results").click()
+    await shows(tab, ".message", ["m50"])
+    await tab.get_by_label("Remove n=50").click()
+    await counts(tab, 101)
+
+
+async def test_a_filter_is_followed_live(single: ProcessCluster, visit) -> None:
+    address = await stream_of(single, "live", [line("old", "warn")], partitions=2)
+    tab = await visit(f"{address}?q=service!=mail&level=warning")
+    await tab.get_by_role("button", name="Follow live").click()
+    await tab.get_by_text("Live: new lines").wait_for()
+    async with AsyncClient(address.split("/#")[0]) as log:
+        others = [line("info"), line("mail", "ERROR", service="mail")]
+        await log.produce("live@1", [*others, line("new", "FATAL")])
+        await shows(tab, ".message", ["new", "old"])
+        await tab.locator(".message").last.click()
+        await tab.get_by_text("Paused while a line is open").wait_for()
+        await log.produce("live", [line("newest", 50)])
+    await counts(tab, 3)
+    await shows(tab, ".message", ["new", "old"])
+    await tab.locator(".message").last.click()
+    await shows(tab, ".message", ["newest", "new", "old"])
+
+
+async def test_mistakes_are_named_and_a_search_can_be_repeated(single, visit) -> None:
+    old = line("old", at=int(time.time() * 1000) - HOUR_MS)
+    address = await stream_of(single, "typos", [old, line("recent")])
+    tab = await visit(address)
+    for typed, said in (("oops", "expected NAME=VALUE"), ("servce=shop", "no field servce")):
+        await tab.get_by_label("Filter").fill(typed)
+        await tab.keyboard.press("Enter")
+        await tab.get_by_text(said).wait_for()
+    await tab.get_by_label("Filter").fill("")
+    await tab.get_by_label("Range of time").select_option("Last 5 minutes")
+    await shows(tab, ".message", ["recent"])
+    async with AsyncClient(address.split("/#")[0]) as log:
+        await log.produce("typos", [line("later")])
+    await tab.get_by_role("button", name="Find").click()
+    await shows(tab, ".message", ["later", "recent"])
+
+
+async def test_the_view_and_the_columns_suit_the_records(single, visit) -> None:
+    kinds = {
+        "pino": (Record('{"level":30,"time":1,"msg":"hello"}'), "Log lines"),
+        "handler": (Record("hello", headers={"level": "INFO", "logger": "shop"}), "Log lines"),
+        "chat": (Record('{"user":"ann","message":"hello"}'), "Records"),
+        "game": (Record('{"player":"hello","level":3}'), "Records"),
+    }
+    tab = await visit("about:blank")
+    for name, (record, view) in kinds.items():
+        await tab.goto(address := await stream_of(single, name, [record]))
+        await shows(tab, "h1, .tabs [aria-current]", [name, view])
+        await tab.locator("summary", has_text="hello").wait_for()
+    await shows(tab, ".columns span", ["Offset", "Time", "Value"])
+    await tab.goto(address.replace("game", "pino"))
+    await tab.get_by_role("link", name="Records").click()
+    await tab.get_by_label("Which records").select_option("query")
+    await tab.get_by_label("By query", exact=True).fill("level=30")
+    await tab.get_by_role("button", name="Find").click()
+    await tab.get_by_text("The records are scanned instead").wait_for()
+    await tab.get_by_role("button", name="Follow live").click()
+    await tab.get_by_text("1 stream, in commit order").wait_for()
+    await shows(tab, ".message", ["hello"])
+    assert await tab.get_by_label("Filter").input_value() == "level=30"
+
+    names = [*sum(SPELLINGS.values(), ()), *map(str, range(100)), "WARN", "constructor"]
+    levels = "async (all) => all.map((await import('./page/lines.js')).levelOf)"
+    expected = [(normalized_level(each) or "other").lower() for each in names]
+    assert await tab.evaluate(levels, names) == expected
