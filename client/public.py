@@ -45,6 +45,7 @@ from .errors import (
 from .log_handler import LogHandler
 from .models.cluster import ClusterInfo, LimitInfo, NodeInfo
 from .models.conditions import NoMatch, NoMatchAny, Unchanged
+from .models.counts import Count, Counts
 from .models.groups import (
     CommitReceipt,
     GroupInfo,
@@ -83,6 +84,8 @@ __all__ = [
     "CommitReceipt",
     "ConditionFailed",
     "Consumer",
+    "Count",
+    "Counts",
     "CuteError",
     "DiskFull",
     "Forbidden",

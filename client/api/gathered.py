@@ -63,8 +63,8 @@ def _ends(page: Page, asked: ReadOptions) -> bool:
     return page.next_offset >= end
 
 
-def filtered(page: Page, options: ReadOptions) -> Page:
-    """Filter a page by key, timestamp and text, for an older node that lacks these filters."""
+def filtered(page: Page, options: ReadOptions, wider: ReadOptions) -> Page:
+    """Filter by key, timestamp and text a page that an older node returned for `wider` options."""
     key, since = options.key_bytes, options.from_time or 0
     until = inf if options.to_time is None else options.to_time
     found = [
@@ -72,8 +72,8 @@ def filtered(page: Page, options: ReadOptions) -> Page:
         for record in page.records
         if since <= (record.timestamp or 0) < until and (key is None or record.key == key)
     ]
-    if options.text is not None:
-        found = options.text.apply(found)
+    if options.wanted is not None and wider.wanted is None:
+        found = options.wanted.apply(found)
     if len(found) <= options.limit:
         return replace(page, records=found)
     last = found[options.limit - 1].offset or 0

@@ -33,15 +33,15 @@ from ..transport.call import Call
 from .conditions import checked_after
 from .query_items import packed_items
 from .read_options import CONSISTENCIES, ORDERS, needing_partitions
+from .record_filter import RecordFilter, record_filter
 from .terms import Term, TermCalls, index_path, text_of
-from .text_filter import TextFilter, text_filter
 
 KINDS = ("btree", "bloom")
 _PAGE_RECORDS = 10_000
 """Maximum number of records that a node returns in one page."""
 
-CallAt: TypeAlias = Callable[[str | None, TextFilter | None], Call]
-"""A function that returns the request for the page at a cursor, with a filter for text."""
+CallAt: TypeAlias = Callable[[str | None, RecordFilter | None], Call]
+"""A function that returns the request for the page at a cursor, with a filter."""
 Partition: TypeAlias = int | Literal["all"]
 
 
@@ -116,6 +116,8 @@ class IndexCalls(TermCalls):
         prefix: bytes | str | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         partition: Partition | None = None,
         order: str = "asc",
         limit: int = 500,
@@ -139,17 +141,19 @@ class IndexCalls(TermCalls):
             query |= self._freshness(consistency, max_lag_ms, after) | _in_partition(partition)
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
             query |= await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
-            return lambda at, text: Call(
-                "GET", path, query=query | {"cursor": at} | (text.query() if text else {})
+            return lambda at, wanted: Call(
+                "GET", path, query=query | {"cursor": at} | (wanted.query() if wanted else {})
             )
 
-        return self._pages_from(cursor, prepare, text_filter(contains, ignore_case), timeout)
+        return self._pages_from(
+            cursor, prepare, record_filter(contains, ignore_case, where, level), timeout
+        )
 
     def _pages_from(
         self,
         cursor: str | None,
         prepare: Callable[[], Awaitable[CallAt]],
-        text: TextFilter | None,
+        wanted: RecordFilter | None,
         timeout: float | None,
     ) -> AsyncGenerator[SearchPage, None]:
         """Return an iterator over the pages of a search, starting at `cursor`.
@@ -163,7 +167,7 @@ class IndexCalls(TermCalls):
             nonlocal cursor, call_at
             call_at = call_at or await prepare()
             while True:
-                page = await self._search_page(call_at, cursor, text, timeout)
+                page = await self._search_page(call_at, cursor, wanted, timeout)
                 self._caller.session.see(page.index)
                 yield page
                 cursor = page.cursor
@@ -173,9 +177,13 @@ class IndexCalls(TermCalls):
         return ResumablePages(resume)
 
     async def _search_page(
-        self, call_at: CallAt, cursor: str | None, text: TextFilter | None, timeout: float | None
+        self,
+        call_at: CallAt,
+        cursor: str | None,
+        wanted: RecordFilter | None,
+        timeout: float | None,
     ) -> SearchPage:
-        call, attempts = call_at(cursor, text), self._attempts(timeout)
+        call, attempts = call_at(cursor, wanted), self._attempts(timeout)
         try:
             if "partition" not in call.query:
                 return await self._caller.call(call, attempts, search_page_from)
@@ -183,10 +191,10 @@ class IndexCalls(TermCalls):
                 page = await self._caller.call(call, attempts, search_page_from)
             records = [msgspec.structs.replace(each, stream=page.stream) for each in page.records]
         except InvalidRequest as refusal:
-            if text is None or not TextFilter.is_unknown(refusal):
+            if wanted is None or not wanted.falls_back(refusal):
                 raise
             page = await self._search_page(call_at, cursor, None, timeout)
-            records = text.apply(page.records)
+            records = wanted.apply(page.records)
         return dataclasses.replace(page, records=records)
 
     @takes_as(search_pages)
@@ -198,9 +206,9 @@ class IndexCalls(TermCalls):
         first; otherwise by value. A page may be short, even empty, and still have a cursor. A bloom
         index takes only `eq`.
 
-        `contains` and `ignore_case` are as in `read_page`. On a topic, `partition="all"` searches
-        one partition after another, and a number searches that one; the records then have their
-        `stream`. A partition that lacks the first one's index is scanned.
+        `contains`, `ignore_case`, `where` and `level` are as in `read_page`. On a topic,
+        `partition="all"` searches one partition after another, and a number searches that one; the
+        records then have their `stream`. A partition that lacks the first one's index is scanned.
 
         On a `value:` index a str that is a JSON string, such as '"ann"', loses its quotes:
         pass `json.dumps(text)` to match any text exactly.
@@ -227,6 +235,8 @@ class IndexCalls(TermCalls):
         to_time: int | str | datetime | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         partition: Partition | None = None,
         order: str = "asc",
         limit: int = 500,
@@ -246,7 +256,7 @@ class IndexCalls(TermCalls):
             checked_choice("consistency", consistency, CONSISTENCIES)
             checked_choice("order", order, ORDERS)
             body: dict[str, object] = {
-                "any": packed_items(items if items or contains is None else [[]]),
+                "any": packed_items(items if items or contains is where is level is None else [[]]),
                 "after": None if after is None else checked_after(after),
                 "order": order,
                 "limit": checked_count("limit", limit, least=1),
@@ -258,13 +268,15 @@ class IndexCalls(TermCalls):
             query |= _in_partition(partition)
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
 
-            def call_at(at: str | None, text: TextFilter | None) -> Call:
-                fields = body | {"cursor": at} | (dataclasses.asdict(text) if text else {})
+            def call_at(at: str | None, wanted: RecordFilter | None) -> Call:
+                fields = body | {"cursor": at} | (wanted.fields() if wanted else {})
                 return Call("POST", path, query, body=wire.json_body(fields))
 
             return call_at
 
-        return self._pages_from(cursor, prepare, text_filter(contains, ignore_case), timeout)
+        return self._pages_from(
+            cursor, prepare, record_filter(contains, ignore_case, where, level), timeout
+        )
 
     @takes_as(query_pages)
     async def query_page(self, *args: Any, **options: Any) -> SearchPage:
@@ -280,6 +292,8 @@ class IndexCalls(TermCalls):
         to_time: int | str | datetime | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         partition: Partition | None = None,
         order: str = "asc",
         limit: int | None = None,
@@ -295,8 +309,9 @@ class IndexCalls(TermCalls):
         Records come by offset, with `order` "desc" the newest first. `session_token` is what other
         reads call `after`. For more records than memory holds, use `query_pages`.
 
-        `contains` and `ignore_case` are as in `read_page`, and need no items. The `condition`
-        ignores them: it fails for every new record that matches the items.
+        `contains`, `ignore_case`, `where` and `level` are as in `read_page`, and need no items;
+        here, `where` and `level` use the stream's indexes. The `condition` ignores all four: it
+        fails for every new record that matches the items.
 
         On a topic with partitions, the query and its `condition` cover one partition, even if the
         result is empty. `partition="all"` merges the matches of all by timestamp; the `condition`
@@ -305,7 +320,7 @@ class IndexCalls(TermCalls):
         Raises UnknownStream, UnknownIndex, InvalidRequest; OffsetTrimmed if records after `after`
         are gone.
         """
-        if not items and contains is not None:
+        if not items and not contains is where is level is None:
             items = ([],)
         pages_of = partial(
             self.query_pages,
@@ -316,6 +331,8 @@ class IndexCalls(TermCalls):
             to_time=_fixed("to_time", to_time),
             contains=contains,
             ignore_case=ignore_case,
+            where=where,
+            level=level,
             order=order,
             limit=_PAGE_RECORDS if limit is None else min(limit, _PAGE_RECORDS),
             consistency=consistency,

@@ -14,7 +14,7 @@ from ..arguments import checked_choice, checked_count, checked_key, checked_offs
 from ..errors import Refused
 from ..models.streams import Page
 from ..record import utf8
-from .text_filter import TextFilter
+from .record_filter import RecordFilter
 
 CONSISTENCIES = ("local", "bounded", "linearizable")
 ORDERS = ("asc", "desc")
@@ -49,7 +49,7 @@ class ReadOptions:
     after: int | None = None
     order: str = "asc"
     stream_id: str | None = None
-    text: TextFilter | None = None
+    wanted: RecordFilter | None = None
 
     def __post_init__(self) -> None:
         if self.offset is not None:
@@ -105,7 +105,9 @@ class ReadOptions:
         """True if the node can serve this read with whole stored batches: it is ascending and has
         no filter.
         """
-        is_whole = self.key is None and self.text is None and self.from_time is self.to_time is None
+        is_whole = (
+            self.key is None and self.wanted is None and self.from_time is self.to_time is None
+        )
         return is_whole and self.order == "asc"
 
     def query(self) -> Mapping[str, int | str | bytes | None]:
@@ -127,7 +129,7 @@ class ReadOptions:
             "max_lag_ms": self.max_lag_ms,
             "after": self.after,
             "order": None if self.order == "asc" else self.order,
-            **({} if self.text is None else self.text.query()),
+            **({} if self.wanted is None else self.wanted.query()),
         }
 
 

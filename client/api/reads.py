@@ -42,7 +42,7 @@ from .read_options import (
     needing_partitions,
     warn_of_seconds,
 )
-from .text_filter import TextFilter, text_filter
+from .record_filter import record_filter
 
 _log = logging.getLogger("cute_logger.client.calls.reads")  # the released name
 
@@ -91,6 +91,8 @@ class ReadCalls(Calls):
         key: bytes | str | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         wait_ms: int = 0,
         consistency: str = "local",
         max_lag_ms: int | None = None,
@@ -103,8 +105,9 @@ class ReadCalls(Calls):
 
         `from_time` and `to_time` select the records whose own timestamp is in [from_time, to_time),
         wherever they are in the range. `contains` selects those whose value contains a text, also
-        where JSON has escaped it; with `ignore_case`, in any case. With these or `key`, an empty
-        page need not be the last.
+        where JSON has escaped it; with `ignore_case`, in any case. `where` selects by fields, as in
+        "level=ERROR,FATAL service!=mail"; `level` selects that level, such as "warning", and those
+        above. With these or `key`, an empty page need not be the last.
 
         `offset` is the first offset: None for the oldest kept record, negative to count from the
         end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
@@ -132,7 +135,7 @@ class ReadCalls(Calls):
             until_ms=until_ms,
             from_time=ms_of("from_time", from_time),
             to_time=ms_of("to_time", to_time),
-            text=text_filter(contains, ignore_case),
+            wanted=record_filter(contains, ignore_case, where, level),
             key=key,
             wait_ms=wait_ms,
             consistency=consistency,
@@ -168,10 +171,10 @@ class ReadCalls(Calls):
         until, until_ms = end_of("until", options.pop("until", None), offset)
         for name in options.keys() & {"from_time", "to_time"}:
             options[name] = ms_of(name, options[name])
-        if "contains" in options or "ignore_case" in options:
-            options["text"] = text_filter(
-                options.pop("contains", None), options.pop("ignore_case", False)
-            )
+        filters = [
+            options.pop(name, None) for name in ("contains", "ignore_case", "where", "level")
+        ]
+        options["wanted"] = record_filter(*filters)
         asked = ReadOptions(offset=offset, until=until, until_ms=until_ms, **options)
         since = ms_of("timestamp", asked.timestamp)
         gathered = await self._gather(stream, asked, timeout, is_limited=is_limited)
@@ -229,6 +232,8 @@ class ReadCalls(Calls):
         key: bytes | str | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         consistency: str = "local",
         order: str = "asc",
         timeout: float | None = None,
@@ -250,7 +255,7 @@ class ReadCalls(Calls):
             timestamp=timestamp,
             from_time=ms_of("from_time", from_time),
             to_time=ms_of("to_time", to_time),
-            text=text_filter(contains, ignore_case),
+            wanted=record_filter(contains, ignore_case, where, level),
             key=key,
             consistency=consistency,
             order=order,
@@ -405,7 +410,7 @@ class ReadCalls(Calls):
         the page in which it was found.
         """
         first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
-        first = replace(first, from_time=None, to_time=None, text=None)
+        first = replace(first, from_time=None, to_time=None, wanted=None)
         page = await self._page(stream, first, timeout, is_exact=True)
         found = page.records[0].offset if page.records else None
         return page.high_watermark if found is None else found, page
@@ -436,7 +441,7 @@ class ReadCalls(Calls):
         except Refused as refusal:
             if (wider := _for_older_node(options, refusal)) is None:
                 raise
-            return filtered(await self._page(stream, wider, timeout, is_exact=True), options)
+            return filtered(await self._page(stream, wider, timeout, is_exact=True), options, wider)
         self._caller.session.see(page.index)
         warn_of_seconds(options.until, page.high_watermark)
         return page
@@ -509,8 +514,8 @@ def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | Non
     """
     if refusal.code == wire.TOO_OLD and options.key is not None:
         return replace(options, key=None, limit=PAGE_RECORDS)
-    if options.text is not None and TextFilter.is_unknown(refusal):
-        return replace(options, text=None, limit=PAGE_RECORDS)
+    if options.wanted is not None and options.wanted.falls_back(refusal):
+        return replace(options, wanted=None, limit=PAGE_RECORDS)
     field = refusal.facts.get("field")
     # A node that knows these parameters refuses only a time that looks like seconds.
     if field not in ("from_time", "to_time") or looks_like_seconds(getattr(options, field)):

@@ -14,7 +14,7 @@ from ...common.moments import looks_like_seconds
 from ..api.groups import GroupCalls
 from ..api.read_options import ms_of
 from ..api.reads import PAGE_BYTES
-from ..api.text_filter import TextFilter, text_filter
+from ..api.record_filter import record_filter
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
 from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError, InvalidRequest, Refused, SessionLost
@@ -57,6 +57,8 @@ class LogCalls(GroupCalls):
         headers: Headers | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         order: str = "asc",
         wait_ms: int = 0,
         consistency: str = "local",
@@ -85,7 +87,7 @@ class LogCalls(GroupCalls):
             max_lag_ms,
             within,
             cluster,
-            text=text_filter(contains, ignore_case),
+            wanted=record_filter(contains, ignore_case, where, level),
         ).at(after)
         return await self._log_page(options, timeout)
 
@@ -103,6 +105,8 @@ class LogCalls(GroupCalls):
         headers: Headers | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         order: str = "asc",
         on_gap: OnGap = "raise",
         consistency: str = "local",
@@ -117,9 +121,9 @@ class LogCalls(GroupCalls):
         after index `after`, up to and including `until`: by default all that is retained when the
         first page is read. `timestamp` starts the range, and a datetime or str as `until` ends it,
         at the first record at or after that time. `order` "desc" yields the newest first. `key` and
-        `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `contains`, `ignore_case`, `from_time`
-        and `to_time`, as in `read_page`. `limit` counts records, but only whole entries are
-        returned, and at least one.
+        `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `where`, `level`, `contains`,
+        `ignore_case`, `from_time` and `to_time`, as in `read_page`. `limit` counts records, but
+        only whole entries are returned, and at least one.
 
         Records share their `index` with all others of their entry, so store a page's `cursor`, and
         pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
@@ -149,7 +153,7 @@ class LogCalls(GroupCalls):
             consistency=consistency,
             max_lag_ms=max_lag_ms,
             cluster=cluster,
-            text=text_filter(contains, ignore_case),
+            wanted=record_filter(contains, ignore_case, where, level),
         ).at(after)
 
         async def read(options: LogOptions) -> LogPage:
@@ -179,6 +183,8 @@ class LogCalls(GroupCalls):
         headers: Headers | None = None,
         contains: bytes | str | None = None,
         ignore_case: bool = False,
+        where: str | None = None,
+        level: str | None = None,
         on_gap: OnGap = "raise",
         cluster: str | None = None,
     ) -> AsyncGenerator[LogPage, None]:
@@ -189,7 +195,7 @@ class LogCalls(GroupCalls):
         A quiet reader also gets such a page once 10,000 other streams have been deleted.
         """
         options = replace(_following(streams, after, key, headers, cluster), timestamp=timestamp)
-        options = replace(options, text=text_filter(contains, ignore_case))
+        options = replace(options, wanted=record_filter(contains, ignore_case, where, level))
         pages = LogPages(self._log_page, options, on_gap)
 
         async def resume() -> AsyncGenerator[LogPage, None]:
@@ -217,7 +223,7 @@ class LogCalls(GroupCalls):
         if page.next <= start.after:
             return False
         unfiltered = replace(
-            start, until=page.next, key=None, headers=None, text=None, limit=1, wait_ms=0
+            start, until=page.next, key=None, headers=None, wanted=None, limit=1, wait_ms=0
         )
         try:
             found = await self._log_page(unfiltered)
@@ -312,9 +318,9 @@ class LogCalls(GroupCalls):
             session.reset(lost.detail)  # retry, checking only `after`
             return await self._request_log_page(options, timeout, origin)
         except Refused as refusal:
-            if options.text is not None and TextFilter.is_unknown(refusal):
-                page = await self._request_log_page(replace(options, text=None), timeout, origin)
-                return replace(page, records=options.text.apply(page.records))
+            if options.wanted is not None and options.wanted.falls_back(refusal):
+                page = await self._request_log_page(replace(options, wanted=None), timeout, origin)
+                return replace(page, records=options.wanted.apply(page.records))
             if refusal.code == "not_found":
                 refusal.add_note("This node runs an older version that does not support /v1/log.")
             raise

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from ...common.moments import moment_ms, parse_position
 from ..api.read_options import CONSISTENCIES, ORDERS
-from ..api.text_filter import TextFilter
+from ..api.record_filter import RecordFilter
 from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
 from ..protocol.wire import quoted
@@ -50,7 +50,7 @@ class LogOptions:
     """Raft index up to which removals of records are not reported as gaps; see `LogPage.began`."""
     cursor_term: int | None = None
     """The term in a stored cursor, 0 if it has none. None unless `cluster` comes from a cursor."""
-    text: TextFilter | None = None
+    wanted: RecordFilter | None = None
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -76,8 +76,8 @@ class LogOptions:
             query[name] = None if count is None else checked_count(name, count)
         if self.timestamp is not None:
             query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_position)
-        if self.text is not None:
-            query |= self.text.query()
+        if self.wanted is not None:
+            query |= self.wanted.query()
         return query | _header_parameters({} if self.headers is None else self.headers)
 
     def at(self, after: int | str) -> LogOptions:
@@ -117,7 +117,7 @@ class LogOptions:
             self.max_bytes,
             key=self.key,
             headers=self.headers,
-            text=self.text,
+            wanted=self.wanted,
             order=self.order,
             wait_ms=self.wait_ms,
             within=page.within,

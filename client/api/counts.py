@@ -1,0 +1,103 @@
+"""The call that counts records."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from datetime import datetime, timedelta
+from typing import Any
+
+from ...common.patterns import Patterns
+from ...common.units import parse_span_ms
+from ..arguments import checked_choice, checked_count, checked_patterns, checked_stream
+from ..errors import Refused
+from ..models.counts import Count, Counts, CountSums, count_page_from
+from ..models.streams import streams_from
+from ..protocol import wire
+from ..transport.call import Call
+from .base import Calls
+from .read_options import CONSISTENCIES, ms_of
+from .record_filter import NEEDS_NEWER_NODES, checked_text, record_filter
+
+ENTRIES_MAX = 1_000_000
+
+
+class CountCalls(Calls):
+    """The part of `AsyncClient` that counts records. It keeps no state of its own."""
+
+    async def count(
+        self,
+        stream: str,
+        *,
+        where: str | None = None,
+        level: str | None = None,
+        contains: bytes | str | None = None,
+        ignore_case: bool = False,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
+        step: int | str | timedelta | None = None,
+        by: str | None = None,
+        consistency: str = "local",
+        timeout: float | None = None,
+    ) -> Counts:
+        """Count the records that pass the filters, which are as in `read_page`.
+
+        `stream` is a name, which includes all its partitions, or a pattern as in `read_log`. `step`
+        counts in buckets of time: ms, a timedelta, or a string such as "1m". Buckets begin at
+        multiples of it since the epoch. `by` counts each value of a field, named as in `where`.
+
+        Nodes scan the records and return only numbers; `timeout` applies to each request. Raises
+        UnknownStream, InvalidRequest; ValueError if the result exceeds a million entries.
+        """
+        checked_choice("consistency", consistency, CONSISTENCIES)
+        wanted = record_filter(contains, ignore_case, where, level)
+        query = self._freshness(consistency) | ({} if wanted is None else wanted.query())
+        query |= {"from_time": ms_of("from_time", from_time), "to_time": ms_of("to_time", to_time)}
+        query |= {"step": _step_ms(step), "by": checked_text("by", by)}
+        sums = CountSums()
+        async with aclosing(self._partial_counts(stream, query, timeout)) as pages:
+            async for entries in pages:
+                sums.add(entries)
+                if len(sums) > ENTRIES_MAX:
+                    raise ValueError(
+                        f"the count exceeds {ENTRIES_MAX:,} entries: use a longer step, a shorter"
+                        " range of time, or a field with fewer values"
+                    )
+        return sums.counts()
+
+    async def _partial_counts(
+        self, stream: str, query: dict[str, Any], timeout: float | None
+    ) -> AsyncGenerator[list[Count], None]:
+        """Yield the entries of each page, of each stream that the name or pattern selects."""
+        if isinstance(stream, str) and ("*" in stream or "," in stream):
+            match = Patterns(checked_patterns(stream)).match
+            call = Call("GET", "/v1/streams", query={"consistency": query.get("consistency")})
+            found = await self._caller.call(call, self._attempts(timeout), streams_from)
+            names = [each.name for each in found if match(each.name)]
+        else:
+            names, query = [checked_stream(stream)], query | {"partition": "all"}
+        for name in names:
+            path, cursor = wire.path_of("v1", "streams", name, "counts"), None
+            while True:
+                call = Call("GET", path, query=query | {"cursor": cursor})
+                try:
+                    page = await self._caller.call(call, self._attempts(timeout), count_page_from)
+                except Refused as refusal:
+                    if refusal.code == wire.NO_ROUTE:
+                        refusal.add_note(NEEDS_NEWER_NODES)
+                    raise
+                self._caller.session.see(page.index)
+                yield page.entries(has_field=query.get("by") is not None)
+                if (cursor := page.cursor) is None:
+                    break
+
+
+def _step_ms(step: int | str | timedelta | None) -> int | None:
+    if isinstance(step, str):
+        try:
+            return parse_span_ms(step)
+        except ValueError as error:
+            raise ValueError(f"step: {error}") from None
+    if isinstance(step, timedelta):
+        step = step // timedelta(milliseconds=1)
+    return None if step is None else checked_count("step", step, least=1)
