@@ -232,6 +232,7 @@ class Indexes:
         if asked.count is not None:
             step_ms, by = asked.count
             page = Tally(step_ms, None if by is None else find_source(sources[by]))
+        older_until = self._reads.older_until if asked.is_descending else self._reads.find_timestamp
         records, next_cursor, high_watermark = await query_page(
             self._reads.searches,
             found,
@@ -239,7 +240,7 @@ class Indexes:
             page,
             cursor=cursor,
             applied_index=applied_index,
-            find_timestamp=partial(self._reads.find_timestamp, stream),
+            find_timestamp=partial(older_until, stream),
             topic=first,
             sources=sources,
         )

@@ -41,6 +41,8 @@ from .decoder import HEAVY, Decoder, batch_weight
 
 _GIVE_WAY_S = 0.001
 _GIVE_WAY_TIMES = 4
+EXACT_BYTES_MAX = 64 << 20
+"""Size of a stream up to which `older_until` is exact."""
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
 batch, except among the newest, which are in memory.
@@ -318,6 +320,22 @@ class Reads(BatchReads):
             if not batches:
                 raise unknown_stream(name)
         return offset
+
+    async def older_until(self, name: str, timestamp_ms: int) -> int:
+        """Return an offset below which all records are older than `timestamp_ms`.
+
+        For a descending read, whose first page should not wait for `find_timestamp`: that reads all
+        imported records before the time once, since their batches bear the time of the import.
+        """
+        stream = self.find(name)
+        if stream.size_bytes <= EXACT_BYTES_MAX:
+            return await self.find_timestamp(name, timestamp_ms)
+        start = stream.log_start_offset
+        job = partial(self._files.older_until, stream.id, timestamp_ms, start)
+        try:
+            return await self.from_files(stream, start, job)
+        except OffsetTrimmed:
+            return start
 
     async def record_at(
         self, name: str, offset: int, stream_id: str | None = None

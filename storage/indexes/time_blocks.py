@@ -30,7 +30,8 @@ from ..filesystem import share_owner
 BLOCK_BYTES: Final = 256 << 10
 """Cost at which a block ends, after a whole batch: decompressed bytes, plus some per record."""
 _RECORD_COST: Final = 64
-_JOB_BLOCKS: Final = 4
+JOB_BLOCKS: Final = 8
+"""Number of blocks that one call makes at most."""
 _FILE_BYTES_MAX: Final = 16 << 20
 _MAGIC: Final = b"CTB1"
 _BLOCK: Final = struct.Struct("<6q")
@@ -63,14 +64,14 @@ class Block(NamedTuple):
 def blocks_of(batches: Iterable[Batch]) -> tuple[list[Block], int]:
     """Return the blocks of the first of consecutive batches, in either order, and their cost.
 
-    At least one batch is covered, and no further one after about a megabyte.
+    At least one batch is covered, and no further one after `JOB_BLOCKS` blocks or their cost.
     """
     blocks: list[Block] = []
     stamps: list[int] = []
     start, end, cost, total = _MAX, 0, 0, 0
     for batch in batches:
         if cost >= BLOCK_BYTES:
-            if len(blocks) + 1 == _JOB_BLOCKS or total >= _JOB_BLOCKS * BLOCK_BYTES:
+            if len(blocks) + 1 == JOB_BLOCKS or total >= JOB_BLOCKS * BLOCK_BYTES:
                 break
             blocks.append(_block(start, end, stamps))
             stamps, start, end, cost = [], _MAX, 0, 0

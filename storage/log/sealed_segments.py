@@ -127,7 +127,7 @@ class SealedSegments:
         known = self.holding(offset)
         return self._opened(known) if known is not None else None
 
-    def find_timestamp(self, timestamp: int, start: int) -> int | None:
+    def find_timestamp(self, timestamp: int, start: int, *, is_exact: bool = True) -> int | None:
         """Return the base offset of the first batch with a record at or after `timestamp` (ms).
 
         Searches from the segment that holds `start`; None if there is none. Raises DamagedBatch.
@@ -137,7 +137,7 @@ class SealedSegments:
             if self._newest.get(known.base_offset, timestamp) < timestamp:
                 continue
             segment = self._opened(known)
-            found = segment.find_timestamp(timestamp)
+            found = segment.find_timestamp(timestamp, is_exact=is_exact)
             self._newest[known.base_offset] = segment.max_timestamp()
             if found is not None:
                 return found

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, OffsetTrimmed, Record
+from cute_logger.replication.api import reads
 from cute_logger.replication.api.batch_reads import BatchReads
 from cute_logger.replication.streams.indexes import time_content
 from cute_logger.replication.streams.search import time_skip
 from cute_logger.replication.streams.search.downward import Descent
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.indexes import time_blocks
 from support.data_folders import flip
 from support.extent import extent
@@ -32,6 +34,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (time_blocks, time_skip):
         monkeypatch.setattr(module, "BLOCK_BYTES", 4_000)
     monkeypatch.setattr(time_skip, "SAVED_FROM_BYTES", 0)
+    monkeypatch.setattr(time_skip, "BUDGET_S", float("inf"))
     monkeypatch.setattr(time_skip, "NEWEST_BYTES", 500)
 
 
@@ -78,7 +81,9 @@ def ways(log: AsyncClient, size: int = 500) -> dict[str, Callable[..., Awaitable
     return {
         "read": read,
         "read of text": partial(read, contains="line"),
+        "read with a filter": partial(read, where="header:app=shop"),
         "search": search,
+        "search with a filter": partial(search, where="header:other!=x"),
         "search by index": partial(search, {"app": "shop"}),
         "search of all partitions": of_topic,
         "pattern": pattern,
@@ -121,6 +126,28 @@ async def test_range_reads_little_besides_itself(node, log, touched, order) -> N
         found = await way(**MIDDLE, order=order)
         assert sorted(each.offset for each in found) == [*range(3_001, 3_050)], name
         assert len(touched) < COUNT / 8, name
+    touched.clear()
+    query = MIDDLE | {"order": order, "where": "app=shop"}
+    page = await node.call("GET", "/v1/streams/s/counts", status=200, params=query)
+    assert (page["counts"], page["cursor"]) == ([{"count": 49}], None)
+    assert len(touched) < COUNT / 8
+
+
+async def test_newest_of_imported_lines_come_without_reading_the_others(node, log, monkeypatch):
+    monkeypatch.setattr(reads, "EXACT_BYTES_MAX", 0)
+    await log.create_stream("s", SMALL)
+    for first in range(0, COUNT, 50):
+        await log.produce("s", [line(BASE + first + n) for n in range(50)])
+    await log.produce("s", [line(None)] * 2)
+    await node.restart()
+    decoded: list[int] = []
+    newest = Batch.newest_timestamp
+    monkeypatch.setattr(Batch, "newest_timestamp", lambda self: decoded.append(1) or newest(self))
+    options = {"from_time": BASE + COUNT - 100, "order": "desc", "limit": 3}
+    for page in (await log.read_page("s", **options), await log.query_page("s", [], **options)):
+        assert [each.offset for each in page.records] == [COUNT + 1, COUNT, COUNT - 1]
+    assert len(decoded) < COUNT / 50 / 4  # the active segment's time index is built
+    assert len(await ways(log)["read"](from_time="-1h", order="desc")) == 2
 
 
 async def test_saved_blocks_are_used_after_a_restart_and_rebuilt_if_damaged(node, log, touched):
@@ -181,6 +208,7 @@ async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch
     random = Random(seed)
     monkeypatch.setattr(time_content, "BLOCKS_MAX", random.choice([8, 50_000]))
     monkeypatch.setattr(time_skip, "BUDGET_BYTES", random.choice([20_000, 1 << 28]))
+    monkeypatch.setattr(reads, "EXACT_BYTES_MAX", 0)
     node = await start_node(
         compaction_period=50, compaction_bytes_per_s=1 << 30, cache_bytes=20_000
     )

@@ -184,6 +184,13 @@ class StreamFiles:
         offset = log.find_timestamp(timestamp, start)
         return offset, self.read(stream_id, offset, 1)
 
+    def older_until(self, stream_id: int, timestamp: int, start: int) -> int:
+        """Like `read_at_time`, but return only an offset, and by the time indexes alone."""
+        log = self._logs.get(stream_id)
+        if log is None or start >= log.log_end_offset:
+            return start
+        return log.find_timestamp(timestamp, start, is_exact=False)
+
     # ---- damage
 
     def holds(self, stream_id: int, offset: int) -> bool:

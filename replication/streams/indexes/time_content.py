@@ -23,6 +23,7 @@ from .steps import Do, Plan, Read
 BLOCKS_MAX: Final = 50_000
 """Number of blocks in memory, about 300 bytes each; enough for 12 GiB of records."""
 _SEGMENT_WEIGHT: Final = 2
+_STAND_BACK_S: Final = 0.5
 
 
 class BlockCache:
@@ -56,6 +57,15 @@ class TimeContent(SegmentContent):
         """One block for each whole segment whose file was written or read by this process."""
         self._cache = cache
         self._known = SegmentBlocks()
+        self._reads_from = 0.0
+
+    def stand_back(self, now: float) -> None:
+        """Read nothing for a moment: a request is making blocks, perhaps the same."""
+        self._reads_from = now + _STAND_BACK_S
+
+    def plan(self, now: float) -> Plan:
+        plan = super().plan(now)
+        return None if isinstance(plan, Read) and now < self._reads_from else plan
 
     def note(self, name: FilterName, blocks: Sequence[Block]) -> None:
         """Remember the total of a segment's complete blocks."""

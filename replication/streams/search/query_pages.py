@@ -80,8 +80,9 @@ async def query_page(
 ) -> QueryPage:
     """Fill `page` with the records that match the query.
 
-    `find_timestamp` returns the first offset for a timestamp. `topic` is as in `definition_of`.
-    `sources` has the source of each of `asked.names`. For a count, `page` must be a `Tally`.
+    `find_timestamp` returns an offset below which all records are older than a timestamp.
+    `topic` is as in `definition_of`. `sources` has the source of each of `asked.names`.
+    For a count, `page` must be a `Tally`.
 
     Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
     gone.

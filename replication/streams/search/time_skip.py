@@ -13,6 +13,7 @@ from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.indexes.time_blocks import BLOCK_BYTES, Block, SegmentBlocks, blocks_of
 
 from ...errors import OffsetTrimmed
+from ...runtime import clock
 from ...state.segment_table import SegmentRow
 from ...state.stream import Stream
 from ..indexes.indexer import Indexer
@@ -21,12 +22,15 @@ from ..indexes.time_content import TimeContent
 from .downward import Descent
 from .parts import Reader
 
-BUDGET_BYTES: Final = 256 << 20
-"""Cost that one page may spend on making and loading blocks, about half a second of CPU time."""
+BUDGET_BYTES: Final = 512 << 20
+"""Cost that one page may spend on making and loading blocks."""
+BUDGET_S: Final = 2.0
+"""Time that it may spend on that, well before a client gives up on it."""
 SAVED_FROM_BYTES: Final = 4 << 20
 """Size of a stream from which the blocks of its sealed segments are saved."""
 NEWEST_BYTES: Final = 32 << 10
 """Stored bytes at a stream's end that are scanned rather than given a block, which may be tiny."""
+_PIECE_BLOCKS: Final = 6
 _STEP_COST: Final = 1 << 10
 """Cost of passing one known block or segment."""
 _STEPS_AT_A_TIME: Final = 1_000
@@ -57,6 +61,7 @@ class TimeSkip:
         self._may_read = may_read
         self._left = BUDGET_BYTES
         self._steps = 0
+        self._spent_s = 0.0
 
     async def up(self, stream: Stream, start: int, end: int) -> int:
         """Return the first offset from `start` on that may be in the range; at most `end`."""
@@ -73,7 +78,8 @@ class TimeSkip:
 
     async def _outside(self, stream: Stream, offset: int, *, is_down: bool) -> Block | None:
         """Return a block that holds `offset` and has no record in the range, if there is one."""
-        if self._times is None or self._left <= 0 or offset < stream.log_start_offset:
+        is_spent = self._left <= 0 or self._spent_s > BUDGET_S
+        if self._times is None or is_spent or offset < stream.log_start_offset:
             return None
         if (row := stream.segments.row_at(offset)) is None:
             return None
@@ -97,8 +103,12 @@ class TimeSkip:
             return None
         found = known.at(offset, offsets)
         if isinstance(found, range) and self._may_read and not _is_newest(stream, row, found):
+            began = clock.now()
+            if content is not None:
+                content.stand_back(began)
             for block in await self._made(stream, row, found, offset, is_down=is_down):
                 known.add(block, offsets)
+            self._spent_s += clock.now() - began
             self._indexer.blocks.of(stream, name)
             found = known.at(offset, offsets)
         return None if isinstance(found, range) or found.overlaps(self._times) else found
@@ -109,7 +119,9 @@ class TimeSkip:
         if content.built is not None and name not in content.built:
             return
         self._left -= BLOCK_BYTES
+        began = clock.now()
         blocks = await self._reader.run(partial(self._indexer.files.blocks_of, content.ref, name))
+        self._spent_s += clock.now() - began
         if blocks is None:
             content.discard(name)
         else:
@@ -130,9 +142,9 @@ class TimeSkip:
         try:
             if is_down:
                 descent = Descent(read, offset + 1, _offset_bytes(row))
-                batches = await descent.next(gap.start, 2 * BLOCK_BYTES)
+                batches = await descent.next(gap.start, _PIECE_BLOCKS * BLOCK_BYTES)
             else:
-                batches = await read(offset, 2 * BLOCK_BYTES)
+                batches = await read(offset, _PIECE_BLOCKS * BLOCK_BYTES)
                 batches = [each for each in batches if each.base_offset < gap.stop]
         except (OffsetTrimmed, _Gone):
             return []  # the caller's read finds out

@@ -23,9 +23,10 @@ FIRST_LINES_S_MAX = 1.0
 REPEATS = 5
 CPU, WALL = "node CPU, ms", "ms"
 VIEWS = {
-    "no filter": "",
-    "two fields": "q=level%3DERROR+service%3Dmail",
-    "the last hour": "from=-1h",
+    "no filter": "long",
+    "two fields": "long?q=level%3DERROR+service%3Dmail",
+    "the last hour": "long?from=-1h",
+    "a stream of one line": "tiny",
 }
 
 
@@ -38,6 +39,7 @@ async def log_view(trial: Trial, lines: int = 5_000_000, rounds: int = 5) -> Non
     async with cute_cluster(trial.folder, 1) as cluster:
         node, end_ms = await cluster.leader(), int(time.time() * 1000)
         async with AsyncClient(node.place.http, timeout=600) as log:
+            await log.produce("tiny", [*shop_lines(1, end_ms, end_ms)], create=True)
             sizes = {"short": lines // 10, "long": lines}
             for stream, size in sizes.items():
                 records = shop_lines(size, end_ms - size * LINE_MS, end_ms)
@@ -101,16 +103,17 @@ async def _open_views(trial: Trial, url: str, rounds: int) -> None:
         trial.remark(f"The web UI was not measured: {reason}.")
         return
     async with chromium() as browser:
-        for name, query in VIEWS.items():
-            took_s = []
-            for _ in range(rounds):
+        took_s: dict[str, list[float]] = {name: [] for name in VIEWS}
+        for _ in range(rounds):
+            for name, path in VIEWS.items():
                 context = await browser.new_context()
                 tab = await context.new_page()
                 began = time.perf_counter()
-                await tab.goto(f"{url}/#/streams/long?{query}", wait_until="commit")
+                await tab.goto(f"{url}/#/streams/{path}", wait_until="commit")
                 await tab.wait_for_function("() => document.querySelector('.log-lines .message')")
-                took_s.append(time.perf_counter() - began)
-                trial.note(f"first lines in the web UI, {name}", {WALL: 1000 * took_s[-1]})
+                took_s[name].append(time.perf_counter() - began)
+                trial.note(f"first lines in the web UI, {name}", {WALL: 1000 * took_s[name][-1]})
                 await context.close()
-            is_fast = statistics.median(took_s) <= FIRST_LINES_S_MAX
-            trial.expect(is_fast, f"{name}: the first lines take more than a second")
+    for name, times in took_s.items():
+        is_fast = statistics.median(times) <= FIRST_LINES_S_MAX
+        trial.expect(is_fast, f"{name}: the first lines take more than a second")
