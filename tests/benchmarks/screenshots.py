@@ -36,7 +36,7 @@ VIEWS: Final = (
     ("cluster-narrow", "", "dark", NARROW),
     ("streams", "streams", "light", WIDE),
     ("record", "streams/orders/4021", "light", WIDE),
-    ("lines", "streams/logs?level=warning&q=service!=mail", "light", WIDE),
+    ("lines", "streams/logs?level=warning&q=service!=mail&to=-65m", "light", WIDE),
     ("groups", "groups", "dark", WIDE),
     ("indexes", "indexes", "light", WIDE),
     ("events", "events", "dark", WIDE),
