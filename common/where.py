@@ -39,6 +39,10 @@ class Spelled(NamedTuple):
     is_text: bool
     """True if it is text even where it looks like a number, `true`, `false` or `null`."""
 
+    def __str__(self) -> str:
+        is_bare = not self.is_text and _BARE_VALUE.fullmatch(self.text)
+        return self.text if is_bare else _quoted(self.text)
+
 
 class FieldTerm(NamedTuple):
     """A term: the field `name` has one of `values`; if `is_negated`, none of them."""
@@ -49,11 +53,7 @@ class FieldTerm(NamedTuple):
 
     def __str__(self) -> str:
         name = self.name if _BARE_NAME.fullmatch(self.name) else _quoted(self.name)
-        values = [
-            _quoted(text) if is_text or not _BARE_VALUE.fullmatch(text) else text
-            for text, is_text in self.values
-        ]
-        return f"{name}{'!=' if self.is_negated else '='}{','.join(values)}"
+        return f"{name}{'!=' if self.is_negated else '='}{','.join(map(str, self.values))}"
 
 
 Groups: TypeAlias = tuple[tuple[FieldTerm, ...], ...]

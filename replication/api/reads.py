@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 
 from ...common.contains import Contains
@@ -62,6 +62,7 @@ class Reads(BatchReads):
         self.decoder = Decoder()
         self._core: RaftCore
         self._is_closed = False
+        self._scanning = asyncio.Lock()
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
         self._change_waiters = defaultdict(dict)
@@ -82,6 +83,13 @@ class Reads(BatchReads):
             if self._core.applied_index() >= index:
                 return
             await asyncio.sleep(_GIVE_WAY_S)
+
+    @contextlib.asynccontextmanager
+    async def scan_turn(self) -> AsyncIterator[None]:
+        """Let one scan run a step, after it has given way: a write then waits for only one step."""
+        async with self._scanning:
+            await self.give_way()
+            yield
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine from now on; waiting readers keep waiting."""

@@ -67,6 +67,7 @@ class CountEntry(msgspec.Struct, gc=False):
     value_b64: str | UnsetType
     """The value in base64 instead, if it is a text that is not UTF-8."""
     count: int
+    """Number of records."""
 
 
 class CountPage(msgspec.Struct):

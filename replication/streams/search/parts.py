@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -71,6 +72,9 @@ class Reader(Protocol):
 
     async def give_way(self) -> None:
         """Pause a long scan between two of its steps, so that it delays no write."""
+
+    def scan_turn(self) -> AbstractAsyncContextManager[None]:
+        """Wait until no other scan by fields runs a step, and no write is in flight."""
 
     async def run_together(self, job: Callable[[], T]) -> T:
         """Like `run` for a short `job`, but batched with others that arrive at the same time."""

@@ -78,8 +78,6 @@ class Scan:
     """One page of one search on one stream."""
 
     _hints = NO_HINTS
-    _is_filter = False
-    """True for a search by text or by `where`, and for a count: their scans give way to writes."""
 
     def __init__(
         self, stream: Stream, wanted: Wanted, page: Page, shared: Shared, identity: Hashable
@@ -182,14 +180,20 @@ class Scan:
     async def _matches(
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
     ) -> tuple[list[StoredRecord], int]:
+        found = await self._step(batches, offsets, is_down=is_down)
+        if self._hints.contains is not None:
+            await self._reader.give_way()
+        return found
+
+    async def _step(
+        self, batches: Sequence[Batch], offsets: range, *, is_down: bool
+    ) -> tuple[list[StoredRecord], int]:
         size = sum(batch.size for batch in batches)
         job = partial(self._scanned, batches, offsets, is_down=is_down)
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
         records, reached, cost = await (self._parse if is_small else self._run)(job, size)
         self._left_bytes -= cost
         self.page.scanned_bytes += cost
-        if self._is_filter:
-            await self._reader.give_way()
         return records, reached
 
     def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
@@ -202,7 +206,7 @@ class Scan:
     async def _parse(self, job: Callable[[], T], size: int) -> T:
         """Run a job that parses `size` bytes: on the event loop, or on a thread if over budget."""
         weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._sources)
-        self._parsed_on_loop += size * (sum(weights) + self._is_filter)
+        self._parsed_on_loop += size * (sum(weights) + (self._hints.contains is not None))
         if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
             return job()
         self._parsed_on_loop = 0

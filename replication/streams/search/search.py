@@ -7,21 +7,23 @@ that are outside the query's range of time.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
 from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import Items, Matched, find_matches
 from cute_logger.storage.indexes.value_tree import BadIndex
 from cute_logger.storage.indexes.values import Source
 
 from ...errors import OffsetTrimmed
+from ...runtime import clock
 from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
 from ..indexes.segment_content import filter_name
 from .downward import Descent
-from .parts import FilterCounts, Hints, Page, Scanned, size_of
+from .parts import MATCH_BYTES, FilterCounts, Hints, Page, Scanned, size_of
 from .query import Query
 from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, Shared
 from .tally import Tally
@@ -32,6 +34,10 @@ ON_LOOP_SEEKS: Final = 500
 MAPPED_SEEKS: Final = 16
 """Most values, and most seeks in trees, of a look-up on the event loop."""
 _FILTERS_A_JOB: Final = 8
+PAGE_S: Final = 1.0
+"""Time after which a scan that gives way to writes ends its page, well before a client gives up."""
+_COMPRESSION: Final = 5
+"""Assumed ratio of a compressed batch's records to its size."""
 
 
 class Search(Scan):
@@ -52,7 +58,8 @@ class Search(Scan):
         super().__init__(stream, query, page, shared, identity)
         self._query = query
         self._hints = Hints(query.contains, query.sieve, query.times)
-        self._is_filter = isinstance(page, Tally) or bool(query.contains or query.sieve)
+        self._late_at = clock.now() + PAGE_S if isinstance(page, Tally) or query.sieve else None
+        """The time at which the page ends; set for a filter by fields and for a count."""
         self._files = files
         self._counts = counts
         self._skip = skip
@@ -150,6 +157,31 @@ class Search(Scan):
             return None
 
     # ---- scans
+
+    async def _matches(
+        self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
+    ) -> tuple[list[StoredRecord], int]:
+        """Scan by fields, and count, in steps of about a millisecond that take turns."""
+        if self._late_at is None:
+            return await super()._matches(batches, offsets, is_down=is_down)
+        found: list[StoredRecord] = []
+        reached, last = (offsets.stop, offsets.start) if is_down else (offsets.start, offsets.stop)
+        for step in _steps(batches):
+            if is_down:
+                end = min(reached, max(offsets.start, step[-1].base_offset))
+            else:
+                end = max(reached, min(offsets.stop, step[-1].next_offset))
+            async with self._reader.scan_turn():
+                part = range(end, reached) if is_down else range(reached, end)
+                records, reached = await self._step(step, part, is_down=is_down)
+            found += records
+            if clock.now() > self._late_at:
+                self._left_bytes = 0
+            is_enough = len(found) >= self.page.room or sum(map(size_of, found)) > MATCH_BYTES
+            is_spent = self.page.is_full or self._left_bytes <= 0
+            if reached != end or is_enough or is_spent or end == last:
+                return found, reached
+        return found, last
 
     def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
         if isinstance(self.page, Tally):
@@ -261,3 +293,14 @@ class Search(Scan):
         self._counts.skipped += skipped
         self._counts.looked_at += min(len(rows), skipped + 1)
         return skipped
+
+
+def _steps(batches: Sequence[Batch]) -> Iterator[list[Batch]]:
+    """Split batches into runs that decompress to about PIECE_BYTES."""
+    step, size = [], 0
+    for batch in batches:
+        step.append(batch)
+        size += batch.size * (_COMPRESSION if batch.codec else 1)
+        if size >= PIECE_BYTES or batch is batches[-1]:
+            yield step
+            step, size = [], 0
