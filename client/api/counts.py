@@ -65,6 +65,16 @@ class CountCalls(Calls):
                     )
         return sums.counts()
 
+    async def _lacks_field(self, stream: str, name: str, **times: int | None) -> bool:
+        """Return whether the range has records, and none has the field; stop at one that does."""
+        has_records = False
+        async with aclosing(self._partial_counts(stream, times | {"by": name}, None)) as pages:
+            async for entries in pages:
+                if not all(each.is_missing for each in entries):
+                    return False
+                has_records |= bool(entries)
+        return has_records
+
     async def _partial_counts(
         self, stream: str, query: dict[str, Any], timeout: float | None
     ) -> AsyncGenerator[list[Count], None]:

@@ -171,7 +171,7 @@ def _instead_of_pattern(error: Exception) -> str | None:
     read = f"`cute read {pattern} {escaped(wanted)}` searches them all; add `-n 1` for the newest"
     instead = {
         "get": read,
-        "search": read,
+        "search": f"{read}. It also takes the terms of a query, and scans for them",
         "commit": f"a group's position in the global order is named {shlex.quote(f'@{given}')}",
     }.get(context.command.name or "", f"`cute stream ls {pattern}` lists those that match")
     return f"{pattern} is a pattern, and this command takes one stream: {instead}"

@@ -35,6 +35,7 @@ COMMANDS = {
     "bench": Command(".bench_command:bench", "Benchmark a cluster."),
     "certs": Command(".certs.command:certs", "Create TLS certificates for nodes."),
     "cluster": Command(".cluster_command:cluster", "Show status; manage members and leadership."),
+    "count": Command(".count_command:count", "Count records, over time and by a field."),
     "doctor": Command(
         ".health.doctor_command:doctor", "Check the cluster's health and list problems."
     ),
@@ -51,7 +52,9 @@ COMMANDS = {
     "recover": Command(
         ".recover_command:recover", "Recover from the permanent loss of a majority."
     ),
-    "search": Command(".search.command:search", "Search records by secondary index."),
+    "search": Command(
+        ".search.command:search", "Search records by fields, with secondary indexes."
+    ),
     "sim": Command("...testing.sim.command:sim", "Run deterministic fault simulations."),
     "stream": Command(
         ".streams_command:stream", "Create, list, show, alter, trim and remove streams."
@@ -233,11 +236,13 @@ def _error_text(error: Exception) -> str:
 
 def _next_step(error: Exception) -> str | None:
     """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
+    from ...client.api.record_filter import NEEDS_NEWER_NODES
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
     from ...client.transport.proxies import is_from_proxy
 
-    if SKIP_GAPS_HINT in getattr(error, "__notes__", ()):
-        return SKIP_GAPS_HINT
+    for hint in (SKIP_GAPS_HINT, NEEDS_NEWER_NODES):
+        if hint in getattr(error, "__notes__", ()):
+            return hint
     if isinstance(error, Unauthenticated) and is_from_proxy(error):
         return "pass a proxy's password in the URL: --server https://USER:PASSWORD@HOST"
     if isinstance(error, Unauthenticated):

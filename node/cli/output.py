@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Protocol, TextIO
+from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias
 
 from ...common.moments import moment_text
 from ...common.units import about_duration, about_size
@@ -32,6 +33,24 @@ def escaped(text: str, *, kept: str = "") -> str:
     return _CONTROLS.sub(lambda it: it[0] if it[0] in kept else json.dumps(it[0])[1:-1], text)
 
 
+class Painted(bytes):
+    """Text in UTF-8 that is escaped already, and whose colors must reach the terminal."""
+
+
+Paint: TypeAlias = Callable[[str, str | None], str]
+"""A function that escapes a text, and gives it a color: SGR parameters such as `1;31`."""
+DIM = "2"
+
+
+def painter() -> Paint:
+    """Return the function that paints text for stdout: without colors, unless it is a terminal."""
+    if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+        return lambda text, _: escaped(text)
+    return lambda text, color: (
+        f"\x1b[{color}m{escaped(text)}\x1b[0m" if color and text else escaped(text)
+    )
+
+
 class _Escaping(io.BufferedIOBase):
     """A terminal's byte stream that escapes all control characters but newline and tab."""
 
@@ -39,8 +58,11 @@ class _Escaping(io.BufferedIOBase):
         self.terminal = terminal
 
     def write(self, data: Any) -> int:
-        text = str(data, self.terminal.encoding, "backslashreplace")
-        self.terminal.write(escaped(text, kept="\n\t"))
+        encoding = self.terminal.encoding
+        if isinstance(data, Painted):
+            self.terminal.write(data.decode().encode(encoding, "replace").decode(encoding))
+        else:
+            self.terminal.write(escaped(str(data, encoding, "backslashreplace"), kept="\n\t"))
         return len(data)
 
     def flush(self) -> None:

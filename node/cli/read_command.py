@@ -17,25 +17,30 @@ import click
 from click.core import ParameterSource
 
 from ...client import AsyncClient, Page, Record
+from ...client.api.reads import PAGE_BYTES
 from ...client.errors import BeyondHighWatermark, UnknownKey
 from ...client.partitions import told
 from ...client.protocol.wire import json_shape
+from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
 from .connect import connected, is_pattern, on_loop, server_option, stream_argument
+from .filters import Filters, filter_options, filters_of, groups_of, note_scanned, terms_argument
 from .global_order.gaps import ReadPages, past_gaps, skip_gaps_option
 from .global_order.log import read_order, tail_order
 from .global_order.partitions import by_time
+from .line_format import as_lines
 from .output import progress
 from .positions import Position, PositionType, note_per_partition
+from .surrounding import Around, Surroundings, around_of, surrounding_options
 
-Format = Literal["value", "json"]
+Format = Literal["value", "json", "line"]
 
 TAIL_PAGES_MAX = 32
 """Pages that a filtered `tail` without `--from` searches for earlier records before it follows."""
 _LONG_SEARCH_BYTES = 128 * MiB
-"""Amount of data after the first record at or past the `--to` time above which a note on stderr
-explains why the read takes long.
+"""Bytes, counted in whole pages, that a read scans after the first record at or past `--to` before
+a note on stderr explains why. Nodes skip those unless times are out of order.
 """
 
 
@@ -67,15 +72,16 @@ async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str
 FORMATS: dict[Format, Render] = {
     "value": _as_values,
     "json": _as_json,
+    "line": as_lines,
 }
 
 format_option = click.option(
     "form",
     "--format",
-    type=click.Choice(["value", "json"], case_sensitive=False),
+    type=click.Choice(["value", "json", "line"], case_sensitive=False),
     default="value",
     show_default=True,
-    help="The value and a newline, or one JSON object per line.",
+    help="The value and a newline; one JSON object per line; or a log line for people.",
 )
 json_option = click.option("as_json", "--json", is_flag=True, help="The same as --format json.")
 consistency_option = click.option(
@@ -88,28 +94,14 @@ consistency_option = click.option(
 _key_option = click.option(
     "--key", help="Only records with this key; a negative offset counts only these."
 )
-contains_option = click.option(
-    "--contains", metavar="TEXT", help="Only records whose value contains this text."
-)
-ignore_case_option = click.option(
-    "-i", "--ignore-case", is_flag=True, help="Make --contains ignore case."
-)
-Filters = Mapping[str, Any]
-"""The client's options that select records; empty to select all."""
-
-
-def filters_of(key: str | None, contains: str | None, *, ignore_case: bool) -> Filters:
-    if ignore_case and contains is None:
-        raise click.UsageError("-i (--ignore-case) requires --contains")
-    by_key = {} if key is None else {"key": key}
-    return by_key | ({} if contains is None else {"contains": contains, "ignore_case": ignore_case})
 
 
 @click.command(
     epilog="Examples: cute read orders --from 2026-01-31T12:00:00Z --max 10        "
-    "cute read logs --contains timeout -i --reverse --max 3"
+    "cute read logs level=ERROR service!=mail --from -1h --format line"
 )
 @stream_argument
+@terms_argument
 @click.option(
     "start",
     "--from",
@@ -119,11 +111,11 @@ def filters_of(key: str | None, contains: str | None, *, ignore_case: bool) -> F
 )
 @click.option("stop", "--to", "--until", type=PositionType(), help="End before an offset or time.")
 @_key_option
-@contains_option
-@ignore_case_option
+@filter_options
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only the newest N records.")
 @click.option("is_reverse", "--reverse", is_flag=True, help="Print the newest records first.")
+@surrounding_options
 @skip_gaps_option
 @consistency_option
 @format_option
@@ -132,9 +124,12 @@ def filters_of(key: str | None, contains: str | None, *, ignore_case: bool) -> F
 @on_loop
 async def read(
     stream: str,
+    terms: tuple[str, ...],
     start: Position | None,
     stop: Position | None,
     key: str | None,
+    level: str | None,
+    is_text: bool,
     contains: str | None,
     ignore_case: bool,
     count_max: int | None,
@@ -145,8 +140,12 @@ async def read(
     form: Format,
     as_json: bool,
     server: str | None,
+    **surrounding: Any,
 ) -> None:
     """Print the records of STREAM from oldest to newest, then exit.
+
+    Terms such as level=ERROR,FATAL service!=mail filter by fields, as in `cute search`; all
+    records in the range are scanned.
 
     With --reverse, from newest to oldest. Records of several partitions are merged by timestamp;
     offsets apply to each partition. A time in --from or --to selects records by timestamp,
@@ -158,9 +157,11 @@ async def read(
     start = start or Position()
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
-    render = FORMATS["json" if as_json else form]
-    filters = filters_of(key, contains, ignore_case=ignore_case)
+    groups = groups_of(terms, is_text=is_text)
+    filters = filters_of(groups, level, contains, ignore_case=ignore_case, key=key)
+    output = Output("json" if as_json else form, count_max, around_of(**surrounding), is_reverse)
     async with connected(server) as client:
+        note_scanned(groups)
         if is_pattern(stream):
             some = read_order(
                 client,
@@ -174,7 +175,7 @@ async def read(
                 consistency=consistency,
                 **filters,
             )
-            await print_all(render, some, count_max)
+            await output.print(client, stream, some)
             return
         end = stop or Position()
         ranges = {
@@ -188,13 +189,15 @@ async def read(
             read = partial(_without_older, read, start.timestamp)
         else:
             read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
+        if end.timestamp is not None:
+            read = partial(_noting_long_search, client, read, end.timestamp)
         read = partial(past_gaps, read) if skip_gaps else read
         if last is not None:
             newest = await _newest(read, ranges, start.timestamp, last)
-            await print_all(render, _found(read, newest, None, count_max), count_max)
+            await output.print(client, stream, _found(read, newest, None, count_max))
         else:
             found = _found(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
-            await print_all(render, found, count_max)
+            await output.print(client, stream, found)
 
 
 class Range(NamedTuple):
@@ -209,13 +212,42 @@ Found = AsyncGenerator[tuple[str | None, list[Record]], None]
 
 
 async def _without_older(
-    read: ReadPages, since: int, *args: Any, **options: Any
+    read: ReadPages, since: int, stream: str, start: int | None, stop: int | None, **options: Any
 ) -> AsyncGenerator[Page, None]:
-    """Filter by time here: if nearly all records match, stored batches are much faster."""
-    async with aclosing(read(*args, **options)) as pages:
+    """Filter by time here while most records match, since stored batches are much faster.
+
+    Otherwise the node takes over, and skips the older records.
+    """
+    async with aclosing(read(stream, start, stop, **options)) as pages:
         async for page in pages:
+            stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
             records = [each for each in page.records if (each.timestamp or 0) >= since]
             yield replace(page, records=records)
+            if 2 * len(records) < len(page.records):
+                break
+        else:
+            return
+    options |= {"timestamp": None, "from_time": since}
+    async with aclosing(read(stream, page.next_offset, stop, **options)) as pages:
+        async for page in pages:
+            yield page
+
+
+async def _noting_long_search(
+    client: AsyncClient, read: ReadPages, until: int, stream: str, *args: Any, **options: Any
+) -> AsyncGenerator[Page, None]:
+    """Yield the pages of `read`, with a note on stderr if many lie beyond the time `until`."""
+    later, size = await client.offset_at(stream, until), 0
+    async with aclosing(read(stream, *args, **options)) as pages:
+        async for page in pages:
+            yield page
+            before, size = size, size + (PAGE_BYTES if page.next_offset > later else 0)
+            if before < _LONG_SEARCH_BYTES <= size:
+                click.echo(
+                    f"{stream} is searched to its end, since producers can set timestamps in any"
+                    f" order. If yours ascend, `--to {later}` is faster",
+                    err=True,
+                )
 
 
 def _found(
@@ -265,10 +297,35 @@ async def newest_of_key(
     return part[0], part[1][0]
 
 
+class Output(NamedTuple):
+    """The way in which a command prints the records that it finds."""
+
+    form: Format
+    count_max: int | None
+    around: Around | None
+    is_reverse: bool
+
+    async def print(self, client: AsyncClient, stream: str, found: Found) -> int:
+        """Print the records, with those around them if wanted; return the number of matches."""
+        render = FORMATS[self.form]
+        if self.around is None:
+            return await print_all(render, found, self.count_max)
+        surroundings, count = Surroundings(client, stream, self.around), 0
+        groups = surroundings.groups(found, self.count_max, is_reverse=self.is_reverse)
+        async with aclosing(groups):
+            async for label, records, is_apart in groups:
+                count += 1
+                if is_apart and self.form != "json":  # each line of that must be JSON
+                    sys.stdout.buffer.write(b"--\n")
+                sys.stdout.buffer.write(render(records, label))
+                sys.stdout.buffer.flush()
+        return count
+
+
 async def print_all(render: Render, found: Found, left: int | None = None) -> int:
     """Print the records, `left` of them at most, and return how many there were."""
-    count = 0
-    with progress("read", is_wanted=not sys.stdout.isatty()) as count_more:
+    count, is_read = 0, sys.stdout.isatty()
+    with progress("read", is_wanted=not is_read) as count_more:
         async with aclosing(found):
             while left != 0 and (part := await anext(found, None)):
                 told_as, records = part
@@ -277,15 +334,16 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
                 count += len(records)
                 text = render(records, told_as)
                 sys.stdout.buffer.write(text)
-                if not records:  # a long search may follow what was found so far
+                if is_read or not records:  # a long search may follow what was found so far
                     sys.stdout.buffer.flush()
                 count_more(len(records), len(text))
     sys.stdout.buffer.flush()
     return count
 
 
-@click.command(epilog="Examples: cute tail orders --from -10        cute tail orders -n 1")
+@click.command(epilog="Examples: cute tail orders -n 1        cute tail logs --level warning")
 @stream_argument
+@terms_argument
 @click.option(
     "start",
     "--from",
@@ -303,8 +361,7 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
 )
 @click.option("follows", "-f", "--follow", is_flag=True, help="Keep following after -n.")
 @_key_option
-@contains_option
-@ignore_case_option
+@filter_options
 @skip_gaps_option
 @format_option
 @json_option
@@ -312,10 +369,13 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
 @on_loop
 async def tail(
     stream: str,
+    terms: tuple[str, ...],
     start: Position,
     last: int | None,
     follows: bool,
     key: str | None,
+    level: str | None,
+    is_text: bool,
     contains: str | None,
     ignore_case: bool,
     skip_gaps: bool,
@@ -325,27 +385,23 @@ async def tail(
 ) -> None:
     """Print the records of STREAM as they arrive, until interrupted.
 
+    Terms such as level=ERROR service!=mail filter by fields, as in `cute search`.
+
     A pattern such as 'orders-*' follows several streams in commit order, including streams created
     later. A number in --from is then a Raft index.
     """
     render = FORMATS["json" if as_json else form]
-    filters = filters_of(key, contains, ignore_case=ignore_case)
-    on_gap: Literal["skip", "raise"] = "skip" if skip_gaps else "raise"
-    since = -inf if last is not None else start.timestamp or -inf
+    groups = groups_of(terms, is_text=is_text)
+    filters = filters_of(groups, level, contains, ignore_case=ignore_case, key=key)
+    on_gap: OnGap = "skip" if skip_gaps else "raise"
+    since = None if last is not None else start.timestamp
     source = click.get_current_context().get_parameter_source("start")
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     async def follow(client: AsyncClient, told_as: str | None, part: Range) -> None:
-        pages = client.tail_pages(part.stream, part.start, on_gap=on_gap, **filters)
-        async with aclosing(pages):
+        async with aclosing(_following(client, part, since, filters, on_gap)) as pages:
             async for page in pages:
-                # What arrives from now on is printed whatever its time.
-                records = [
-                    each
-                    for each in page.records
-                    if (each.offset or 0) >= (part.stop or 0) or (each.timestamp or 0) >= since
-                ]
-                sys.stdout.buffer.write(render(records, told_as))
+                sys.stdout.buffer.write(render(page.records, told_as))
                 sys.stdout.buffer.flush()
 
     task = asyncio.current_task()
@@ -354,6 +410,7 @@ async def tail(
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
     try:
         async with connected(server) as client:
+            note_scanned(groups)
             if is_pattern(stream):
                 async for _, records in tail_order(client, stream, start, last, filters, on_gap):
                     sys.stdout.buffer.write(render(records))
@@ -389,6 +446,24 @@ async def tail(
         return
 
 
+async def _following(
+    client: AsyncClient, part: Range, since: int | None, filters: Filters, on_gap: OnGap
+) -> AsyncGenerator[Page, None]:
+    """Yield the pages from the start of `part` on; `since` leaves out its older records.
+
+    What arrives after `part` is yielded whatever its time.
+    """
+    steps = []
+    if since is not None:
+        read: ReadPages = partial(client.read_pages, from_time=since, **filters)
+        steps.append((partial(past_gaps, read) if on_gap == "skip" else read)(*part))
+    first = part.start if since is None else part.stop
+    for pages in (*steps, client.tail_pages(part.stream, first, on_gap=on_gap, **filters)):
+        async with aclosing(pages):
+            async for page in pages:
+                yield page
+
+
 async def _range_from(
     client: AsyncClient, stream: str, start: Position, filters: Filters, pages_max: float
 ) -> Range:
@@ -416,8 +491,6 @@ async def _range_of(
     if end is not None and end < 0:
         page = await client.read_page(stream, end, limit=1, consistency=consistency)
         end = page.records[0].offset if page.records else page.high_watermark
-    if stop.timestamp is not None:
-        await _note_long_search(client, stream, stop.timestamp)
     return Range(stream, first, end)
 
 
@@ -445,7 +518,9 @@ async def _offset_of(
             if not left:
                 break
             if (pages_max := pages_max - 1) <= 0 and page.next_offset > page.log_start_offset:
-                wanted = "key" if "key" in filters else "text"
+                wanted = (
+                    "key" if "key" in filters else "text" if "contains" in filters else "filter"
+                )
                 click.echo(
                     f"{stream} was searched for the {wanted} back to offset {page.next_offset};"
                     f" `--from {offset}` searches all of it",
@@ -453,20 +528,3 @@ async def _offset_of(
                 )
                 break
     return oldest
-
-
-async def _note_long_search(client: AsyncClient, stream: str, until: int) -> None:
-    """Print a note on stderr if the read must scan more than about `_LONG_SEARCH_BYTES` after the
-    first record at or after `until` (ms).
-    """
-    info = await client.stream(stream)
-    if info.bytes <= _LONG_SEARCH_BYTES:
-        return
-    later = await client.offset_at(stream, until)
-    count = info.high_watermark - info.log_start_offset
-    if (info.high_watermark - later) * info.bytes > _LONG_SEARCH_BYTES * count:
-        click.echo(
-            f"{stream} is searched to its end, since producers can set timestamps in any order."
-            f" If yours ascend, `--to {later}` is faster",
-            err=True,
-        )

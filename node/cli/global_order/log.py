@@ -1,7 +1,7 @@
 """Reads of the global order, used when a pattern is given instead of a stream name.
 
-Numbers in `--from` and `--to` are Raft indexes here. Times select records by timestamp. Timestamps
-need not ascend, so a search for records before a time runs to the end of the order.
+Numbers in `--from` and `--to` are Raft indexes here. Times select records by timestamp, in whatever
+order they were appended.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import click
 from cute_logger.client import AsyncClient, LogPage, Record
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
-from cute_logger.client.global_order.pages import in_time_range
 
 from ..positions import Position
 
@@ -28,8 +27,8 @@ carries its own stream name.
 Pages = AsyncGenerator[LogPage, None]
 
 LATER_RECORDS_TOLD = 500_000
-"""Number of scanned records with timestamps after `--to` at which a note on stderr explains why the
-search continues.
+"""Number of records, counted in whole pages, that a read goes on after the first one at or past
+`--to` before a note on stderr explains why. Nodes skip those unless times are out of order.
 """
 
 
@@ -48,7 +47,7 @@ async def read_order(
 
     `options` are as in `read_log`.
     """
-    await _note_unmatched(client, streams)
+    await note_unmatched(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
@@ -74,7 +73,7 @@ async def tail_order(
     """Yield the records of the global order from `start` on, or the newest `last` records, and then
     new records as they arrive.
     """
-    await _note_unmatched(client, streams)
+    await note_unmatched(client, streams)
     options: dict[str, Any] = {**filters, **_range(start, None)}
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
@@ -101,7 +100,7 @@ async def index_at(client: AsyncClient, streams: str, position: Position) -> int
 
     A non-negative number is returned unchanged; a negative one counts records from the end.
     """
-    await _note_unmatched(client, streams)
+    await note_unmatched(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
             streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
@@ -138,20 +137,20 @@ async def _pages(
     is_timed = (since, until) != (None, None)
     size = min(PAGE_RECORDS, max(size, TIMED_PAGE_RECORDS) if is_timed else size)
     options |= _range(start, stop)
-    pages = client.read_log_pages(streams, page_records=size, from_time=since, **options)
-    later = 0
-    async with aclosing(pages):
+    options |= {"from_time": since, "to_time": until}
+    cut, later = inf, 0
+    if until is not None:
+        cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
+    async with aclosing(client.read_log_pages(streams, page_records=size, **options)) as pages:
         async for page in pages:
-            early = in_time_range(page, None, until)  # here, to count the later records
-            yield early
-            before, later = later, later + len(page.records) - len(early.records)
-            if until is not None and before < LATER_RECORDS_TOLD <= later:
-                await _note_long_search(client, streams, until)
+            yield page
+            before, later = later, later + (size if page.next >= cut else 0)
+            if before < LATER_RECORDS_TOLD <= later:
+                _note_long_search(int(cut))
 
 
-async def _note_long_search(client: AsyncClient, streams: str, until: int) -> None:
+def _note_long_search(cut: int) -> None:
     sys.stdout.buffer.flush()
-    cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
     click.echo(
         "cute: still searching later records, because producers may have set earlier timestamps. If"
         f" none did, `--to {cut}` returns the same records faster",
@@ -180,7 +179,7 @@ async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
     return records[:count], end
 
 
-async def _note_unmatched(client: AsyncClient, streams: str) -> None:
+async def note_unmatched(client: AsyncClient, streams: str) -> None:
     """Report on stderr each name or pattern that matches no stream: it may be misspelt."""
     for each in checked_patterns(streams).split(","):
         if not (await client.read_log_page(each, until=0)).streams:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import Any
@@ -13,9 +13,21 @@ import click
 
 from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm, is_mistakable
-from cute_logger.client.models.conditions import TermValue
+from cute_logger.client.arguments import checked_patterns
+from cute_logger.common.patterns import Patterns
+from cute_logger.common.where import FieldTerm, Groups, Spelled, source_named
 
-from ..connect import connected, on_loop, server_option, stream_argument
+from ..connect import connected, is_pattern, on_loop, server_option, stream_argument
+from ..filters import (
+    Filters,
+    filter_options,
+    filters_of,
+    groups_of,
+    note_scanned,
+    terms_argument,
+    time_of,
+)
+from ..global_order.log import read_order
 from ..global_order.partitions import by_time
 from ..output import escaped
 from ..positions import Position, PositionType
@@ -23,18 +35,15 @@ from ..read_command import (
     FORMATS,
     Format,
     Found,
-    Render,
+    Output,
     consistency_option,
-    contains_option,
-    filters_of,
     format_option,
-    ignore_case_option,
     json_option,
     newest_of_key,
     partitions_of,
-    print_all,
 )
-from .words import Words, described, items_of, values_of
+from ..surrounding import around_of, surrounding_options
+from .words import described, values_of
 
 
 @click.command(
@@ -42,8 +51,8 @@ from .words import Words, described, items_of, values_of
     "cute search logs level=error,fatal service=mail --from -10m"
 )
 @stream_argument
-@click.argument("index", metavar="INDEX|INDEX=VALUE")
-@click.argument("terms", nargs=-1, metavar="[[or] INDEX=VALUE]...")
+@click.argument("index", metavar="[INDEX|NAME=VALUE]", required=False)
+@terms_argument
 @click.option("--eq", help="Records with this value, in offset order.")
 @click.option("--ge", help="Records with this value or a larger one, in value order.")
 @click.option("--lt", help="Records with a smaller value, in value order.")
@@ -67,11 +76,7 @@ from .words import Words, described, items_of, values_of
 @click.option(
     "--after", metavar="OFFSET", type=click.IntRange(min=-1), help="Only after this offset."
 )
-@click.option(
-    "is_text", "--text", is_flag=True, help="Treat terms as literal text, even numbers and quotes."
-)
-@contains_option
-@ignore_case_option
+@filter_options
 @click.option(
     "--all-partitions",
     is_flag=True,
@@ -79,6 +84,7 @@ from .words import Words, described, items_of, values_of
 )
 @click.option("is_descending", "--desc", is_flag=True, help="Newest first, or largest first.")
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
+@surrounding_options
 @consistency_option
 @format_option
 @json_option
@@ -86,7 +92,7 @@ from .words import Words, described, items_of, values_of
 @on_loop
 async def search(
     stream: str,
-    index: str,
+    index: str | None,
     terms: tuple[str, ...],
     eq: str | None,
     ge: str | None,
@@ -95,6 +101,7 @@ async def search(
     start: Position | None,
     stop: Position | None,
     after: int | None,
+    level: str | None,
     is_text: bool,
     contains: str | None,
     ignore_case: bool,
@@ -105,41 +112,65 @@ async def search(
     form: Format,
     as_json: bool,
     server: str | None,
+    **surrounding: Any,
 ) -> None:
     """Print the records of STREAM that match a search of INDEX, or a query.
 
-    A query is a group of INDEX=VALUE terms that must all match; `or` starts another group.
-    INDEX=A,B matches either value; INDEX='"A,B"' matches the text including its comma.
+    A query is a group of NAME=VALUE terms that must all match; `or` starts another group.
+    NAME=A,B matches either value; NAME='"A,B"' matches the text including its comma. NAME!=A
+    matches all other records, also those without the field.
 
-    On a value: index, a term that is a JSON number, true, false or null is matched as such. To
+    NAME is an index of the stream, else a member of the records' JSON values, which is scanned
+    for. /request/status names a nested member, and header:type a header. A query that scans
+    also takes a pattern such as 'logs-*' as STREAM; for one of indexes alone, use `cute read`.
+
+    In a JSON value, a term that is a JSON number, true, false or null is matched as such. To
     match the text 5, write '"5"', or 5 with --text. With --text, quotes and commas are part of the
     text.
 
     With --all-partitions, --ge, --lt and --prefix print one partition after another.
     """
-    render = FORMATS["json" if as_json else form]
-    bounds = {"after": after, "from_time": _ms("--from", start), "to_time": _ms("--to", stop)}
+    output = Output("json" if as_json else form, count_max, around_of(**surrounding), is_descending)
+    hint = "; --after takes an offset"
+    bounds = {
+        "after": after,
+        "from_time": time_of("--from", start, hint),
+        "to_time": time_of("--to", stop, hint),
+    }
+    filters = filters_of(None, level, contains, ignore_case=ignore_case)
     options: dict[str, Any] = {
         "order": "desc" if is_descending else "asc",
         "limit": min(1000, count_max or 1000),
         "consistency": consistency,
-        **filters_of(None, contains, ignore_case=ignore_case),
+        **filters,
     }
     if all_partitions and after is not None:
         raise click.UsageError("--after is an offset in one partition: not with --all-partitions")
-    if terms or "=" in index or any(bound is not None for bound in bounds.values()):
+    words = [] if index is None else [index, *terms]
+    is_query = index is None or bool(terms) or "=" in index
+    if is_query or any(bound is not None for bound in bounds.values()):
         if not ge is lt is prefix is None:
             raise click.UsageError("--ge, --lt and --prefix require one INDEX and no other bound")
-        if eq is not None and (terms or "=" in index):
+        if eq is not None and is_query:
             raise click.UsageError("--eq requires a single INDEX; in a query write INDEX=VALUE")
-        words = items_of([index, *terms]) if eq is None else [[(index, eq)]]
-        read = partial(values_of, is_text=is_text, is_list=eq is None)
+        if not (words or filters):
+            raise click.UsageError("specify NAME=VALUE, --level, --contains, or an INDEX and --eq")
+        groups = groups_of(words if eq is None else (), is_text=is_text)
         async with connected(server) as client:
+            if eq is None and after is None and await _is_scanned(client, stream, groups):
+                note_scanned(groups)
+                filters = filters_of(groups, level, contains, ignore_case=ignore_case)
+                order = {"is_reverse": is_descending, "consistency": consistency, **filters}
+                some = read_order(client, stream, start or Position(), stop, **order)
+                await output.print(client, stream, some)
+                return
+            if eq is not None:
+                name = (await client.index(stream, words[0])).name
+                groups = ((FieldTerm(name, (Spelled(eq, is_text),)),),)
             labels = await _labels(client, stream, all_partitions=all_partitions)
-            await _by_query(
-                client, stream, labels, words, read, render, count_max, options | bounds
-            )
+            await _by_query(client, stream, labels, groups, output, options | bounds)
         return
+    assert index is not None
     if eq is ge is lt is prefix is None:
         raise click.UsageError("specify --eq, --ge, --lt, --prefix, or INDEX=VALUE")
     async with connected(server) as client:
@@ -157,7 +188,7 @@ async def search(
             **options,
         )
         found = _found(pages, labels, is_by_time=eq is not None, is_reverse=is_descending)
-        count = await print_all(render, found, count_max)
+        count = await output.print(client, stream, found)
         is_either = not is_text and any(map(is_mistakable, (eq, ge, lt)))
         if count_max != 0 and (is_either or not count):
             on = (await client.index(stream, index)).on
@@ -166,6 +197,24 @@ async def search(
                 asked = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these records have" if count else "no record has"
                 _note(f"{have} {asked} in {on}{_and_text(options)}")
+
+
+async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -> bool:
+    """Return whether `stream` is a pattern, and the query needs a scan anyway.
+
+    A query of indexes alone is meant to be fast, and only one stream's can serve it: it is refused.
+    """
+    if not is_pattern(stream):
+        return False
+    match = Patterns(checked_patterns(stream)).match
+    first = next((each.name for each in await client.streams() if match(each.name)), None)
+    indexes = {} if first is None else {each.name: each.on for each in await client.indexes(first)}
+    return not _is_by_indexes(groups, indexes)
+
+
+def _is_by_indexes(groups: Groups | None, indexes: Mapping[str, str]) -> bool:
+    terms = [term for group in groups or () for term in group]
+    return bool(terms) and all(term.name in indexes and not term.is_negated for term in terms)
 
 
 async def _labels(client: AsyncClient, stream: str, *, all_partitions: bool) -> list[str | None]:
@@ -202,48 +251,56 @@ def _note(text: str) -> None:
 
 
 def _and_text(options: dict[str, Any]) -> str:
-    """Return the end of a note about a search, which names the text of `--contains`."""
-    text = options.get("contains")
-    return "" if text is None else f", and the text {json.dumps(text, ensure_ascii=False)}"
-
-
-def _ms(option: str, position: Position | None) -> int | None:
-    if position is not None and position.timestamp is None:
-        raise click.UsageError(f"{option} takes a time, such as -10m; --after takes an offset")
-    return None if position is None else position.timestamp
+    """Return the end of a note about a search, which names `--contains` and `--level`."""
+    text, level = options.get("contains"), options.get("level")
+    end = "" if text is None else f", and the text {json.dumps(text, ensure_ascii=False)}"
+    return end if level is None else f"{end}, and the level {level} or above"
 
 
 async def _by_query(
     client: AsyncClient,
     stream: str,
     labels: list[str | None],
-    words: Words,
-    read: Callable[..., list[TermValue]],
-    render: Render,
-    count_max: int | None,
+    groups: Groups | None,
+    output: Output,
     options: dict[str, Any],
 ) -> None:
     """Print the records that match a query.
 
     If there are none, or a value was parsed as something other than text, note on stderr how the
-    function `read` interpreted the values.
+    values were interpreted.
     """
-    names = dict.fromkeys(name for item in words for name, _ in item)
-    sources = {name: (await client.index(stream, name)).on for name in names}
-    items = [
-        [(name, read(typed, is_json=sources[name].startswith("value:"))) for name, typed in item]
-        for item in words
-    ]
-    pages = partial(client.query_pages, stream, items, **options)
-    found = _found(pages, labels, is_by_time=True, is_reverse=options["order"] == "desc")
-    count = await print_all(render, found, count_max)
-    values = [value for item in items for _, some in item for value in some]
-    if count and not all(isinstance(value, str | bytes) for value in values):
-        _note(f"these records have {described(items, sources)}")
-    elif count_max != 0 and not count:
+    indexes = {each.name: each.on for each in await client.indexes(stream)}
+    terms = [term for group in groups or () for term in group]
+    sources = {term.name: source_named(term.name, indexes) for term in terms}
+    if groups and _is_by_indexes(groups, indexes):
+        # In this form, nodes of every version take the query, and it can hold any bytes.
+        items = [[(t.name, values_of(t, sources[t.name])) for t in group] for group in groups]
+        pages = partial(client.query_pages, stream, items, **options)
+    else:
+        note_scanned(groups, [name for name, on in sources.items() if on in indexes.values()])
+        where = filters_of(groups, None, None, ignore_case=False)
+        pages = partial(client.query_pages, stream, [], **options, **where)
+    found = _found(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
+    count = await output.print(client, stream, found)
+    values = [value for term in terms for value in values_of(term, sources[term.name])]
+    if groups and count and not all(isinstance(value, str | bytes) for value in values):
+        _note(f"these records have {described(groups, sources)}")
+    elif output.count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
-        where = " in that range" if is_bounded else ""
-        _note(f"no record{where} has {described(items, sources)}{_and_text(options)}")
+        wanted = f"has {described(groups, sources)}{_and_text(options)}" if groups else "matches"
+        _note(f"no record{' in that range' * is_bounded} {wanted}")
+        for name in dict.fromkeys(t.name for t in terms if not (t.name in indexes or t.is_negated)):
+            await _check_field(client, stream, name, options)
+
+
+async def _check_field(client: AsyncClient, stream: str, name: str, options: Filters) -> None:
+    """Refuse a name that no record in the range has as a field: it is probably a misspelt index."""
+    times = {"from_time": options["from_time"], "to_time": options["to_time"]}
+    if await client._lacks_field(stream, name, **times):
+        raise click.ClickException(
+            f"stream {stream} has no index {name}, and none of these records has such a field"
+        )
 
 
 def _quoted(text: str) -> TypedTerm:

@@ -1,68 +1,30 @@
-"""Parsing of a command-line query, such as `level=error,fatal service=mail or tag=urgent`."""
+"""The values of a query's terms as the client takes them, and the query in words."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 
-import click
 import msgspec
 
 from cute_logger.client.models.conditions import TermValue
+from cute_logger.common.where import FieldTerm, Groups
 
-Words = list[list[tuple[str, str]]]
-"""A parsed query: a list of alternatives, each a list of (index name, values as typed) pairs."""
-
-_VALUE = re.compile(r'("(?:[^"\\]|\\.)*"|[^,]*)(?:,|\Z)', re.DOTALL)
 _scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | float | bool | None)
 
 
-def items_of(words: Sequence[str]) -> Words:
-    """Split a query at each `or` into groups of INDEX=VALUE terms. Raises UsageError."""
-    items: Words = [[]]
-    for word in words:
-        index, is_term, values = word.partition("=")
-        if is_term:
-            items[-1].append((index, values))
-        elif word.lower() == "or":
-            items.append([])
-        elif word.lower() != "and":
-            raise click.UsageError(f"expected INDEX=VALUE or the word `or`, got {word!r}")
-    if not all(items):
-        raise click.UsageError("`or` must be between terms such as INDEX=VALUE")
-    return items
-
-
-def values_of(typed: str, *, is_json: bool, is_text: bool, is_list: bool) -> list[TermValue]:
-    """Parse the value part of an INDEX=VALUE term.
-
-    With `is_text` it is one literal string. Otherwise, with `is_list`, it is split at commas
-    outside quotes, as in `a,b,"c,d"`.
-    """
-    if is_text:
-        return [_text(typed)]
-    if not is_list:
-        return [_value(typed, is_json=is_json)]
-    values: list[TermValue] = []
-    for found in _VALUE.finditer(typed):
-        values.append(_value(found[1], is_json=is_json or found[1].startswith('"')))
-        if found.end(1) == len(typed):
-            break
-    return values
+def values_of(term: FieldTerm, source: str) -> list[TermValue]:
+    """Return a term's values; on a JSON source, a bare one is a JSON scalar if it parses as one."""
+    is_json = source.startswith("value:")
+    return [_value(typed, is_json=is_json and not is_text) for typed, is_text in term.values]
 
 
 def _value(typed: str, *, is_json: bool) -> TermValue:
-    """Return `typed` as a JSON scalar if `is_json` and it parses as one; else as text."""
     if is_json:
         with suppress(msgspec.DecodeError, UnicodeError):
             return _scalars.decode(typed)
-    return _text(typed)
-
-
-def _text(typed: str) -> str | bytes:
     try:
         typed.encode()
     except UnicodeEncodeError:
@@ -70,15 +32,14 @@ def _text(typed: str) -> str | bytes:
     return typed
 
 
-def described(
-    items: Sequence[Sequence[tuple[str, Sequence[TermValue]]]], sources: Mapping[str, str]
-) -> str:
+def described(groups: Groups, sources: Mapping[str, str]) -> str:
     """Return a query in words, with each value as it was understood."""
 
-    def term(index: str, values: Sequence[TermValue]) -> str:
-        return f"{' or '.join(map(_shown, values))} in {sources[index]}"
+    def in_words(term: FieldTerm) -> str:
+        values = " or ".join(map(_shown, values_of(term, sources[term.name])))
+        return f"{'anything but ' * term.is_negated}{values} in {sources[term.name]}"
 
-    return "; or ".join(", and ".join(term(*each) for each in item) for item in items)
+    return "; or ".join(", and ".join(map(in_words, group)) for group in groups)
 
 
 def _shown(value: TermValue) -> str:

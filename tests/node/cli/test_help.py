@@ -102,5 +102,5 @@ async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNo
 def test_unimplemented_commands_are_not_listed() -> None:
     built = {"cluster", "get", "group", "index", "log", "node", "produce", "read", "search", "sim"}
     built |= {"backup", "bench", "certs", "doctor", "export", "import", "recover", "stream"}
-    built |= {"drill", "support-bundle", "tail", "token", "up"}
+    built |= {"count", "drill", "support-bundle", "tail", "token", "up"}
     assert set(COMMANDS) == built

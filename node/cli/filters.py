@@ -1,0 +1,105 @@
+"""The arguments and options that select records, shared by `read`, `tail`, `search` and `count`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+import click
+
+from ...common.where import Groups, level_term, names_of, parse_where, parse_words, where_text
+from .output import escaped
+from .positions import Position
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+Filters: TypeAlias = Mapping[str, Any]
+"""The client's options that select records; empty to select all."""
+
+terms_argument = click.argument("terms", nargs=-1, metavar="[[or] NAME=VALUE]...")
+
+
+def _checked_level(_: click.Context, __: click.Parameter, level: str | None) -> str | None:
+    try:
+        if level is not None:
+            level_term(level)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+    return level
+
+
+_OPTIONS = (
+    click.option(
+        "--level",
+        metavar="LEVEL",
+        callback=_checked_level,
+        help="Only lines of this level or above: debug, info, warning, error, critical.",
+    ),
+    click.option(
+        "is_text",
+        "--text",
+        is_flag=True,
+        help="Treat terms as literal text, even numbers and quotes.",
+    ),
+    click.option("--contains", metavar="TEXT", help="Only records whose value contains this text."),
+    click.option("-i", "--ignore-case", is_flag=True, help="Make --contains ignore case."),
+)
+
+
+def filter_options(command: F) -> F:
+    """Add `--level`, `--text`, `--contains` and `-i` to a command."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+def groups_of(words: Sequence[str], *, is_text: bool) -> Groups | None:
+    """Parse the terms of a command; None if it has none. Raises UsageError."""
+    if not words:
+        return None
+    try:
+        groups = parse_words(words, is_text=is_text)
+    except ValueError as error:
+        raise click.UsageError(str(error).replace("`contains`", "--contains")) from error
+    if not all(groups):
+        raise click.UsageError("expected a term such as NAME=VALUE")
+    return groups
+
+
+def filters_of(
+    groups: Groups | None,
+    level: str | None,
+    contains: str | None,
+    *,
+    ignore_case: bool,
+    key: str | None = None,
+) -> Filters:
+    """Return the client's options for a command's filters. Raises UsageError."""
+    if ignore_case and contains is None:
+        raise click.UsageError("-i (--ignore-case) requires --contains")
+    where = None if groups is None else where_text(groups)
+    try:
+        parse_where(where or "")
+    except ValueError as error:
+        raise click.UsageError(f"the filter: {error}") from error
+    named = {"key": key, "where": where, "level": level, "contains": contains}
+    given: dict[str, Any] = {name: text for name, text in named.items() if text is not None}
+    return given | ({} if contains is None else {"ignore_case": ignore_case})
+
+
+def note_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
+    """Name on stderr the fields that are scanned for: a misspelt one would just match nothing."""
+    names = [name for name in names_of(groups or ()) if name not in indexed]
+    if names:
+        listed = ", ".join([json.dumps(name, ensure_ascii=False) for name in names])
+        click.echo(
+            escaped(f"cute: scanning for the field{'s' * (len(names) > 1)} {listed}"), err=True
+        )
+
+
+def time_of(option: str, position: Position | None, hint: str = "") -> int | None:
+    """Return the time in an option that takes no offset, in ms. Raises UsageError."""
+    if position is not None and position.timestamp is None:
+        raise click.UsageError(f"{option} takes a time, such as -10m{hint}")
+    return None if position is None else position.timestamp

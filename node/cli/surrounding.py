@@ -1,0 +1,163 @@
+"""`-A`, `-B` and `-C`: the records around each match, from the match's own partition."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Callable, Hashable
+from contextlib import aclosing
+from typing import Any, Final, NamedTuple, TypeVar
+
+import click
+import msgspec
+
+from ...client import AsyncClient, Record
+from ...client.errors import OffsetTrimmed
+from ...common.where import FieldTerm, Spelled, source_named
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+RECORDS_MAX: Final = 5000
+SAME_DISTANCE: Final = 100_000
+"""Offsets on each side of a match in which `--same` looks; a rare value would scan the stream."""
+_REMEMBERED_MAX: Final = 100_000
+
+_COUNT = click.IntRange(0, RECORDS_MAX)
+_OPTIONS = (
+    click.option("-A", "--after-context", type=_COUNT, help="Also N records after each match."),
+    click.option("-B", "--before-context", type=_COUNT, help="Also N records before each match."),
+    click.option("-C", "--context", type=_COUNT, help="Also N records before and after each."),
+    click.option(
+        "--same",
+        metavar="NAME",
+        help="With -A, -B or -C: only records with the match's value of this field.",
+    ),
+)
+
+
+def surrounding_options(command: F) -> F:
+    """Add the options whose values `around_of` takes to a command."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+class Around(NamedTuple):
+    """The numbers of records to print before and after each match."""
+
+    before: int
+    after: int
+    same: str | None
+
+
+def around_of(
+    after_context: int | None, before_context: int | None, context: int | None, same: str | None
+) -> Around | None:
+    """Return None if no surrounding records are wanted. Raises UsageError."""
+    if after_context is before_context is context is None:
+        if same is not None:
+            raise click.UsageError("--same requires -A, -B or -C")
+        return None
+    before, after = (context if each is None else each for each in (before_context, after_context))
+    return Around(before or 0, after or 0, same)
+
+
+class Group(NamedTuple):
+    """A match with its surrounding records, less those that an earlier group had."""
+
+    label: str | None
+    records: list[Record]
+    is_apart: bool
+    """True if the records do not continue the previous group."""
+
+
+class Surroundings:
+    """The reader of the records around the matches of one command."""
+
+    def __init__(self, client: AsyncClient, stream: str, around: Around) -> None:
+        self._client, self._stream, self._around = client, stream, around
+        self._sources: dict[str, str] = {}
+        """The source of the field `same`, by partition."""
+        self._shown: dict[Hashable, range] = {}
+        """The offsets of the latest group, by partition and value of the field `same`."""
+        self._latest: Hashable = None
+
+    async def groups(
+        self,
+        found: AsyncGenerator[tuple[str | None, list[Record]], None],
+        count_max: int | None,
+        *,
+        is_reverse: bool,
+    ) -> AsyncGenerator[Group, None]:
+        """Yield one group for each match, of `count_max` matches at most."""
+        count = 0
+        async with aclosing(found):
+            while count != count_max and (part := await anext(found, None)):
+                for match in part[1][: None if count_max is None else count_max - count]:
+                    count += 1
+                    group = await self._group(part[0], match)
+                    yield group._replace(records=group.records[::-1]) if is_reverse else group
+
+    async def _group(self, label: str | None, match: Record) -> Group:
+        stream, (before, after, _) = label or match.stream or self._stream, self._around
+        where = await self._same_as(stream, match)
+        # One more on each side shows whether the group touches the previous one.
+        older, newer = await asyncio.gather(
+            self._read(stream, match, where, "desc", before + 1),
+            self._read(stream, match, where, "asc", after + 1),
+        )
+        key, records = (stream, where), [*older[:before][::-1], match, *newer[:after]]
+        shown = self._shown.pop(key, range(0))
+        touches = any(each.offset in shown for each in (*older, match, *newer))
+        first, end = records[0].offset or 0, (records[-1].offset or 0) + 1
+        if touches:
+            first, end = min(first, shown.start), max(end, shown.stop)
+        self._shown[key] = range(first, end)
+        if len(self._shown) > _REMEMBERED_MAX:
+            del self._shown[next(iter(self._shown))]
+        if not (records := [each for each in records if each.offset not in shown]):
+            return Group(label, [], False)
+        is_apart = self._latest is not None and not (touches and key == self._latest)
+        self._latest = key
+        return Group(label, records, is_apart)
+
+    async def _read(
+        self, stream: str, match: Record, where: str | None, order: str, limit: int
+    ) -> list[Record]:
+        """Return the nearest records on one side of a match, the nearest first."""
+        offset = (match.offset or 0) + (order == "asc")
+        until = None
+        if where is not None:
+            until = offset + SAME_DISTANCE if order == "asc" else max(0, offset - SAME_DISTANCE)
+        try:
+            records = await self._client.read(
+                stream, offset, until=until, limit=limit, order=order, where=where
+            )
+        except OffsetTrimmed:
+            click.echo(f"cute: the records around offset {match.offset} were removed", err=True)
+            return []
+        return [msgspec.structs.replace(each, stream=match.stream) for each in records]
+
+    async def _same_as(self, stream: str, match: Record) -> str | None:
+        """Return the filter for the match's value of the field `same`; None if it has none."""
+        if (name := self._around.same) is None:
+            return None
+        from ...storage.batches.record import StoredRecord
+        from ...storage.indexes.values import FALSE, NULL, NUMBER, TEXT, TRUE, source_of
+
+        if stream not in self._sources:
+            names = dict.fromkeys([stream.partition("@")[0], stream])
+            indexes = {i.name: i.on for each in names for i in await self._client.indexes(each)}
+            self._sources[stream] = source_named(name, indexes)
+        stored = StoredRecord(0, 0, match.key, match.value, match.headers)
+        values = []
+        for rank, exact in source_of(self._sources[stream]).values(stored):
+            if rank == TEXT:
+                values.append(Spelled(exact.decode(errors="surrogateescape"), True))
+            elif rank == NUMBER:
+                values.append(Spelled(str(exact), False))
+            elif rank in (NULL, FALSE, TRUE):
+                values.append(Spelled(json.dumps(None if rank == NULL else rank == TRUE), False))
+        if not values and (stream, None) not in self._shown:
+            click.echo(f"cute: offset {match.offset} has no field {name} for --same", err=True)
+        return str(FieldTerm(name, tuple(values))) if values else None
