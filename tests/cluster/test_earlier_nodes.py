@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, ConditionFailed, NoMatch, Record, TxAppend, TxCommit
+from cute_logger import Client, ConditionFailed, NoMatch, Record, Refused, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 
@@ -37,6 +38,12 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
     assert log.create_index("s", "keys", "key").on == "key"
     assert [index.name for index in log.indexes("s")] == ["keys"]
     assert [record.value for record in log.search("s", "keys", eq="k")] == [b"a"]
+
+    for call in (log.read, log.query, log.count, partial(log.search_page, index="keys", eq="k")):
+        for filters in ({"where": "a=b"}, {"level": "error", "contains": "a"}):
+            with pytest.raises(Refused) as refused:  # rather than return unfiltered records
+                call("s", **filters)
+            assert build != LEVEL_6 or "nodes of 0.5.0" in refused.value.__notes__[0]
 
     lease = log.lease("g", "s")
     assert log.commit_offset("g", "s", 0, lease=lease).lag == 1

@@ -1,0 +1,102 @@
+"""Filters by fields, and counts."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Any
+
+from ..compare import View, reader
+from ..contents import EPOCH_MS, SPAN_MS
+from ..model import Partition, Row, expect, rows_of, short
+from ..run import listed
+from .indexes import TEXT, Value, scalar_of, some_value, value_of, values_of
+
+DIRECT = {
+    "id": "value:/id",
+    "/tags/*": "value:/tags/*",
+    "header:h": "header:h",
+    "header:tags[]": "header:tags[]",
+}
+"""The names that need no index."""
+Term = tuple[str, bool, list[Value]]
+
+
+def _is_text(value: Value) -> bool:
+    """Tell whether a filter can spell the value, and is short enough with it."""
+    return value[0] != TEXT or (len(value[1]) < 100 and _decodes(value[1]))
+
+
+def _decodes(text: bytes) -> bool:
+    return text.decode(errors="replace").encode() == text
+
+
+def _some_groups(view: View, partition: Partition, sources: dict[str, str]) -> list[list[Term]]:
+    random = view.random
+
+    def term() -> Term:
+        name = random.choice(sorted(sources))
+        values = [some_value(view.run, partition, sources[name]) for _ in range(2)]
+        return name, random.random() < 0.4, [*filter(_is_text, values)] or [value_of("x")]
+
+    return [[term() for _ in range(random.randint(1, 2))] for _ in range(random.randint(1, 2))]
+
+
+def _text_of(groups: list[list[Term]]) -> str:
+    def word(name: str, is_negated: bool, values: list[Value]) -> str:
+        spelled = ",".join(json.dumps(scalar_of(each, "value:")) for each in values)
+        return f"{name}{'!=' if is_negated else '='}{spelled}"
+
+    return " or ".join(" ".join(word(*term) for term in group) for group in groups)
+
+
+@reader
+async def by_fields(view: View) -> None:
+    for partition, kept in view.kept.items():
+        await _check(view, partition, [entry.row for entry in kept])
+
+
+async def _check(view: View, partition: Partition, rows: list[Row]) -> None:
+    model, random, name = view.run.model, view.random, partition.name
+    indexes = model.topic(name.partition("@")[0])[0].indexes | partition.indexes
+    sources = DIRECT | {index: on for index, (on, _) in indexes.items()}
+    groups = _some_groups(view, partition, sources)
+    options: dict[str, Any] = {"where": _text_of(groups)}
+    if random.random() < 0.3:
+        options["to_time"] = EPOCH_MS + random.randrange(SPAN_MS)
+        rows = [row for row in rows if row.timestamp < options["to_time"]]
+
+    def matches(row: Row) -> bool | None:
+        """None if the manual leaves that open."""
+        found = {n: values_of(model, sources[n], row) for group in groups for n, _, _ in group}
+        if None in found.values():
+            return None
+        return any(
+            all(bool({*found[n]} & {*values}) != is_negated for n, is_negated, values in group)
+            for group in groups
+        )
+
+    order, step = random.choice([("asc", 1), ("desc", -1)])
+    what, size = f"{name}, {short(options)} {order}", random.choice([7, 5_000])
+    read = rows_of(
+        await listed(view.log.read_iter(name, order=order, page_records=size, **options))
+    )
+    offsets, verdicts = {row.offset for row in read}, [(row, matches(row)) for row in rows]
+    wanted = [row for row, is_in in verdicts if is_in or (is_in is None and row.offset in offsets)]
+    expect(f"read of {what}", read, wanted[::step])
+    result = await view.log.query(name, order=order, **options)
+    expect(f"query of {what}", rows_of(result.records), wanted[::step])
+    alone = f"{name}@0" if "@" not in name else name
+    found = await view.log.read_log(alone, order=order, on_gap="skip", **options)
+    expect(f"{what} in the global order", rows_of(found), wanted[::step])
+    view.run.counts["records found by fields"] += len(found)
+
+    step_ms = random.choice([1, SPAN_MS // 7])
+    counts = await view.log.count(f"{alone},{alone}", step=step_ms, by="id", **options)
+    expected = Counter(
+        (row.timestamp // step_ms * step_ms, value)
+        for row in wanted
+        for value in values_of(model, "value:/id", row) or [None]
+    )
+    counted = {(t, None if lacks else value_of(v)): n for t, v, n, lacks in counts.entries}
+    expect(f"counts of {what}", counted, dict(expected))
