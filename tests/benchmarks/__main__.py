@@ -50,6 +50,7 @@ LOADS = {
         "benchmarks.loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"
     ),
     "contains": Load("benchmarks.loads.contains", "--lines 20000 --rounds 1 --seconds 0.5"),
+    "filters": Load("benchmarks.loads.filters", "--lines 20000 --rounds 1 --seconds 0.5"),
     "conditions": Load("benchmarks.loads.events", "--records 5000 --rounds 1 --seconds 0.5"),
     "aggregates": Load("benchmarks.loads.events", "--records 20000 --loads 50 --rounds 1"),
     "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),

@@ -223,6 +223,12 @@ def test_the_text_search_examples_run_as_shown(cluster: CuteCluster) -> None:
     assert python(cluster, program) == "1 Müller\n"
 
 
+def test_the_examples_of_reading_logs_run_as_shown(cluster: CuteCluster) -> None:
+    type_session(cluster, "docs/reading-logs.md")
+    (program,) = programs("docs/reading-logs.md")
+    assert python(cluster, program) == "no pears left\nERROR 1\nINFO 1\n"
+
+
 def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> None:
     read, copy, consume = programs("docs/global-order.md")
     streams = ("orders-eu", "stock", "orders-us")

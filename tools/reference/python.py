@@ -29,6 +29,8 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.LogPage,
         client.LogGap,
         client.SearchPage,
+        client.Counts,
+        client.Count,
         client.QueryResult,
         client.StreamInfo,
         client.IndexInfo,
