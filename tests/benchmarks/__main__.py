@@ -49,6 +49,7 @@ LOADS = {
     "indexes": Load(
         "benchmarks.loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"
     ),
+    "log-view": Load("benchmarks.loads.log_view", "--lines 20000 --rounds 1"),
     "contains": Load("benchmarks.loads.contains", "--lines 20000 --rounds 1 --seconds 0.5"),
     "filters": Load("benchmarks.loads.filters", "--lines 20000 --rounds 1 --seconds 0.5"),
     "conditions": Load("benchmarks.loads.events", "--records 5000 --rounds 1 --seconds 0.5"),
