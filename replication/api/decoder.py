@@ -23,6 +23,7 @@ from ...storage.batches.record import Record, StoredRecord
 from ...storage.batches.text_scan import TextScan
 from ...storage.errors import UnpacksTooLarge
 from ...storage.filesystem import Buffer
+from ...storage.indexes.members import TooSlow
 from ..streams.search.parts import size_of
 from ..streams.search.query import Query
 from ..streams.search.sieve import pieces
@@ -42,8 +43,10 @@ _LIST_WEIGHT: Final = 4
 """Weight of one byte in the value of a record's `HEADER_LIST` header."""
 _CANDIDATE_WEIGHT: Final = 64
 """Weight of decoding one record and searching its value for text, not counting its bytes."""
-_PARSE_WEIGHT: Final = 2
+_PARSE_WEIGHT: Final = 8
 """Weight of a byte of a document in which one field is looked up."""
+_SLOW_BYTES: Final = 64 * KiB
+"""Most bytes that are not strict JSON in which a step of a filter looks up fields on the loop."""
 _LOCATED_MAX: Final = 50_000
 """Most records of a batch that a search for text locates on the event loop."""
 _JOB_WEIGHT: Final = KiB // 4
@@ -90,7 +93,7 @@ class Decoder:
     ) -> tuple[list[StoredRecord], int]:
         """Return the batch's records that pass a filter, and its decompressed size in bytes.
 
-        `pause` is awaited between the steps of a large batch. Raises CorruptBatch, Unreadable.
+        `pause` is awaited before each step. Raises CorruptBatch, Unreadable.
         """
         if wanted.contains is not None:
             records, size = await self._containing(batch, wanted.contains)
@@ -100,11 +103,13 @@ class Decoder:
         offsets, rows = await self.run(len(body), partial(batch.rows, body))
         records = []
         for part in pieces(range(len(rows)), len(body) / max(1, len(rows))):
-            if part.start:
-                await pause()
+            await pause()
             sift = partial(wanted.sieve.records, batch, offsets[part], some := rows[part])
             size = sum(map(len, filter(None, map(_value_of, some))))
-            records += await self.run(size * _parse_weight(wanted), sift)
+            try:
+                records += await self.run(size, partial(sift, _SLOW_BYTES))
+            except TooSlow:
+                records += await self.run(HEAVY, sift)
         return records if wanted.sieve.is_exact else await self.filtered(records, wanted), len(body)
 
     async def _containing(self, batch: Batch, contains: Contains) -> tuple[list[StoredRecord], int]:
@@ -123,13 +128,11 @@ class Decoder:
         """Return those of the decoded `records` that pass a filter. Raises Unreadable."""
         weight = sum([_CANDIDATE_WEIGHT + len(each.value or b"") for each in records])
         if wanted.sieve is not None:
-            weight = (weight + sum(map(size_of, records))) * _parse_weight(wanted)
+            fields = sum([4 if each.is_array else 1 for each in wanted.sources])
+            weight += (
+                _PARSE_WEIGHT * fields * sum([_CANDIDATE_WEIGHT + size_of(r) for r in records])
+            )
         return await self.run(weight, partial(wanted.kept, records))
-
-
-def _parse_weight(wanted: Query) -> int:
-    """Return the weight of a byte from which the filter's values are extracted."""
-    return _PARSE_WEIGHT * sum([4 if each.is_array else 1 for each in wanted.sources])
 
 
 def batch_weight(batch: Batch) -> int:

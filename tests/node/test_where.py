@@ -25,6 +25,7 @@ from cute_logger.replication.streams.search import scan, search, tally
 from support.command import cute_here
 
 from .test_access import ROOT
+from .test_expanding_reads import bounded_callbacks
 from .test_http_compaction import compacted
 
 BASE = 1_769_000_040_000
@@ -247,6 +248,16 @@ async def test_scans_give_way_to_writes_and_end_a_late_page(node, log, monkeypat
     monkeypatch.setattr(search, "PAGE_S", -1)
     assert (await node.call("GET", f"{LOGS}/counts", status=200))["counts"] == [{"count": 8}]
     assert numbers((await log.query("logs", where="n=3,39")).records) == [3, 39]
+
+
+async def test_values_that_are_slow_to_parse_do_not_hold_the_loop(node, log) -> None:
+    slow = b'{"x": NaN' + b', "": 1' * 20_000 + b', "n": 1}'
+    await log.produce("slow", slow, create=True, compression="zstd")
+    with bounded_callbacks():
+        for where in ("n=1", "/n/*=1"):
+            assert len(await log.read("slow", where=where)) == 1
+            assert len(await log.read_log("slow", where=where)) == 1
+            assert (await log.count("slow", where=where)).total == 1
 
 
 async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None:

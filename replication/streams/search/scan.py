@@ -78,6 +78,7 @@ class Scan:
     """One page of one search on one stream."""
 
     _hints = NO_HINTS
+    _pieces_a_read = 1
 
     def __init__(
         self, stream: Stream, wanted: Wanted, page: Page, shared: Shared, identity: Hashable
@@ -164,7 +165,7 @@ class Scan:
         if start >= end:
             return Part([], None)
         try:
-            batches = await self._read(start, PIECE_BYTES)
+            batches = await self._read(start, self._pieces_a_read * PIECE_BYTES)
         except OffsetTrimmed:
             return Part([], max(start + 1, self.stream.log_start_offset))
         offsets = range(start, min(end, batches[-1].next_offset))

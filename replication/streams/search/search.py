@@ -60,6 +60,8 @@ class Search(Scan):
         self._hints = Hints(query.contains, query.sieve, query.times)
         self._late_at = clock.now() + PAGE_S if isinstance(page, Tally) or query.sieve else None
         """The time at which the page ends; set for a filter by fields and for a count."""
+        if self._late_at is not None and query.times is None:  # else blocks may be skipped
+            self._pieces_a_read = 4
         self._files = files
         self._counts = counts
         self._skip = skip
@@ -216,7 +218,7 @@ class Search(Scan):
             top, bottom = await self.skip_down(start, top)
             bottom, descent.at = max(bottom, start), top
             try:
-                batches = await descent.next(bottom, PIECE_BYTES)
+                batches = await descent.next(bottom, self._pieces_a_read * PIECE_BYTES)
             except OffsetTrimmed:
                 start = max(start + 1, self.stream.log_start_offset)
                 continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
+from math import inf
 from operator import and_, not_, or_
 from typing import Final, NamedTuple
 
@@ -13,7 +14,7 @@ from cute_logger.storage.batches.record import Row, StoredRecord
 from cute_logger.storage.indexes.members import cell_of, columns, is_member
 from cute_logger.storage.indexes.values import TEXT, Source, Value
 
-_PIECE_BYTES: Final = 96 << 10
+_PIECE_BYTES: Final = 160 << 10
 _SAMPLE: Final = 16
 """Number of values from which a sieve estimates how rare a required text is."""
 _NEEDLE_BYTES_MAX: Final = 200
@@ -56,8 +57,8 @@ class Sieve:
         A pattern takes a third less time per call than `bytes.find`.
         """
 
-    def passing(self, values: Sequence[bytes | None]) -> Sequence[int]:
-        """Return the positions of those records' `values` that may match."""
+    def passing(self, values: Sequence[bytes | None], slow_bytes: float = inf) -> Sequence[int]:
+        """Return the positions of those records' `values` that may match; see `columns`."""
         numbers: Sequence[int] = range(len(values))
         if (needle := self._rare_needle(values)) is not None:
             numbers = [
@@ -68,7 +69,7 @@ class Sieve:
             values = [values[number] for number in numbers]
         if not (values and all(self._items)):
             return numbers
-        cells = columns(self._sources, values)
+        cells = columns(self._sources, values, slow_bytes)
         in_any: Iterator[bool] | None = None
         for item in self._items:
             in_all: Iterator[bool] | None = None
@@ -79,10 +80,10 @@ class Sieve:
         return [*compress(numbers, in_any or ())]
 
     def records(
-        self, batch: Batch, offsets: Sequence[int], rows: Sequence[Row]
+        self, batch: Batch, offsets: Sequence[int], rows: Sequence[Row], slow_bytes: float = inf
     ) -> list[StoredRecord]:
         """Return those of a batch's `rows`, which are at `offsets`, that may match."""
-        passing = self.passing([row[1] for row in rows])
+        passing = self.passing([row[1] for row in rows], slow_bytes)
         return [batch.stored(offsets[at] - batch.base_offset, rows[at]) for at in passing]
 
     def _rare_needle(self, values: Sequence[bytes | None]) -> Callable[[bytes], object] | None:

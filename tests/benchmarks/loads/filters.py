@@ -40,7 +40,7 @@ async def filters(
     trial: Trial,
     lines: int = 5_000_000,
     logs: str = "",
-    compression: str = "zstd",
+    compression: str = "none",
     rounds: int = 3,
     seconds: float = 5.0,
     rate: float = 200.0,
