@@ -20,7 +20,15 @@ from ...common.moments import moment_text
 from ...common.units import parse_span_ms
 from ...common.where import spelled
 from .connect import connected, is_pattern, json_option, on_loop, server_option, stream_argument
-from .filters import filter_options, filters_of, groups_of, note_scanned, terms_argument, time_of
+from .filters import (
+    filter_options,
+    filters_of,
+    groups_of,
+    note_scanned,
+    note_unmatched_types,
+    terms_argument,
+    time_of,
+)
 from .global_order.log import note_unmatched
 from .line_format import LEVEL_COLORS, typed_text
 from .output import DIM, Paint, Painted, escaped, painter, print_json
@@ -129,7 +137,9 @@ async def count(
                 [] if each.time is None else [moment_text(each.time, exact=True).replace(" ", "T")]
             )
             print(*time, *([] if by is None else [_label(each)]), each.records, sep="\t")
-    if by is not None and counts.entries and all(each.is_missing for each in counts.entries):
+    if not counts.entries:
+        note_unmatched_types(groups)
+    elif by is not None and all(each.is_missing for each in counts.entries):
         click.echo(escaped(f"cute: none of these records has the field {by}"), err=True)
 
 

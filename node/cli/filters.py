@@ -9,6 +9,7 @@ from typing import Any, TypeAlias, TypeVar
 import click
 
 from ...common.where import Groups, level_term, names_of, parse_where, parse_words, where_text
+from .line_format import typed_text
 from .output import escaped
 from .positions import Position
 
@@ -96,6 +97,17 @@ def note_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
         click.echo(
             escaped(f"cute: scanning for the field{'s' * (len(names) > 1)} {listed}"), err=True
         )
+
+
+def note_unmatched_types(groups: Groups | None) -> None:
+    """After no record matched, name on stderr a value that JSON does not read as text."""
+    values = [value for group in groups or () for term in group for value in term.values]
+    for text, is_text in values:
+        if text and not is_text and typed_text(text).is_text:
+            click.echo(
+                f"cute: in JSON, {text} is not text; to match the text, use --text", err=True
+            )
+            return
 
 
 def time_of(option: str, position: Position | None, hint: str = "") -> int | None:

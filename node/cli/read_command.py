@@ -25,7 +25,15 @@ from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
 from .connect import connected, is_pattern, on_loop, server_option, stream_argument
-from .filters import Filters, filter_options, filters_of, groups_of, note_scanned, terms_argument
+from .filters import (
+    Filters,
+    filter_options,
+    filters_of,
+    groups_of,
+    note_scanned,
+    note_unmatched_types,
+    terms_argument,
+)
 from .global_order.gaps import ReadPages, past_gaps, skip_gaps_option
 from .global_order.log import read_order, tail_order
 from .global_order.partitions import by_time
@@ -175,7 +183,8 @@ async def read(
                 consistency=consistency,
                 **filters,
             )
-            await output.print(client, stream, some)
+            if not await output.print(client, stream, some):
+                note_unmatched_types(groups)
             return
         end = stop or Position()
         ranges = {
@@ -194,10 +203,11 @@ async def read(
         read = partial(past_gaps, read) if skip_gaps else read
         if last is not None:
             newest = await _newest(read, ranges, start.timestamp, last)
-            await output.print(client, stream, _found(read, newest, None, count_max))
+            found = _found(read, newest, None, count_max)
         else:
             found = _found(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
-            await output.print(client, stream, found)
+        if not await output.print(client, stream, found):
+            note_unmatched_types(groups)
 
 
 class Range(NamedTuple):

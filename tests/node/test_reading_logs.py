@@ -131,6 +131,8 @@ async def test_search_tells_a_misspelt_name_from_a_missing_value(shell: Shell) -
     assert (
         "none of these records has the field lvl" in (await shell.run("count logs --by lvl")).stderr
     )
+    for command in ("read", "count"):
+        assert "4711 is not text" in (await shell.run(f"{command} logs trace_id=4711")).stderr
     await shell.log.create_index("logs", "trace", "value:/trace_id")
     done = await shell.run("search logs trace_id=4bf9 service=pay")
     assert done.stderr == 'cute: scanning for the field "service"\n'
