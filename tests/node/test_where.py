@@ -174,6 +174,14 @@ async def test_count_keeps_odd_values_apart(log) -> None:
     )
 
 
+async def test_rare_text_is_found_in_every_spelling(log) -> None:
+    rare = [b'{"v": "shop"}', b'{"v": "\\u0073hop"}', b"\x81\xa1v\xa4shop", b'{"w": "shop"}', None]
+    await log.produce("rare", [*map(Record, rare + [b'{"v": "mail"}'] * 100)], create=True)
+    for where in ("v=shop", "/v/*=shop"):
+        assert [each.offset for each in await log.read("rare", where=where)] == [0, 1, 2]
+        assert (await log.count("rare", where=where)).total == 3
+
+
 async def test_sync_client_filters_and_counts(node, log) -> None:
     def ask() -> None:
         with Client(node.config.http_url) as sync:
