@@ -31,6 +31,8 @@ LEVEL = re.compile(r"\b(?:(error|fatal|severe)|(warn|warning))\b", re.IGNORECASE
 WHERE = "level=ERROR service=shop"
 JQ_RATIO_MAX, DUCKDB_RATIO_MAX, RANGE_RATIO_MAX, P99_RATIO_MAX = 0.25, 3, 2, 2
 RANGE_READS = 5
+IDLE_S = 0.02
+"""CPU time in a second below which a node counts as idle."""
 ALONE, BESIDE = "appends alone", "appends beside four scans"
 
 Method = Callable[[], Awaitable[object]]
@@ -60,9 +62,9 @@ async def filters(
             await _fill(log, path, islice(_lines(logs), lines), lines, compression)
             trial.remark(f"A line has {path.stat().st_size / lines:.0f} bytes on average.")
             cpu_s = partial(_cpu_s, node.process.pid)
-            await _compare(trial, _methods(log, path), cpu_s, lines, rounds)
             await _ranges(trial, log, cpu_s, lines, rounds)
             await _beside_appends(trial, log, rounds, seconds, rate)
+            await _compare(trial, _methods(log, path), cpu_s, lines, rounds)
 
 
 def _lines(logs: str) -> Iterator[Record]:
@@ -195,6 +197,15 @@ async def _ranges(
     async def read(stream: str, **times: int) -> None:
         await log.read(stream, where=WHERE, limit=lines, **times)
 
+    for stream, size in (("logs", lines), ("tenth", lines // 10)):
+        first, before_s = START_MS + size // 2 * LINE_MS, cpu_s()
+        await read(stream, from_time=first, to_time=first + 1)
+        for _ in range(60):  # the node learns the times of its blocks, partly in the background
+            idle_s = cpu_s()
+            await asyncio.sleep(1)
+            if cpu_s() - idle_s < IDLE_S:
+                break
+        trial.note(f"first read by time of `{stream}`", {"ms of CPU": 1000 * (cpu_s() - before_s)})
     for name, method in (("read", read), ("count", partial(log.count, step="1m", by="level"))):
         ratios = []
         for _ in range(rounds):
