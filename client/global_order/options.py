@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from ...common.moments import moment_ms, parse_position
 from ..api.read_options import CONSISTENCIES, ORDERS
-from ..api.text_filter import TextFilter
+from ..api.record_filter import RecordFilter
 from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
 from ..protocol.wire import quoted
@@ -50,7 +50,9 @@ class LogOptions:
     """Raft index up to which removals of records are not reported as gaps; see `LogPage.began`."""
     cursor_term: int | None = None
     """The term in a stored cursor, 0 if it has none. None unless `cluster` comes from a cursor."""
-    text: TextFilter | None = None
+    wanted: RecordFilter | None = None
+    times: tuple[int | None, int | None] = (None, None)
+    """`from_time` and `to_time` in ms, by which a node skips. The caller filters by them too."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -76,8 +78,9 @@ class LogOptions:
             query[name] = None if count is None else checked_count(name, count)
         if self.timestamp is not None:
             query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_position)
-        if self.text is not None:
-            query |= self.text.query()
+        query["from_time"], query["to_time"] = self.times
+        if self.wanted is not None:
+            query |= self.wanted.query()
         return query | _header_parameters({} if self.headers is None else self.headers)
 
     def at(self, after: int | str) -> LogOptions:
@@ -117,7 +120,7 @@ class LogOptions:
             self.max_bytes,
             key=self.key,
             headers=self.headers,
-            text=self.text,
+            wanted=self.wanted,
             order=self.order,
             wait_ms=self.wait_ms,
             within=page.within,

@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 
+from ...common.contains import Contains
+from ...common.where import Groups, names_of
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
@@ -31,12 +33,16 @@ from ..raft.fence import why_fenced
 from ..state.duplicates import receipt
 from ..state.stream import Stream, describe
 from ..streams.global_order.order import Order
+from ..streams.search.query import Query
 from ..streams.search.searches import Searches
+from ..streams.search.where import scanning, sources_in
 from .batch_reads import BatchReads, T, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 
 _GIVE_WAY_S = 0.001
 _GIVE_WAY_TIMES = 4
+EXACT_BYTES_MAX = 64 << 20
+"""Size of a stream up to which `older_until` is exact."""
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
 batch, except among the newest, which are in memory.
@@ -58,6 +64,7 @@ class Reads(BatchReads):
         self.decoder = Decoder()
         self._core: RaftCore
         self._is_closed = False
+        self._scanning = asyncio.Lock()
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
         self._change_waiters = defaultdict(dict)
@@ -78,6 +85,13 @@ class Reads(BatchReads):
             if self._core.applied_index() >= index:
                 return
             await asyncio.sleep(_GIVE_WAY_S)
+
+    @contextlib.asynccontextmanager
+    async def scan_turn(self) -> AsyncIterator[None]:
+        """Let one scan run a step, after it has given way: a write then waits for only one step."""
+        async with self._scanning:
+            await self.give_way()
+            yield
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine from now on; waiting readers keep waiting."""
@@ -138,6 +152,15 @@ class Reads(BatchReads):
         if stream_id not in (None, stream.identity):
             raise stream_replaced(name, stream_id, stream.identity)
         return stream
+
+    def sources_in(self, stream: Stream, names: Iterable[str]) -> dict[str, str]:
+        """Return the source that each of a filter's names means in a stream."""
+        return sources_in(self._machine.streams, stream, names)
+
+    def filter_for(self, stream: Stream, where: Groups | None, contains: Contains | None) -> Query:
+        """Return the filter that the decoder applies to the records of a stream."""
+        sources = {} if where is None else self.sources_in(stream, names_of(where))
+        return scanning(where, tuple(sources.items()), contains)
 
     def idempotency_receipt(self, stream: str, key: str) -> Receipt:
         """Return the original receipt of the append that used `key`."""
@@ -305,6 +328,22 @@ class Reads(BatchReads):
             if not batches:
                 raise unknown_stream(name)
         return offset
+
+    async def older_until(self, name: str, timestamp_ms: int) -> int:
+        """Return an offset below which all records are older than `timestamp_ms`.
+
+        For a descending read, whose first page should not wait for `find_timestamp`: that reads all
+        imported records before the time once, since their batches bear the time of the import.
+        """
+        stream = self.find(name)
+        if stream.size_bytes <= EXACT_BYTES_MAX:
+            return await self.find_timestamp(name, timestamp_ms)
+        start = stream.log_start_offset
+        job = partial(self._files.older_until, stream.id, timestamp_ms, start)
+        try:
+            return await self.from_files(stream, start, job)
+        except OffsetTrimmed:
+            return start
 
     async def record_at(
         self, name: str, offset: int, stream_id: str | None = None

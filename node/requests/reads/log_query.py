@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from math import inf
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -18,7 +17,7 @@ from cute_logger.storage.batches.record import StoredRecord
 
 from ..names import checked_patterns
 from ..problems import invalid
-from ..queries import Count, LevelQuery, text_filter
+from ..queries import INTEGER_MAX, Count, LevelQuery, field_filter, text_filter
 
 _WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
 """Format of `within`: four dot-separated numbers, and an optional term that is ignored.
@@ -46,7 +45,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     """Return only records with this time or a later one, anywhere in the range; same format as
     `timestamp`."""
     to_time: Count | str | UnsetType = UNSET
-    """Return only records with an earlier time, anywhere in the range, all of which is scanned."""
+    """Return only records with an earlier time, anywhere in the range."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records. With `desc` the newest come first, and `next` is the next `until`."""
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 500
@@ -65,6 +64,10 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     """Return only records whose value contains this text, also where JSON has escaped it."""
     ignore_case: Literal[0, 1] = 0
     """If 1, `contains` ignores case, by Unicode's case folding."""
+    where: str | UnsetType = UNSET
+    """Return only records whose fields match this filter: `level=ERROR,FATAL service!=mail`."""
+    level: str | UnsetType = UNSET
+    """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
     within: str | UnsetType = UNSET
     """The `within` of the previous page, to continue in the middle of an entry. An empty value
     allows a page to end there, which happens only in an entry of more than 32 MiB."""
@@ -86,6 +89,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
             raise invalid("within", "expected the `within` of a response, or an empty value")
         if self.contains is not UNSET:
             text_filter(self.contains, self.ignore_case)
+        field_filter(self.where, self.level)
         if "" in self.headers:
             raise invalid("header.", "expected a header name after the dot")
         for name in ("from_time", "to_time"):
@@ -98,6 +102,11 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         return patterns_of(self.streams.replace(", ", ","))
 
     @property
+    def has_fields(self) -> bool:
+        """True if the read filters by fields; its scanned bytes then count against a quota."""
+        return not self.where is self.level is UNSET
+
+    @property
     def until_index(self) -> int | None:
         """`until` if that is a Raft index; None if it is a time, or missing."""
         until = self.until
@@ -108,12 +117,19 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         found = _WITHIN.fullmatch(self.within) if self.within else None
         return GlobalPosition(*map(int, found[1].split("."))) if found and found[1] else None
 
+    @property
+    def times(self) -> range | None:
+        """The requested timestamps, or None for any."""
+        if self.from_time is self.to_time is UNSET:
+            return None
+        since = self.from_time if isinstance(self.from_time, int) else -INTEGER_MAX - 1
+        return range(since, self.to_time if isinstance(self.to_time, int) else INTEGER_MAX + 1)
+
     def filter(self) -> Callable[[StoredRecord], bool] | None:
         """Return a predicate for the key, header and time filters; None if there are none."""
         if self.key is self.from_time is self.to_time is UNSET and not self.headers:
             return None
-        since = self.from_time if isinstance(self.from_time, int) else -inf
-        until = self.to_time if isinstance(self.to_time, int) else inf
+        times = self.times
         key = None if isinstance(self.key, UnsetType) else self.key.encode(errors="surrogateescape")
         wanted = [
             (name, {_ESCAPED.sub(r"\1", each) for each in _VALUE.findall(f",{text}")})
@@ -121,7 +137,9 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         ]
 
         def passes(record: StoredRecord) -> bool:
-            if (key is not None and record.key != key) or not since <= record.timestamp < until:
+            if key is not None and record.key != key:
+                return False
+            if times is not None and record.timestamp not in times:
                 return False
             headers = record.headers
             if HEADER_LIST in headers:

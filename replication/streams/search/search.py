@@ -1,32 +1,43 @@
 """One page of a search by query, in offset order; a key or a single value is also a query.
 
 An ascending search uses the index entries first, then scans what they do not cover; a descending
-one does the reverse. A scan skips the segments that Bloom filters rule out.
+one does the reverse. A scan skips the segments that Bloom filters rule out. Both skip the blocks
+that are outside the query's range of time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import Items, Matched, find_matches
 from cute_logger.storage.indexes.value_tree import BadIndex
+from cute_logger.storage.indexes.values import Source
 
 from ...errors import OffsetTrimmed
+from ...runtime import clock
 from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
-from ..indexes.filter_content import filter_name
+from ..indexes.segment_content import filter_name
 from .downward import Descent
-from .parts import FilterCounts, Page, size_of
+from .parts import MATCH_BYTES, FilterCounts, Hints, Page, Scanned, size_of
 from .query import Query
 from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, Shared
+from .tally import Tally
+from .time_skip import TimeSkip
 
 ON_LOOP_SEEKS: Final = 500
 """Maximum number of in-memory seeks on the event loop, about 5 µs each."""
 MAPPED_SEEKS: Final = 16
 """Most values, and most seeks in trees, of a look-up on the event loop."""
 _FILTERS_A_JOB: Final = 8
+PAGE_S: Final = 1.0
+"""Time after which a scan that gives way to writes ends its page, well before a client gives up."""
+_COMPRESSION: Final = 5
+"""Assumed ratio of a compressed batch's records to its size."""
 
 
 class Search(Scan):
@@ -42,12 +53,18 @@ class Search(Scan):
         *,
         files: IndexFiles,
         counts: FilterCounts,
+        skip: TimeSkip,
     ) -> None:
         super().__init__(stream, query, page, shared, identity)
         self._query = query
-        self._contains = query.contains
+        self._hints = Hints(query.contains, query.sieve, query.times)
+        self._late_at = clock.now() + PAGE_S if isinstance(page, Tally) or query.sieve else None
+        """The time at which the page ends; set for a filter by fields and for a count."""
+        if self._late_at is not None and query.times is None:  # else blocks may be skipped
+            self._pieces_a_read = 4
         self._files = files
         self._counts = counts
+        self._skip = skip
         self._filter_term = query.filtered()
         self._maybe: set[int] = set()
         """Base offsets of segments that no filter could rule out."""
@@ -89,6 +106,14 @@ class Search(Scan):
         """
         page = self.page
         for least in ROUNDS:
+            if self._query.times is not None:
+                start, end = offsets.start, offsets.stop
+                if is_reverse:
+                    offsets = range(start, await self._skip.down(self.stream, start, end))
+                else:
+                    offsets = range(await self._skip.up(self.stream, start, end), end)
+                if not offsets:
+                    return offsets, False
             count = max(least, page.room + page.looks_ahead)
             matched = await self._look_up(items, offsets, count, is_reverse=is_reverse)
             if matched is None:
@@ -135,11 +160,47 @@ class Search(Scan):
 
     # ---- scans
 
+    async def _matches(
+        self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
+    ) -> tuple[list[StoredRecord], int]:
+        """Scan by fields, and count, in steps of about a millisecond that take turns."""
+        if self._late_at is None:
+            return await super()._matches(batches, offsets, is_down=is_down)
+        found: list[StoredRecord] = []
+        reached, last = (offsets.stop, offsets.start) if is_down else (offsets.start, offsets.stop)
+        for step in _steps(batches):
+            if is_down:
+                end = min(reached, max(offsets.start, step[-1].base_offset))
+            else:
+                end = max(reached, min(offsets.stop, step[-1].next_offset))
+            async with self._reader.scan_turn():
+                part = range(end, reached) if is_down else range(reached, end)
+                records, reached = await self._step(step, part, is_down=is_down)
+            found += records
+            if clock.now() > self._late_at:
+                self._left_bytes = 0
+            is_enough = len(found) >= self.page.room or sum(map(size_of, found)) > MATCH_BYTES
+            is_spent = self.page.is_full or self._left_bytes <= 0
+            if reached != end or is_enough or is_spent or end == last:
+                return found, reached
+        return found, last
+
+    def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
+        if isinstance(self.page, Tally):
+            return self.page.scan(batches, offsets, self._query, is_down=is_down)
+        return super()._scanned(batches, offsets, is_down=is_down)
+
+    @property
+    def _sources(self) -> Collection[Source]:
+        by = self.page.by if isinstance(self.page, Tally) else None
+        return self._query.sources if by is None else [*self._query.sources, by]
+
     async def _scan_up(self, start: int, end: int) -> int | None:
         at: int | None = start
         while at is not None and at < end:
             if self.page.is_full or self._left_bytes <= 0:
                 return at
+            at = await self._skip.up(self.stream, at, end)
             records, at = await self._read_matches(await self.skip_up(at), end)
             for record in records:
                 if not self.page.take(record, size_of(record)):
@@ -153,10 +214,11 @@ class Search(Scan):
         while descent.at > start:
             if self.page.is_full or self._left_bytes <= 0:
                 return descent.at
-            top, bottom = await self.skip_down(start, descent.at)
+            top = await self._skip.down(self.stream, start, descent.at)
+            top, bottom = await self.skip_down(start, top)
             bottom, descent.at = max(bottom, start), top
             try:
-                batches = await descent.next(bottom, PIECE_BYTES)
+                batches = await descent.next(bottom, self._pieces_a_read * PIECE_BYTES)
             except OffsetTrimmed:
                 start = max(start + 1, self.stream.log_start_offset)
                 continue
@@ -233,3 +295,14 @@ class Search(Scan):
         self._counts.skipped += skipped
         self._counts.looked_at += min(len(rows), skipped + 1)
         return skipped
+
+
+def _steps(batches: Sequence[Batch]) -> Iterator[list[Batch]]:
+    """Split batches into runs that decompress to about PIECE_BYTES."""
+    step, size = [], 0
+    for batch in batches:
+        step.append(batch)
+        size += batch.size * (_COMPRESSION if batch.codec else 1)
+        if size >= PIECE_BYTES or batch is batches[-1]:
+            yield step
+            step, size = [], 0

@@ -33,6 +33,7 @@ from .query import Query, Term
 from .scan import Shared
 from .search import MAPPED_SEEKS, Search
 from .terms import Asked, Terms, parsed
+from .time_skip import TimeSkip
 
 logger = logging.getLogger("cute_logger.replication.search.searches")  # the released name
 
@@ -234,7 +235,15 @@ class Searches:
     def of(self, stream: Stream, query: Query, page: Page, identity: Hashable = None) -> Search:
         """Return a search that fills `page`; see `Scan` for `identity`."""
         files, shared = self._indexer.files, self._shared()
-        return Search(stream, query, page, shared, identity, files=files, counts=self.counts)
+        has_index = any(term.tree or term.filters for item in query.items for term in item)
+        skip = self.time_skip(query.times, may_read=not has_index)
+        return Search(
+            stream, query, page, shared, identity, files=files, counts=self.counts, skip=skip
+        )
+
+    def time_skip(self, times: range | None, *, may_read: bool = True) -> TimeSkip:
+        """Return the means for one page to skip records outside `times`; see `TimeSkip`."""
+        return TimeSkip(self._indexer, self._reader, times, may_read=may_read)
 
     def _shared(self) -> Shared:
         return self._leading if self._is_leader() else self._following
@@ -264,6 +273,13 @@ class Searches:
         definition = definition_of(stream, asked.index, topic)
         source = find_source(definition.on)
         return self._term(stream, definition, [parsed(*each, source) for each in asked.values])
+
+    def term_on(self, stream: Stream, on: str, values: list[Value]) -> Term:
+        """Return a term for the source `on`, with the stream's best index on it, if any."""
+        name = index_on(stream, on)
+        if name is None:
+            return Term(find_source(on), values)
+        return self._term(stream, stream.indexes[name], values)
 
     def _term(self, stream: Stream, index: IndexDefinition, values: list[Value]) -> Term:
         tree, filters = (
@@ -332,6 +348,12 @@ def definition_of(stream: Stream, index: str, topic: Stream | None = None) -> In
     if definition is None:
         raise unknown_index(stream.name, index)
     return definition
+
+
+def index_on(stream: Stream, on: str) -> str | None:
+    """Return the name of an index on this source, a btree if there is one; None without any."""
+    names = [name for name, each in stream.indexes.items() if each.on == on]
+    return min(names, key=lambda name: stream.indexes[name].kind != BTREE, default=None)
 
 
 def kept(record: StoredRecord | None) -> StoredRecord:
