@@ -166,6 +166,19 @@ class Archive:
             " remaining ones may have records that the cluster discarded, and lack later ones"
         )
 
+    def describe_lost_backup(self, index: int) -> str | None:
+        """Return a message if a checkpoint after Raft index `index` belongs to no backup."""
+        folder = f"{self.cluster_id}/checkpoints"
+        names = (name.removeprefix(f"{folder}/") for name in self.location.files(folder))
+        indexes = {int(name[:20]) for name in names if is_complete(name) and name[:20].isdecimal()}
+        last = max(indexes - {each.raft_index for each in self._backups}, default=0)
+        if last <= index:
+            return None
+        return (
+            f"a later backup has lost its manifest, or is unfinished: {self.location.url}/{folder}"
+            f" has the state at index {last}, but this restore ends at index {index}"
+        )
+
     def chain(self, index: int) -> list[PieceFile]:
         """Return the pieces that continue from Raft index `index` without a gap."""
         chain = []

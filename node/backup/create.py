@@ -236,7 +236,7 @@ class _Copy:
     async def _survey(self, entry: bytes | None, now_ms: int) -> None:
         """List the location, and decide which history the backup belongs to."""
         url = self._location.url
-        label = await last_recorded(self._calls, url)
+        label = await last_recorded(self._calls, self._cluster_id, url)
         archive = await self._run(Archive, self._location, self._cluster_id)
         backups = [file for each in archive.histories() for file in each.backups]
         if label is not None and not any(each.name.startswith(f"{label}.") for each in backups):
@@ -260,6 +260,8 @@ class _Copy:
         self._stored = await self._run(
             StoredPieces, self._location, self._cluster_id, previous and previous.name, now_ms
         )
+        if (damage := self._stored.previous_damage) is not None:
+            self._warnings[f"the previous backup cannot be restored: {damage}"] = None
         # A backup without a number was made by a release that reused pieces by name and size.
         if found.has_newest_backup and previous is not None and previous.number:
             self._proven |= self._stored.of_previous

@@ -21,7 +21,7 @@ from cute_logger.replication.api.backups import BACKUPS
 from cute_logger.replication.model.raft_entries import RaftEntries
 
 from .archive import Archive, ArchivePiece
-from .catalog import BackupFile, BadBackup
+from .catalog import BackupFile, BadBackup, owner_of
 
 _NOTES_PER_PAGE = 100
 
@@ -110,12 +110,15 @@ async def _has_recorded(calls: BackupCalls, backup: BackupFile) -> bool:
     return False
 
 
-async def last_recorded(calls: BackupCalls, url: str) -> str | None:
-    """Return the label of the last backup to `url`, if it is among the cluster's latest ones."""
+async def last_recorded(calls: BackupCalls, cluster_id: str | None, url: str) -> str | None:
+    """Return the label of the last backup to `url`, if it is among the cluster's latest ones.
+
+    A restored cluster also has the records of its predecessor, which do not count.
+    """
     left = _NOTES_PER_PAGE
     async with aclosing(_notes(calls)) as notes:
         async for _, note in notes:
-            if note.url == url:
+            if note.url == url and owner_of(f"{note.name}.") == cluster_id:
                 return note.name
             if not (left := left - 1):
                 break

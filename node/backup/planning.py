@@ -59,6 +59,9 @@ def plan_restore(
         plan = replay or _from_backups(history, point)
         if history.history != archive.history:
             plan.warnings.append(DISCARDED_HISTORY)
+        if point is None:
+            end = replay.range.last_index if replay else plan.backup.index
+            plan.warnings += filter(None, [archive.describe_lost_backup(end)])
     if (lost := archive.describe_lost_history()) is not None:
         plan.warnings.append(lost)
     return plan

@@ -8,7 +8,6 @@ And the location must still return it, which is checked for a share of the piece
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from functools import partial
 from zlib import crc32
 
@@ -42,9 +41,12 @@ class StoredPieces:
         self.files = location.files(cluster_id)
         self.of_previous = set[str]()
         """The pieces that the previous backup names; none if its manifest is damaged."""
+        self.previous_damage: BadBackup | None = None
         if previous is not None:
-            with suppress(BadBackup):
+            try:
                 self.of_previous = set(load(location, previous).pieces)
+            except BadBackup as damage:
+                self.previous_damage = damage
         recent = (
             name
             for name, stored in self.files.items()

@@ -59,7 +59,8 @@ def verify(
     archives, damages = list[Replayed](), list[Damage]()
 
     def note(damage: Damage) -> None:
-        if location.exists(damage.backup):  # else it was pruned meanwhile
+        # Else it was pruned meanwhile. Only a listing tells that from a refusal to read it.
+        if damage.backup in location.files("backups"):
             damages.append(damage)
             on_damage(damage)
 
@@ -71,6 +72,9 @@ def verify(
         except BadBackup as error:
             note(Damage(file.name, str(error)))
     failed = len(damages)
+    for owner, file in {owner_of(each.name): each for each in backups}.items():
+        if owner and (lost := Archive(location, owner).describe_lost_history()):
+            note(Damage(file.name, lost))
     for archive in archives_in(location, [each.name for each in backups]):
         before = len(damages)
         count, found = check_archive(archive, progress)
@@ -92,7 +96,7 @@ async def report(
     First adds a damage to `found` if the location lacks the last backup that the cluster recorded
     for it. Raises what the client and the location raise.
     """
-    label = await last_recorded(calls, location.url)
+    label = await last_recorded(calls, cluster_id, location.url)
     if label is not None and not any(name.startswith(label) for name in location.files("backups")):
         found.damages.append(
             Damage(label, f"the cluster's last backup is missing at {location.url}")

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.node.backup import archiver, catalog, create
 from cute_logger.node.backup.progress import NO_PROGRESS
-from support.command import cute
+from support.command import cute, cute_here
+from support.data_folders import flip
 
 from .conftest import until
-from .test_archive import Site, open_site, site  # noqa: F401
+from .test_archive import Site, moment, open_site, site  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -113,6 +114,9 @@ async def test_restore_warns_if_the_new_history_has_lost_its_backups(saved: Site
         await append(saved, "kept", 1)
     saved.location.remove(saved.archive().backups[0].name)
     assert "lost all backups from after the cluster's last rollback" in await saved.restore()
+    assert (
+        "lost all backups" in (await cute_here("backup", "verify", str(saved.path))).stdout.decode()
+    )
 
 
 async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: Site) -> None:

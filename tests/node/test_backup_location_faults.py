@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -259,3 +260,45 @@ async def test_verification_is_recorded_only_by_the_backups_own_cluster(filled: 
         stopped = new.node.config.http_url
     done = await cute_here("backup", "verify", str(filled.path), CUTE_SERVER=stopped)
     assert (done.code, "not recorded in the cluster" in done.stderr) == (0, True)
+
+
+def refuse_reads(monkeypatch: pytest.MonkeyPatch, prefix: str) -> list[str]:
+    """Act as a bucket that lists these files, but denies GET and HEAD. Return the refusals."""
+    read, exists, refused = Folder.read, Folder.exists, []
+
+    def read_others(self: Folder, name: str) -> bytes:
+        if name.startswith(prefix):
+            refused.append(name)
+            raise UnreadableFile("access denied")
+        return read(self, name)
+
+    monkeypatch.setattr(Folder, "read", read_others)
+    monkeypatch.setattr(Folder, "exists", lambda s, n: not n.startswith(prefix) and exists(s, n))
+    return refused
+
+
+async def test_commands_report_an_unreadable_newest_manifest(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await filled.cute("create")
+    refuse_reads(monkeypatch, newest := catalog.names_in(filled.location)[-1])
+    assert f"{newest} cannot be read" in await filled.cute("verify", code=1)
+    assert f"{newest} cannot be read" in await filled.cute("create")
+    assert await filled.count() == ORDERS
+
+
+async def test_restore_warns_if_the_newest_manifest_is_lost(filled: Site) -> None:
+    await filled.client.produce("orders", "only in the second backup")
+    await filled.cute("create")
+    filled.location.remove(catalog.names_in(filled.location)[-1])
+    assert "a later backup has lost its manifest" in await filled.restore()
+    await filled.cute("create")
+    assert "warning" not in await filled.restore()
+
+
+async def test_restored_cluster_does_not_miss_its_predecessors_backups(filled: Site) -> None:
+    await filled.cute("create")
+    filled.location.remove(catalog.names_in(filled.location)[0])  # as pruning does
+    async with filled.restored() as new:
+        await new.cute("verify")
+        assert "warning" not in await new.cute("create")
