@@ -12,7 +12,8 @@ from __future__ import annotations
 import copy
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from operator import attrgetter
 from typing import Annotated, NamedTuple, cast
 
@@ -35,6 +36,8 @@ from .location import BackupLocation, read_ahead
 from .progress import Progress
 
 FORMAT = 1
+UNREADABLE_MAX = 8
+"""Number of unreadable pieces after which the search for a readable one ends."""
 _NAME = re.compile(
     r"archive/[^/]+/(?:([0-9]{1,9})/)?([0-9]{20})\.([0-9]{20})\.([0-9]{1,15})\.[0-9a-f]{32}",
     re.ASCII,
@@ -236,6 +239,13 @@ class Archive:
         if not file.name.startswith(f"{piece.label(self.history)}."):
             raise BadBackup(f"{path} has the content of {piece.label(self.history)}")
         return piece
+
+    def last_readable(self, files: Iterable[PieceFile]) -> ArchivePiece | None:
+        """Return the piece that ends last among the readable `files`, if it is near their end."""
+        for file in sorted(files, key=attrgetter("last"), reverse=True)[:UNREADABLE_MAX]:
+            with suppress(BadBackup):
+                return self.read(file)
+        return None
 
     def _read_or_error(self, file: PieceFile) -> ArchivePiece | BadBackup:
         try:

@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import NoReturn
 
 from cute_logger.client import CuteError, Forbidden, NotReady, Refused, Unauthenticated
@@ -404,10 +403,9 @@ def _after_archive(archive: Archive, say: Callable[[str], None]) -> ArchivePiece
         return None
     newest = archive.backups[-1]
     end = archive.range_from(newest).last_index  # pieces after a hole do not count
-    for file in sorted(archive.pieces, key=lambda each: each.last, reverse=True):
-        if archive.backups[0].raft_index <= file.last <= end:
-            with suppress(BadBackup):
-                return archive.read(file).successor()
+    files = (each for each in archive.pieces if archive.backups[0].raft_index <= each.last <= end)
+    if (piece := archive.last_readable(files)) is not None:
+        return piece.successor()
     return _after_first_readable(archive, [newest], say)
 
 

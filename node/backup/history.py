@@ -21,7 +21,7 @@ from cute_logger.replication.api.backups import BACKUPS
 from cute_logger.replication.model.raft_entries import RaftEntries
 
 from .archive import Archive, ArchivePiece
-from .catalog import BackupFile, BadBackup, owner_of
+from .catalog import BackupFile, owner_of
 
 _NOTES_PER_PAGE = 100
 
@@ -91,13 +91,15 @@ def contradicts(got: RaftEntries, piece: ArchivePiece) -> bool:
 
 
 async def _contradicts(calls: BackupCalls, archive: Archive) -> bool:
-    last = max(archive.pieces, key=lambda each: each.last, default=None)
-    if last is None or (got := await log_after(calls, last.last)) is None:
+    end = max((each.last for each in archive.pieces), default=None)
+    if end is None or (got := await log_after(calls, end)) is None:
         return False
-    if got.first == last.last + 1:
-        with suppress(BadBackup):
-            return contradicts(got, await asyncio.to_thread(archive.read, last))
-    return got.first <= last.last
+    if got.first != end + 1:
+        return got.first <= end
+    piece = await asyncio.to_thread(archive.last_readable, archive.pieces)
+    if piece is not None and piece.last != end:
+        got = await log_after(calls, piece.last)
+    return piece is not None and got is not None and contradicts(got, piece)
 
 
 async def _has_recorded(calls: BackupCalls, backup: BackupFile) -> bool:

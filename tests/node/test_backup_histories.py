@@ -119,6 +119,22 @@ async def test_restore_warns_if_the_new_history_has_lost_its_backups(saved: Site
     )
 
 
+async def test_rollback_is_noticed_although_the_last_piece_is_damaged(site: Site) -> None:
+    await site.client.create_stream("orders")
+    await site.cute("create")
+    await save_disk(site)
+    async with site.following():
+        await site.produce("discarded", "discarded too")
+    flip(site.path / site.archive().pieces[-1].name, 40)
+    await roll_back(site)
+    async with site.client:
+        await append(site, "kept", 8)
+        assert "begins a new history" in await site.cute("create")
+        async with site.following():
+            await append(site, "later", 1)
+        await check_restores_the_cluster(site)
+
+
 async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: Site) -> None:
     await append(saved, "discarded", 2)
     await saved.cute("create")

@@ -302,3 +302,15 @@ async def test_restored_cluster_does_not_miss_its_predecessors_backups(filled: S
     async with filled.restored() as new:
         await new.cute("verify")
         assert "warning" not in await new.cute("create")
+
+
+async def test_archiver_does_not_try_every_piece_of_an_unreadable_archive(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with filled.following():
+        await filled.produce(*"abcdefghijkl")
+    oldest = filled.archive().pieces[0].name
+    refused = refuse_reads(monkeypatch, "archive/")
+    piece = archiver._after_archive(filled.archive(), print)
+    assert piece.last == filled.archive().backups[-1].raft_index
+    assert oldest not in refused
