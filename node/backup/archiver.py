@@ -36,6 +36,7 @@ from .create import PIECE_BYTES, all_of, record, take
 from .history import compare, contradicts
 from .location import BackupLocation
 from .progress import NO_PROGRESS
+from .reuse import is_sound
 
 POLL_S = 0.25
 RETRY_S = 1.0
@@ -114,6 +115,8 @@ class Archiver:
         self._report_at = self._backup_at = self._expire_at = self._expiry_warning_at = 0.0
         self._newest_backup: str | None = None
         self._backup_lock = asyncio.Lock()
+        self._unreadable_s = self._unreadable_until = 0.0
+        """Length and end of the pause after a new backup that could not be read back."""
 
     async def run(self) -> None:
         """Run until cancelled. Raises Diverged, Unauthenticated and Forbidden; retries the rest."""
@@ -258,15 +261,26 @@ class Archiver:
         if found.is_same_history:
             piece = await asyncio.to_thread(_after_archive, archive, self._say)
         if piece is None:
-            url = self._location.url
-            self._say(f"{url} has no usable backup of cluster {cluster_id}: taking one")
-            piece = await self._after_new_backup()
+            reason = f"{self._location.url} has no usable backup of cluster {cluster_id}"
+            piece = await self._after_new_backup(f"{reason}: taking one")
         return piece
 
-    async def _after_new_backup(self) -> ArchivePiece:
+    async def _after_new_backup(self, message: str | None = None) -> ArchivePiece:
+        """Take a backup to continue from; rarely if reads fail, since each sends everything."""
+        if time.monotonic() < self._unreadable_until:
+            raise BadBackup(f"{self._location.url} does not return the backup that was written")
+        if message is not None:
+            self._say(message)
         backup = await self._back_up()
         self._history = backup.history
-        return await asyncio.to_thread(_after_backup, self._location, backup)
+        try:
+            piece = await asyncio.to_thread(_after_backup, self._location, backup)
+        except BadBackup:
+            self._unreadable_s = min(4 * self._unreadable_s or RETRY_S, EXPIRY_S)
+            self._unreadable_until = time.monotonic() + self._unreadable_s
+            raise
+        self._unreadable_s = 0.0
+        return piece
 
     async def _skip_gap(self, piece: ArchivePiece, oldest: int) -> None:
         """Continue from a backup that reaches `oldest`, the first index that any node has."""
@@ -386,7 +400,8 @@ def _loss(archive: Archive, history: int, last_index: int) -> tuple[int, int, st
     except BadBackup as error:
         return newest.raft_index, last_index, str(error)
     for name in (backup.checkpoint, *backup.pieces):
-        if name not in files or files[name].is_cold:
+        is_damaged = mark_of(name) in files and not is_sound(location, name)
+        if name not in files or files[name].is_cold or is_damaged:
             return newest.raft_index, last_index, f"{location.url}/{name} is missing or unreadable"
     archive.pieces = [each for each in archive.pieces if mark_of(each.name) not in files]
     reached = archive.range_from(newest).last_index

@@ -304,6 +304,38 @@ async def test_restored_cluster_does_not_miss_its_predecessors_backups(filled: S
         assert "warning" not in await new.cute("create")
 
 
+async def test_archiver_repairs_a_backup_that_a_reader_found_damaged(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "EXPIRY_S", 0.02)
+    flip(segment_files(filled)[1], 500)
+    await filled.cute("verify", code=1)
+    async with filled.following():
+        await until(lambda: len(filled.archive().backups) == 2)
+    assert await filled.count() == ORDERS
+
+
+async def test_archiver_backs_off_while_the_location_refuses_reads(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "RETRY_S_MAX", 0.01)
+    resume, attempts = archiver.Archiver._resume, []
+
+    async def count(self: archiver.Archiver, cluster_id: str):
+        attempts.append(len(site.archive().backups))
+        if len(attempts) == 12:
+            denied.undo()
+        return await resume(self, cluster_id)
+
+    monkeypatch.setattr(archiver.Archiver, "_resume", count)
+    with monkeypatch.context() as denied:
+        refuse_reads(denied, "")
+        async with site.following():
+            await site.produce("a")
+    assert attempts[-1] < 9
+    assert await site.count() == 1
+
+
 async def test_archiver_does_not_try_every_piece_of_an_unreadable_archive(
     filled: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
