@@ -377,6 +377,8 @@ class Archiver:
             made = await self._back_up()
             self._is_superseded = made.history != self._history
             self._newest_backup, self._is_stored = made.name, True
+            # The new backup may show that earlier ones are not as old as they seemed.
+            archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
         else:
             self._newest_backup = archive.backups[-1].name
         try:

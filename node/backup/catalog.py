@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import re
 import time
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -99,7 +100,7 @@ class BackupFile(NamedTuple):
     history: int
     raft_index: int
     timestamp: int
-    """The backup's time in ms, but never after that of a later backup."""
+    """The backup's time in ms; that of a later backup if a wrong clock has dated it."""
     number: int
     """The number in its `Lineage`; 0 if the name has none."""
     name: str
@@ -231,12 +232,25 @@ def backups_in(location: BackupLocation, *cluster_ids: str) -> list[BackupFile]:
             by_owner[owner_of(name)].append(file)
     found = list[BackupFile]()
     for by_time in by_owner.values():
-        files = sorted(_with_histories(location, by_time))
-        for at in reversed(range(len(files) - 1)):
-            if files[at].timestamp > files[at + 1].timestamp:  # a clock was ahead
-                files[at] = files[at]._replace(timestamp=files[at + 1].timestamp)
-        found += files
+        found += _with_ordered_times(sorted(_with_histories(location, by_time)))
     return sorted(found, key=attrgetter("timestamp"))
+
+
+def _with_ordered_times(files: list[BackupFile]) -> list[BackupFile]:
+    """Give each backup that a wrong clock has dated the time of the next correct one.
+
+    The correct times are the longest ascending subsequence that ends with the newest backup.
+    """
+    ends, ranks = list[int](), list[int]()
+    for file in files:
+        ranks.append(rank := bisect_right(ends, file.timestamp))
+        ends[rank : rank + 1] = [file.timestamp]
+    wanted, timestamp, dated = ranks[-1], files[-1].timestamp, []
+    for file, rank in zip(reversed(files), reversed(ranks), strict=True):
+        if rank == wanted:
+            wanted, timestamp = rank - 1, file.timestamp
+        dated.append(file._replace(timestamp=timestamp))
+    return dated[::-1]
 
 
 def _with_histories(location: BackupLocation, by_time: list[BackupFile]) -> Iterator[BackupFile]:
@@ -305,12 +319,15 @@ def prune(
 ) -> list[str]:
     """Remove the clusters' backups that are not needed to go back `keep_ms`, and unused files.
 
-    A backup is removed once a later one is older than that, so the newest is always kept. A
-    concurrent backup relies on the newest, and may take up to `UNUSED_S`. Other clusters' files are
-    kept. Raises BadBackup if a backup cannot be read; no data file is removed then.
+    A backup is removed once a later one with a readable state is older than that, so the newest is
+    always kept. A concurrent backup relies on the newest, and may take up to `UNUSED_S`. Other
+    clusters' files are kept. Raises BadBackup if a backup cannot be read; no data file is removed
+    then.
     """
     files = backups_in(location, *cluster_ids)
     old = [each.name for each, later in pairwise(files) if later.timestamp < now_ms - keep_ms]
+    while old and not _has_readable_state(location, files[len(old)].name):
+        old.pop()
     for name in old:
         location.remove(name)
     there = {n: s for n, s in location.files("backups").items() if owner_of(n) in cluster_ids}
@@ -333,6 +350,14 @@ def prune(
     for cluster_id in cluster_ids:
         location.remove_empty_folders(cluster_id)
     return old
+
+
+def _has_readable_state(location: BackupLocation, name: str) -> bool:
+    try:
+        read_checked(location, load(location, name).checkpoint)
+    except BadBackup:
+        return False
+    return True
 
 
 def newest(location: BackupLocation, cluster_id: str) -> Backup:

@@ -84,7 +84,9 @@ def backups_around(
     for file in reversed(archive.backups):
         with naming_alternative(archive, file):
             if not point.is_behind(location, file):
-                later = file
+                # One with a wrong date has the next one's time, but may end before the point.
+                is_tied = later is not None and later.timestamp == file.timestamp
+                later = later if is_tied and point.stream is None else file
                 continue
             if later is None and point.stream is not None:
                 continue

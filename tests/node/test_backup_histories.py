@@ -205,6 +205,36 @@ async def test_backup_that_an_earlier_release_dated_ahead_is_not_the_newest(
     assert catalog.prune(saved.location, [owner], 1, newest.timestamp + 2) == [stale.name]
 
 
+async def test_time_after_a_backup_that_was_dated_ahead_has_all_its_records(saved: Site) -> None:
+    for _ in range(2):
+        await saved.cute("create")
+    drop_lineage(saved, YEAR_MS)
+    ahead = catalog.newest(saved.location, saved.archive().cluster_id)
+    await create.record(BackupCalls(saved.client), saved.location, ahead)
+    await append(saved, "wanted", 2)
+    point = await moment()
+    await append(saved, "later", 1)
+    await saved.cute("create")
+    assert await saved.count(f"--until={point}") == 5
+
+
+async def test_clusters_clock_that_was_behind_does_not_age_earlier_backups(
+    saved: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await saved.cute("create")
+    clocks, first = saved.node.replica.backups._engine.clocks, saved.archive().backups[0]
+    own_ms = clocks._own_ms
+    with monkeypatch.context() as wrong:
+        wrong.setattr(clocks, "_own_ms", lambda: own_ms() - YEAR_MS)
+        for _ in range(2):
+            await append(saved, "later", 1)
+            await saved.cute("create")
+    newest = catalog.newest(saved.location, saved.archive().cluster_id)
+    assert newest.timestamp < first.timestamp
+    assert (await saved.cute("create", "--keep=1d", "--json"))["removed"] == 0
+    assert await saved.count(f"--until={first.timestamp}") == 3
+
+
 @pytest.mark.parametrize("offset_ms", [YEAR_MS, -YEAR_MS])
 async def test_backup_machines_clock_neither_dates_nor_removes_backups(
     saved: Site, offset_ms: int

@@ -346,3 +346,15 @@ async def test_archiver_does_not_try_every_piece_of_an_unreadable_archive(
     piece = archiver._after_archive(filled.archive(), print)
     assert piece.last == filled.archive().backups[-1].raft_index
     assert oldest not in refused
+
+
+@pytest.mark.parametrize("part", ["manifest", "checkpoint"])
+async def test_pruning_keeps_the_backup_before_a_damaged_oldest_one(filled: Site, part) -> None:
+    for _ in range(2):
+        await filled.cute("create")
+    files = filled.archive().backups
+    checkpoint = catalog.load(filled.location, files[1].name).checkpoint
+    flip(filled.path / (checkpoint if part == "checkpoint" else files[1].name), 20)
+    with suppress(catalog.BadBackup):
+        catalog.prune(filled.location, [filled.archive().cluster_id], 0, files[1].timestamp + 1)
+    assert filled.archive().backups == files
