@@ -12,7 +12,8 @@ from __future__ import annotations
 import copy
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from operator import attrgetter
 from typing import Annotated, NamedTuple, cast
 
@@ -35,6 +36,8 @@ from .location import BackupLocation, read_ahead
 from .progress import Progress
 
 FORMAT = 1
+UNREADABLE_MAX = 8
+"""Number of unreadable pieces after which the search for a readable one ends."""
 _NAME = re.compile(
     r"archive/[^/]+/(?:([0-9]{1,9})/)?([0-9]{20})\.([0-9]{20})\.([0-9]{1,15})\.[0-9a-f]{32}",
     re.ASCII,
@@ -166,6 +169,19 @@ class Archive:
             " remaining ones may have records that the cluster discarded, and lack later ones"
         )
 
+    def describe_lost_backup(self, index: int) -> str | None:
+        """Return a message if a checkpoint after Raft index `index` belongs to no backup."""
+        folder = f"{self.cluster_id}/checkpoints"
+        names = (name.removeprefix(f"{folder}/") for name in self.location.files(folder))
+        indexes = {int(name[:20]) for name in names if is_complete(name) and name[:20].isdecimal()}
+        last = max(indexes - {each.raft_index for each in self._backups}, default=0)
+        if last <= index:
+            return None
+        return (
+            f"a later backup has lost its manifest, or is unfinished: {self.location.url}/{folder}"
+            f" has the state at index {last}, but this restore ends at index {index}"
+        )
+
     def chain(self, index: int) -> list[PieceFile]:
         """Return the pieces that continue from Raft index `index` without a gap."""
         chain = []
@@ -223,6 +239,13 @@ class Archive:
         if not file.name.startswith(f"{piece.label(self.history)}."):
             raise BadBackup(f"{path} has the content of {piece.label(self.history)}")
         return piece
+
+    def last_readable(self, files: Iterable[PieceFile]) -> ArchivePiece | None:
+        """Return the piece that ends last among the readable `files`, if it is near their end."""
+        for file in sorted(files, key=attrgetter("last"), reverse=True)[:UNREADABLE_MAX]:
+            with suppress(BadBackup):
+                return self.read(file)
+        return None
 
     def _read_or_error(self, file: PieceFile) -> ArchivePiece | BadBackup:
         try:

@@ -21,7 +21,7 @@ from cute_logger.replication.api.backups import BACKUPS
 from cute_logger.replication.model.raft_entries import RaftEntries
 
 from .archive import Archive, ArchivePiece
-from .catalog import BackupFile, BadBackup
+from .catalog import BackupFile, owner_of
 
 _NOTES_PER_PAGE = 100
 
@@ -91,13 +91,15 @@ def contradicts(got: RaftEntries, piece: ArchivePiece) -> bool:
 
 
 async def _contradicts(calls: BackupCalls, archive: Archive) -> bool:
-    last = max(archive.pieces, key=lambda each: each.last, default=None)
-    if last is None or (got := await log_after(calls, last.last)) is None:
+    end = max((each.last for each in archive.pieces), default=None)
+    if end is None or (got := await log_after(calls, end)) is None:
         return False
-    if got.first == last.last + 1:
-        with suppress(BadBackup):
-            return contradicts(got, await asyncio.to_thread(archive.read, last))
-    return got.first <= last.last
+    if got.first != end + 1:
+        return got.first <= end
+    piece = await asyncio.to_thread(archive.last_readable, archive.pieces)
+    if piece is not None and piece.last != end:
+        got = await log_after(calls, piece.last)
+    return piece is not None and got is not None and contradicts(got, piece)
 
 
 async def _has_recorded(calls: BackupCalls, backup: BackupFile) -> bool:
@@ -110,12 +112,15 @@ async def _has_recorded(calls: BackupCalls, backup: BackupFile) -> bool:
     return False
 
 
-async def last_recorded(calls: BackupCalls, url: str) -> str | None:
-    """Return the label of the last backup to `url`, if it is among the cluster's latest ones."""
+async def last_recorded(calls: BackupCalls, cluster_id: str | None, url: str) -> str | None:
+    """Return the label of the last backup to `url`, if it is among the cluster's latest ones.
+
+    A restored cluster also has the records of its predecessor, which do not count.
+    """
     left = _NOTES_PER_PAGE
     async with aclosing(_notes(calls)) as notes:
         async for _, note in notes:
-            if note.url == url:
+            if note.url == url and owner_of(f"{note.name}.") == cluster_id:
                 return note.name
             if not (left := left - 1):
                 break

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.node.backup import archiver, catalog, create
 from cute_logger.node.backup.progress import NO_PROGRESS
-from support.command import cute
+from support.command import cute, cute_here
+from support.data_folders import flip
 
 from .conftest import until
-from .test_archive import Site, open_site, site  # noqa: F401
+from .test_archive import Site, moment, open_site, site  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -113,6 +114,25 @@ async def test_restore_warns_if_the_new_history_has_lost_its_backups(saved: Site
         await append(saved, "kept", 1)
     saved.location.remove(saved.archive().backups[0].name)
     assert "lost all backups from after the cluster's last rollback" in await saved.restore()
+    assert (
+        "lost all backups" in (await cute_here("backup", "verify", str(saved.path))).stdout.decode()
+    )
+
+
+async def test_rollback_is_noticed_although_the_last_piece_is_damaged(site: Site) -> None:
+    await site.client.create_stream("orders")
+    await site.cute("create")
+    await save_disk(site)
+    async with site.following():
+        await site.produce("discarded", "discarded too")
+    flip(site.path / site.archive().pieces[-1].name, 40)
+    await roll_back(site)
+    async with site.client:
+        await append(site, "kept", 8)
+        assert "begins a new history" in await site.cute("create")
+        async with site.following():
+            await append(site, "later", 1)
+        await check_restores_the_cluster(site)
 
 
 async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: Site) -> None:
@@ -183,6 +203,36 @@ async def test_backup_that_an_earlier_release_dated_ahead_is_not_the_newest(
     stale, newest = catalog.backups_in(saved.location)
     owner = saved.archive().cluster_id
     assert catalog.prune(saved.location, [owner], 1, newest.timestamp + 2) == [stale.name]
+
+
+async def test_time_after_a_backup_that_was_dated_ahead_has_all_its_records(saved: Site) -> None:
+    for _ in range(2):
+        await saved.cute("create")
+    drop_lineage(saved, YEAR_MS)
+    ahead = catalog.newest(saved.location, saved.archive().cluster_id)
+    await create.record(BackupCalls(saved.client), saved.location, ahead)
+    await append(saved, "wanted", 2)
+    point = await moment()
+    await append(saved, "later", 1)
+    await saved.cute("create")
+    assert await saved.count(f"--until={point}") == 5
+
+
+async def test_clusters_clock_that_was_behind_does_not_age_earlier_backups(
+    saved: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await saved.cute("create")
+    clocks, first = saved.node.replica.backups._engine.clocks, saved.archive().backups[0]
+    own_ms = clocks._own_ms
+    with monkeypatch.context() as wrong:
+        wrong.setattr(clocks, "_own_ms", lambda: own_ms() - YEAR_MS)
+        for _ in range(2):
+            await append(saved, "later", 1)
+            await saved.cute("create")
+    newest = catalog.newest(saved.location, saved.archive().cluster_id)
+    assert newest.timestamp < first.timestamp
+    assert (await saved.cute("create", "--keep=1d", "--json"))["removed"] == 0
+    assert await saved.count(f"--until={first.timestamp}") == 3
 
 
 @pytest.mark.parametrize("offset_ms", [YEAR_MS, -YEAR_MS])

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -259,3 +260,101 @@ async def test_verification_is_recorded_only_by_the_backups_own_cluster(filled: 
         stopped = new.node.config.http_url
     done = await cute_here("backup", "verify", str(filled.path), CUTE_SERVER=stopped)
     assert (done.code, "not recorded in the cluster" in done.stderr) == (0, True)
+
+
+def refuse_reads(monkeypatch: pytest.MonkeyPatch, prefix: str) -> list[str]:
+    """Act as a bucket that lists these files, but denies GET and HEAD. Return the refusals."""
+    read, exists, refused = Folder.read, Folder.exists, []
+
+    def read_others(self: Folder, name: str) -> bytes:
+        if name.startswith(prefix):
+            refused.append(name)
+            raise UnreadableFile("access denied")
+        return read(self, name)
+
+    monkeypatch.setattr(Folder, "read", read_others)
+    monkeypatch.setattr(Folder, "exists", lambda s, n: not n.startswith(prefix) and exists(s, n))
+    return refused
+
+
+async def test_commands_report_an_unreadable_newest_manifest(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await filled.cute("create")
+    refuse_reads(monkeypatch, newest := catalog.names_in(filled.location)[-1])
+    assert f"{newest} cannot be read" in await filled.cute("verify", code=1)
+    assert f"{newest} cannot be read" in await filled.cute("create")
+    assert await filled.count() == ORDERS
+
+
+async def test_restore_warns_if_the_newest_manifest_is_lost(filled: Site) -> None:
+    await filled.client.produce("orders", "only in the second backup")
+    await filled.cute("create")
+    filled.location.remove(catalog.names_in(filled.location)[-1])
+    assert "a later backup has lost its manifest" in await filled.restore()
+    await filled.cute("create")
+    assert "warning" not in await filled.restore()
+
+
+async def test_restored_cluster_does_not_miss_its_predecessors_backups(filled: Site) -> None:
+    await filled.cute("create")
+    filled.location.remove(catalog.names_in(filled.location)[0])  # as pruning does
+    async with filled.restored() as new:
+        await new.cute("verify")
+        assert "warning" not in await new.cute("create")
+
+
+async def test_archiver_repairs_a_backup_that_a_reader_found_damaged(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "EXPIRY_S", 0.02)
+    flip(segment_files(filled)[1], 500)
+    await filled.cute("verify", code=1)
+    async with filled.following():
+        await until(lambda: len(filled.archive().backups) == 2)
+    assert await filled.count() == ORDERS
+
+
+async def test_archiver_backs_off_while_the_location_refuses_reads(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "RETRY_S_MAX", 0.01)
+    resume, attempts = archiver.Archiver._resume, []
+
+    async def count(self: archiver.Archiver, cluster_id: str):
+        attempts.append(len(site.archive().backups))
+        if len(attempts) == 12:
+            denied.undo()
+        return await resume(self, cluster_id)
+
+    monkeypatch.setattr(archiver.Archiver, "_resume", count)
+    with monkeypatch.context() as denied:
+        refuse_reads(denied, "")
+        async with site.following():
+            await site.produce("a")
+    assert attempts[-1] < 9
+    assert await site.count() == 1
+
+
+async def test_archiver_does_not_try_every_piece_of_an_unreadable_archive(
+    filled: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with filled.following():
+        await filled.produce(*"abcdefghijkl")
+    oldest = filled.archive().pieces[0].name
+    refused = refuse_reads(monkeypatch, "archive/")
+    piece = archiver._after_archive(filled.archive(), print)
+    assert piece.last == filled.archive().backups[-1].raft_index
+    assert oldest not in refused
+
+
+@pytest.mark.parametrize("part", ["manifest", "checkpoint"])
+async def test_pruning_keeps_the_backup_before_a_damaged_oldest_one(filled: Site, part) -> None:
+    for _ in range(2):
+        await filled.cute("create")
+    files = filled.archive().backups
+    checkpoint = catalog.load(filled.location, files[1].name).checkpoint
+    flip(filled.path / (checkpoint if part == "checkpoint" else files[1].name), 20)
+    with suppress(catalog.BadBackup):
+        catalog.prune(filled.location, [filled.archive().cluster_id], 0, files[1].timestamp + 1)
+    assert filled.archive().backups == files
