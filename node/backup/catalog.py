@@ -288,6 +288,16 @@ def last_append_ms(machine: StateMachine) -> int:
     return max((stream.last_timestamp or 0 for stream in machine.streams.values()), default=0)
 
 
+def first_after_rollbacks(backups: Iterable[BackupFile]) -> list[str]:
+    """Return the manifests that follow a backup of an earlier history."""
+    histories, found = dict[str | None, int](), []
+    for file in backups:
+        if histories.setdefault(owner_of(file.name), file.history) != file.history:
+            histories[owner_of(file.name)] = file.history
+            found.append(file.name)
+    return found
+
+
 def names_in(location: BackupLocation, *cluster_ids: str) -> list[str]:
     """Return the manifests of all backups, or of those clusters', the oldest first."""
     return [each.name for each in backups_in(location, *cluster_ids)]

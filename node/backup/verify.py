@@ -15,7 +15,7 @@ from .archive import Archive, archives_in
 from .catalog import BackupFile, BadBackup, State, backups_in, load, owner_of, state_of
 from .chain import Link
 from .contents import check
-from .history import last_recorded
+from .history import compare, last_recorded
 from .location import BackupLocation
 from .progress import Progress
 from .replaying import replay_in_memory
@@ -90,11 +90,12 @@ def verify(
 
 async def report(
     calls: BackupCalls, cluster_id: str | None, location: BackupLocation, found: Verification
-) -> None:
-    """Record in the running cluster `cluster_id` what was found of its own backups, if anything.
+) -> bool:
+    """Record in the running cluster `cluster_id` what was found of its own backups.
 
-    First adds a damage to `found` if the location lacks the last backup that the cluster recorded
-    for it. Raises what the client and the location raise.
+    Return False if it has none there. First adds a damage to `found` if the location lacks the
+    cluster's last backup, or the cluster has discarded what the location ends with. Raises what the
+    client and the location raise.
     """
     label = await last_recorded(calls, cluster_id, location.url)
     if label is not None and not any(name.startswith(label) for name in location.files("backups")):
@@ -102,12 +103,19 @@ async def report(
             Damage(label, f"the cluster's last backup is missing at {location.url}")
         )
     own = [each for each in found.backups if owner_of(each.name) == cluster_id]
+    if own and not (await compare(calls, Archive(location, cluster_id or ""))).is_same_history:
+        reason = (
+            "the cluster does not continue this backup and its archive, as after a rollback of its"
+            " disks: take a new backup"
+        )
+        found.damages.append(Damage(own[-1].name, reason))
     damaged = [each.backup for each in found.damages if owner_of(f"{each.backup}.") == cluster_id]
     if own or damaged:
         name, index = (damaged or [own[-1].name])[0], own[-1].raft_index if own else 0
         await calls.note_verification(
             url=location.url, name=name, index=index, is_sound=not damaged
         )
+    return bool(own or damaged)
 
 
 def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damage]]:
@@ -121,11 +129,22 @@ def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damag
         try:
             count += _check_replay(archive, base, later, progress)
         except BadBackup as error:
-            damages.append(Damage(base.name, str(error)))
+            damages.append(_in_archive(archive, base, str(error)))
     for first, last in archive.holes():
         base = max(each for each in archive.backups if each.raft_index < first)
-        damages.append(Damage(base.name, archive.describe_hole(first, last)))
+        damages.append(_in_archive(archive, base, archive.describe_hole(first, last)))
     return count, damages
+
+
+def _in_archive(archive: Archive, base: BackupFile, reason: str) -> Damage:
+    """Return the damage of the entries after `base`, with a way out if a later backup exists."""
+    later = next((each for each in archive.backups if each.raft_index > base.raft_index), None)
+    if later is not None and f"{archive.location.url}/archive/" in reason:
+        reason += (
+            ". Keep this backup: to give up the moments up to the next one, delete the archive's"
+            f" pieces whose entries lie within {base.raft_index + 1} to {later.raft_index}"
+        )
+    return Damage(base.name, reason)
 
 
 def _check_replay(

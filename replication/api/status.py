@@ -9,6 +9,7 @@ from itertools import islice
 
 from ..config import ReplicaConfig
 from ..engine.engine import Engine
+from ..engine.forced_recovery import EVENTS
 from ..levels import actual_version, build_version
 from ..model.cluster_status import ClusterStatus, NodeStatus
 from ..model.limits import LimitUse
@@ -222,8 +223,8 @@ class Status:
             old_copies=self._engine.background.leftovers.overdue,
             archived_at=self._noted_at(ARCHIVE),
             archive_gap_at=self._noted_at(ARCHIVE_GAPS),
-            verified_at=self._noted_at(VERIFIED),
-            verify_failed_at=self._noted_at(VERIFY_FAILURES),
+            verified_at=self._own_noted_at(VERIFIED),
+            verify_failed_at=self._own_noted_at(VERIFY_FAILURES),
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:
@@ -243,6 +244,14 @@ class Status:
         """Return the time of a system stream's newest record, ms since the epoch; None if none."""
         stream = self._engine.machine.streams.get(name)
         return stream.last_timestamp if stream is not None else None
+
+    def _own_noted_at(self, name: str) -> int | None:
+        """Like `_noted_at`, but None if the record is from the cluster that this one replaced."""
+        streams = self._engine.machine.streams
+        stream, recoveries = streams.get(name), streams.get(EVENTS)
+        if stream and recoveries and stream.segments.last_index < recoveries.segments.last_index:
+            return None
+        return self._noted_at(name)
 
     def newest_record_at(self) -> int | None:
         """Return the time of the newest append applied here, ms since the epoch; None if none."""

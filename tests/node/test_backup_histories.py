@@ -135,6 +135,16 @@ async def test_rollback_is_noticed_although_the_last_piece_is_damaged(site: Site
         await check_restores_the_cluster(site)
 
 
+async def test_verify_fails_until_the_rolled_back_cluster_has_a_backup(saved: Site) -> None:
+    await append(saved, "discarded", 2)
+    await saved.cute("create")
+    await roll_back(saved)
+    assert "take a new backup" in await saved.cute("verify", code=1)
+    await saved.cute("create")
+    await saved.cute("verify")
+    assert "a new history begins with" in await saved.cute("ls")
+
+
 async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: Site) -> None:
     await append(saved, "discarded", 2)
     await saved.cute("create")

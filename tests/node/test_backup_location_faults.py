@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import time
 from collections import Counter
@@ -189,6 +190,25 @@ async def test_archiver_takes_a_backup_after_a_reader_found_a_piece_damaged(
     assert await filled.count() == ORDERS + 2
 
 
+@pytest.mark.parametrize("harm", ["flip", "remove"])
+async def test_verify_says_how_to_give_up_a_damaged_part_of_the_archive(filled: Site, harm) -> None:
+    async with filled.following():
+        await filled.produce(*"abc")
+        await filled.cute("create")
+        await filled.produce("d")
+    lost = filled.archive().pieces[1]
+    flip(filled.path / lost.name, 40) if harm == "flip" else filled.location.remove(lost.name)
+    said = await filled.cute("verify", code=1)
+    first, last = map(
+        int, re.search(r"pieces whose entries lie within (\d+) to (\d+)", said).groups()
+    )
+    for file in filled.archive().pieces:
+        if first <= file.first and file.last <= last:
+            filled.location.remove(file.name)
+    assert (await filled.cute("verify", "--json"))["sound"] == 2
+    assert await filled.count() == ORDERS + 4
+
+
 async def test_archiver_takes_its_backups_although_deletions_are_refused(
     filled: Site, monkeypatch: pytest.MonkeyPatch, capsys
 ) -> None:
@@ -254,8 +274,10 @@ async def test_doctor_says_when_the_backups_were_last_proven_restorable(filled: 
 
 
 async def test_verification_is_recorded_only_by_the_backups_own_cluster(filled: Site) -> None:
+    await filled.cute("verify")
+    await filled.cute("create")
     async with filled.restored() as new:
-        assert "warning" not in await new.cute("verify")
+        assert "has no backup there" in await new.cute("verify")
         assert (await new.client.cluster()).verified_at is None
         stopped = new.node.config.http_url
     done = await cute_here("backup", "verify", str(filled.path), CUTE_SERVER=stopped)

@@ -17,8 +17,15 @@ from cute_logger.common.units import counted
 from cute_logger.storage.errors import StorageError
 
 from ...backup.archive import Archive, archives_in
-from ...backup.catalog import UNUSED_S, BadBackup, load, names_in, time_text
-from ...backup.location import BackupLocation, location_at
+from ...backup.catalog import (
+    UNUSED_S,
+    BadBackup,
+    backups_in,
+    first_after_rollbacks,
+    load,
+    time_text,
+)
+from ...backup.location import location_at
 from ..connect import client_of, connected, json_option, on_loop, server_option, urls_of
 from ..output import byte_progress, print_json, print_table
 from ..positions import span_ms
@@ -224,7 +231,8 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
         location = location_at(url)
         if location.url.startswith("/") and not os.path.isdir(location.url):
             raise BadBackup(f"no such folder: {location.url}")
-        for name in (names := _names(location, cluster_id)):
+        files = backups_in(location, *([known_owner(location, cluster_id)] if cluster_id else []))
+        for name in (names := [each.name for each in files]):
             try:
                 found.append(load(location, name))
             except BadBackup as error:
@@ -248,15 +256,12 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
                 for each in ranges
             ]
             print_table(("SOURCE", "FROM", "UNTIL", "LAST INDEX", "CLUSTER"), periods)
+        for name in first_after_rollbacks(files):
+            click.echo(f"cute: after a rollback, a new history begins with {name}", err=True)
         for damage in damages or ([] if found else [f"there is no backup at {location.url}"]):
             click.echo(f"cute: {damage}", err=True)
     if damages:
         raise click.exceptions.Exit(1)
-
-
-def _names(location: BackupLocation, cluster_id: str | None) -> list[str]:
-    """Return the names of the selected backups, oldest first. Raises BadBackup."""
-    return names_in(location, *([known_owner(location, cluster_id)] if cluster_id else []))
 
 
 def _range_facts(archive: Archive) -> list[dict[str, Any]]:

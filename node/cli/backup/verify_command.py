@@ -34,7 +34,7 @@ def verify(url: str, cluster_id: str | None, server: str | None, as_json: bool) 
 
     Replays the archive from each backup to the next, and compares the result with that backup.
     No cluster is needed. If the backups' cluster responds, it records the result for `cute doctor`
-    and the metrics, and its last backup must be at URL.
+    and the metrics, and URL must end with a state of that cluster, and have its last backup.
 
     Exit status 1 if anything is damaged, or if there is no backup.
     """
@@ -80,13 +80,16 @@ async def _tell_cluster(
     from ...backup.verify import report
 
     is_named, known = urls_of(server) != split_urls(DEFAULT_SERVERS), len(found.damages)
+    failure = None
     try:
         async with client_of(Calls, server) as client:
             info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)
             if owners and info.cluster_id not in owners:
                 return []
-            await report(BackupCalls(client), info.cluster_id, location, found)
+            if not await report(BackupCalls(client), info.cluster_id, location, found):
+                failure = f"cluster {info.cluster_id} has no backup there"
     except (CuteError, OSError, click.UsageError) as error:
-        if is_named:
-            click.echo(f"warning: the result is not recorded in the cluster: {error}", err=True)
+        failure = str(error)
+    if failure is not None and is_named:
+        click.echo(f"warning: the result is not recorded in the cluster: {failure}", err=True)
     return found.damages[known:]
