@@ -157,7 +157,10 @@ class LogCalls(GroupCalls):
         ).at(after)
 
         async def read(options: LogOptions) -> LogPage:
-            page = await self._log_page(replace(options, times=(since, before)), timeout)
+            page = await self._log_page(replace(options, times=(since or None, before)), timeout)
+            if options.timestamp is None and page.after > options.after:
+                # `from_time` has moved the start past removed records, which may be a gap.
+                page = await self._log_page(replace(options, times=(None, before)), timeout)
             return in_time_range(page, since, before)
 
         resume = LogPages(read, options, on_gap).to_end

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, OffsetTrimmed, Record
+from cute_logger.client import AsyncClient, Gap, OffsetTrimmed, Record
 from cute_logger.replication.api import reads
 from cute_logger.replication.api.batch_reads import BatchReads
 from cute_logger.replication.streams.indexes import time_content
@@ -194,6 +194,18 @@ async def test_skipping_leaves_no_trace_in_other_readers_of_a_pattern(node, log)
     after = (await node.call("GET", "/v1/log", status=200, params=query))["next"]
     rest = await node.call("GET", "/v1/log", status=200, params={"streams": "s*", "after": after})
     assert [each["stream"] for each in rest["records"]] == ["s2"] * 50 + ["s"] * 50
+
+
+@pytest.mark.parametrize("order", ["asc", "desc"])
+@pytest.mark.parametrize("removal", ["trim", "delete"])
+async def test_pattern_reader_learns_of_records_removed_in_its_range(log, order, removal) -> None:
+    for number in range(12):
+        await log.produce("s" if number < 8 else "s2", [line(BASE + number)], create=True)
+    pages = log.read_log_pages("s*", from_time=BASE, page_records=2, order=order)
+    assert len((await anext(pages)).records) == 2
+    await (log.trim("s", 6) if removal == "trim" else log.delete_stream("s"))
+    with pytest.raises(Gap):
+        _ = [page async for page in pages]
 
 
 def some_stamps(random: Random, now: int) -> list[int | None]:
