@@ -290,6 +290,7 @@ async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None
                 ("/v1/log?where=a=1", {"headers": events}, 429),
                 (f"{LOGS}/search?index=k&eq=k&where=a=1", {}, 429),
                 (f"{LOGS}/search?partition=all", {"json": {"where": "a=1"}}, 429),
+                (f"{LOGS}/search", {"json": {"where": "k=k a=1"}}, 429),
                 (f"{LOGS}/counts", {}, 429),
             ]
         ):

@@ -155,7 +155,9 @@ class Scan:
                 if wanted.values_seen >= seen_max:
                     return
 
-        await self._parse(job, sum([found[1] for found in due.values() if found is not None]))
+        size = sum([found[1] for found in due.values() if found is not None])
+        await self._parse(job, size)
+        self.page.scanned_bytes += size
         self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
         if marks and self._identity is not None:
             self._known.keep(self._identity, marks)
