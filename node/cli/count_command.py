@@ -133,9 +133,7 @@ async def count(
         sys.stdout.buffer.flush()
     else:
         for each in counts.entries:
-            time = (
-                [] if each.time is None else [moment_text(each.time, exact=True).replace(" ", "T")]
-            )
+            time = [] if each.time is None else [_time_word(each.time)]
             print(*time, *([] if by is None else [_label(each)]), each.records, sep="\t")
     if not counts.entries:
         note_unmatched_types(groups)
@@ -232,6 +230,10 @@ def _time_text(ms: int) -> str:
     """Return a local time without its zone."""
     text = moment_text(ms, exact=True)
     return text if text.endswith(" ms") else text[: 23 if ms % 1000 else 19]
+
+
+def _time_word(ms: int) -> str:
+    return moment_text(ms, exact=True).replace(" ms", "ms").replace(" ", "T")
 
 
 def _cut(text: str, width: int) -> str:

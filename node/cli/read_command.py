@@ -7,7 +7,7 @@ import json
 import signal
 import sys
 from collections.abc import AsyncGenerator, Iterable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -18,7 +18,7 @@ from click.core import ParameterSource
 
 from ...client import AsyncClient, Page, Record
 from ...client.api.reads import PAGE_BYTES
-from ...client.errors import BeyondHighWatermark, UnknownKey
+from ...client.errors import BeyondHighWatermark, Refused, UnknownKey
 from ...client.partitions import told
 from ...client.protocol.wire import json_shape
 from ...client.tail.tail import OnGap
@@ -239,8 +239,10 @@ async def _without_older(
             return
     options |= {"timestamp": None, "from_time": since}
     async with aclosing(read(stream, page.next_offset, stop, **options)) as pages:
-        async for page in pages:
-            yield page
+        async for later in pages:
+            if later.stream_id != page.stream_id:
+                raise click.ClickException(f"stream {stream} was deleted and created again")
+            yield later
 
 
 async def _noting_long_search(
@@ -463,15 +465,23 @@ async def _following(
 
     What arrives after `part` is yielded whatever its time.
     """
-    steps = []
+    start, stop, stream_id = part.start, part.stop or 0, None
     if since is not None:
-        read: ReadPages = partial(client.read_pages, from_time=since, **filters)
-        steps.append((partial(past_gaps, read) if on_gap == "skip" else read)(*part))
-    first = part.start if since is None else part.stop
-    for pages in (*steps, client.tail_pages(part.stream, first, on_gap=on_gap, **filters)):
-        async with aclosing(pages):
-            async for page in pages:
-                yield page
+        # A read lets the node skip by time. The tail retries or reports whatever ends it early.
+        with suppress(Refused):
+            async with aclosing(client.read_pages(*part, from_time=since, **filters)) as pages:
+                async for page in pages:
+                    start, stream_id = min(page.next_offset, stop), page.stream_id
+                    yield page
+    pages = client.tail_pages(part.stream, start, on_gap=on_gap, stream_id=stream_id, **filters)
+    async with aclosing(pages):
+        async for page in pages:
+            records = [
+                each
+                for each in page.records
+                if since is None or (each.offset or 0) >= stop or (each.timestamp or 0) >= since
+            ]
+            yield replace(page, records=records)
 
 
 async def _range_from(

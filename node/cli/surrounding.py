@@ -13,7 +13,7 @@ import msgspec
 
 from ...client import AsyncClient, Record
 from ...client.errors import OffsetTrimmed
-from ...common.where import FieldTerm, Spelled, source_named
+from ...common.where import FieldTerm, Spelled, parse_where, source_named
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -158,6 +158,14 @@ class Surroundings:
                 values.append(Spelled(str(exact), False))
             elif rank in (NULL, FALSE, TRUE):
                 values.append(Spelled(json.dumps(None if rank == NULL else rank == TRUE), False))
-        if not values and (stream, None) not in self._shown:
-            click.echo(f"cute: offset {match.offset} has no field {name} for --same", err=True)
-        return str(FieldTerm(name, tuple(values))) if values else None
+        why = f"has no field {name}"
+        if values:
+            try:
+                parse_where(where := str(FieldTerm(name, tuple(values))))
+            except ValueError:
+                why = f"has a field {name} that is too long for a filter, or not UTF-8"
+            else:
+                return where
+        if (stream, None) not in self._shown:
+            click.echo(f"cute: offset {match.offset} {why}, so --same is ignored there", err=True)
+        return None

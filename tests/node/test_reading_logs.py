@@ -8,12 +8,15 @@ import re
 import shlex
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing
 from random import Random
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
+from cute_logger.client.errors import ClusterUnreachable
 from cute_logger.node.cli.line_format import as_lines
+from cute_logger.node.cli.read_command import Range, _following
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import Finished, cute_here, start_cute
 from support.extent import extent
@@ -180,6 +183,14 @@ async def test_surrounding_lines_come_from_the_matchs_partition(shell: Shell) ->
         assert [json.loads(each)["stream"] for each in done.stdout.splitlines()] == ["topic@1"] * 2
 
 
+@pytest.mark.parametrize("value", ["x" * 5000, "\ud800"], ids=["long", "surrogate"])
+async def test_value_that_no_filter_can_hold_does_not_end_a_read(shell: Shell, value) -> None:
+    lines = [{"n": 0, "m": value}, {"n": 1}, {"n": 2, "m": "a"}, {"n": 3}, {"n": 4, "m": "a"}]
+    await shell.log.produce("odd", [json.dumps(each) for each in lines], create=True)
+    assert await shell.numbers("read odd n=0,2 -A 1 --same m") == "0 1 -- 2 4"
+    assert "--same is ignored" in (await shell.run("read odd n=0 -A 1 --same m")).stderr
+
+
 async def test_invalid_arguments_are_usage_errors() -> None:
     for words in (
         *("read s timeout", "read s a=1 or", "read s and", "read s a>=1", "read s --same service"),
@@ -254,6 +265,8 @@ async def test_count_prints_json(shell: Shell) -> None:
     done = await shell.run("count logs --by trace_id --json")
     assert json.loads(done.stdout) == [{"count": 57}, {"value": "4bf9", "count": 3}]
     assert (await shell.run("count logs --by trace_id")).stdout == b"-\t57\n4bf9\t3\n"
+    await shell.log.produce("far", [line(0, 10**18)], create=True)
+    assert (await shell.run("count far --step 1s")).stdout == b"%dms\t1\n" % 10**18
 
 
 async def test_read_from_a_time_does_not_fetch_what_follows_a_stray_line(
@@ -272,3 +285,54 @@ async def test_read_from_a_time_does_not_fetch_what_follows_a_stray_line(
     monkeypatch.setattr(AsyncClient, "_page", counted)
     assert await shell.numbers("read s --from -1h") == "0 1"
     assert len(fetched) == 10_002
+
+
+async def recreate(log: AsyncClient, stream: str, records: list[Record]) -> None:
+    await log.delete_stream(stream)
+    await log.produce(stream, records, create=True)
+
+
+async def test_read_from_a_time_does_not_continue_in_another_stream(shell, monkeypatch) -> None:
+    old = [Record(b"old", timestamp=NOON)] * 9_999
+    await shell.log.produce("s", [line(0, shell.first_ms), *old], create=True)
+    await shell.log.produce("s", [line(1, shell.first_ms)])
+    read_page = AsyncClient._page
+
+    async def then_replaced(client, *args, **options):
+        if len((page := await read_page(client, *args, **options)).records) > len(old):
+            await recreate(client, "s", [*old, old[0]])
+            await client.produce("s", [line(2, shell.first_ms)])
+        return page
+
+    monkeypatch.setattr(AsyncClient, "_page", then_replaced)
+    done = await shell.run("read s --from -1h")
+    assert (done.code, len(done.stdout.splitlines())) == (1, 1), done.stderr
+    assert "deleted" in done.stderr
+
+
+async def test_tail_from_a_time_does_not_continue_in_another_stream(shell: Shell) -> None:
+    pages = _following(shell.log, Range("logs", 0, COUNT), shell.first_ms, {}, "raise")
+    assert len((await anext(pages)).records) == COUNT
+    await recreate(shell.log, "logs", [line(n, shell.first_ms) for n in range(COUNT + 1)])
+    with pytest.raises(UnknownStream):
+        await anext(pages)
+
+
+async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell, monkeypatch) -> None:
+    await shell.log.produce("logs", [line(-1, NOON), line(-2, NOON)])
+    part, since = Range("logs", 0, COUNT + 1), shell.first_ms + 5000 * (COUNT - 1)
+    read_page = AsyncClient._page
+
+    async def fails_once(*_, **__):
+        monkeypatch.setattr(AsyncClient, "_page", read_page)
+        raise ClusterUnreachable("no node responds")
+
+    monkeypatch.setattr(AsyncClient, "_page", fails_once)
+    numbers = []
+    async with aclosing(_following(shell.log, part, since, {}, "raise")) as pages:
+        while len(numbers) < 2:
+            numbers += [each.json()["n"] for each in (await anext(pages)).records]
+    assert numbers == [COUNT - 1, -2]
+    await shell.log.trim("logs", 5)
+    with pytest.raises(Gap):
+        await anext(_following(shell.log, part, since, {}, "raise"))
