@@ -24,8 +24,8 @@ const NAMES = {
 };
 const DEPTH_MAX = 3; // Objects below this depth are shown as JSON.
 const FIELDS_MAX = 200;
-const BARE_NAME = /^[^\s"=!<>~]+$/;
-const BARE_VALUE = /^(?!(?:true|false|null)$)\p{L}[^\s",]*$/u;
+const BARE_NAME = /^[^\s\p{Cc}"=!<>~]+$/u; // To a node, some control characters are spaces.
+const BARE_VALUE = /^(?!(?:true|false|null)$)\p{L}[^\s\p{Cc}",]*$/u;
 
 /** A value as text; a long number keeps its digits. */
 export const textOf = (value) => (typeof value === "string" ? value : JSON.stringify(value));

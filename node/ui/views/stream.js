@@ -38,8 +38,10 @@ export function Stream({ path: [name, offset], query }) {
 function Whole({ stream, offset, query }) {
   const [Open, setOpen] = useState(null);
   const sample = useSample(stream);
-  const usual = sample && areLines(sample) ? "lines" : "records";
-  const isOfRecords = offset !== undefined || ["offset", "time", "key", "index"].includes(query.by);
+  // The log view covers all partitions, so it is not for an address that names one.
+  const usual = sample && stream.name === stream.all[0].name && areLines(sample) ? "lines" : "records";
+  const isOfOne = stream.all.length > 1 && query.by && query.all !== "1";
+  const isOfRecords = offset !== undefined || isOfOne || ["offset", "time", "key", "index"].includes(query.by);
   const tab = TABS[query.show] ? query.show : isOfRecords ? "records" : sample && usual;
   const Shown = { lines: sample && Lines, records: Records, groups: Groups, indexes: Indexes, settings: Settings }[tab];
   const button = (dialog, text, kind) =>

@@ -13,6 +13,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.common.log_levels import SPELLINGS, normalized_level
+from cute_logger.common.where import parse_where
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.shop_logs import TRACEBACK, shop_lines
@@ -160,6 +161,31 @@ async def test_surrounding_lines_are_those_of_the_partition(single: ProcessClust
     await shows(tab, ".message", ["m50"])
     await tab.get_by_label("Remove n=50").click()
     await counts(tab, 101)
+
+
+async def test_an_address_of_one_partition_shows_only_that(single: ProcessCluster, visit):
+    address = await stream_of(single, "halves", [line("first")], partitions=2)
+    async with AsyncClient(address.split("/#")[0]) as log:
+        await log.produce("halves@1", [line("second")])
+    tab = await visit(f"{address}@1")
+    await shows(tab, ".message", ["second"])
+    await tab.goto(f"{address}?by=query&q=level=INFO")
+    await shows(tab, ".message", ["first"])
+    await tab.get_by_role("link", name="Log lines").click()
+    await shows(tab, ".message", ["second", "first"])
+
+
+async def test_a_clicked_value_is_one_word_for_a_node(single: ProcessCluster, visit) -> None:
+    """JavaScript and Python disagree about which characters are spaces."""
+    tab = await visit(single.url(await single.leader()))
+    texts = ["a\x1cb", "a\x85b", "a\ufeffb"]
+    script = """async (texts) => {
+      const { termOf } = await import(new URL("lines.js", document.querySelector("script[src]").src));
+      return texts.map((text) => termOf(text, [text]));
+    }"""
+    for text, written in zip(texts, await tab.evaluate(script, texts), strict=True):
+        ((term,),) = parse_where(written)
+        assert (term.name, term.values[0].text) == (text, text)
 
 
 async def test_a_filter_is_followed_live(single: ProcessCluster, visit) -> None:
