@@ -180,7 +180,7 @@ async def test_a_clicked_value_is_one_word_for_a_node(single: ProcessCluster, vi
     tab = await visit(single.url(await single.leader()))
     texts = ["a\x1cb", "a\x85b", "a\ufeffb"]
     script = """async (texts) => {
-      const { termOf } = await import(new URL("lines.js", document.querySelector("script[src]").src));
+      const { termOf } = await import(new URL("page/lines.js", document.baseURI));
       return texts.map((text) => termOf(text, [text]));
     }"""
     for text, written in zip(texts, await tab.evaluate(script, texts), strict=True):
