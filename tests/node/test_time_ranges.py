@@ -243,7 +243,10 @@ async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch
             if random.random() < 0.3:
                 await node.restart()
             for name, way in ways(log, random.choice([20, 500])).items():
-                before = await ways(log)["read"]()
+                # By default a read begins at the oldest record that a committed compaction keeps,
+                # but a search finds older ones until this node has swapped the file.
+                start = node.replica.reads.find("s").log_start_offset
+                before = await ways(log)["read"](start=start)
                 edges = [each.timestamp for each in before if each.timestamp < 2**62]
                 since = random.choice(edges) + random.randrange(2)
                 until = random.choice([since + 1, since + 100, random.choice(edges)])
