@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, OffsetTrimmed, Record
+from cute_logger.client import AsyncClient, Gap, OffsetTrimmed, Record
 from cute_logger.replication.api import reads
 from cute_logger.replication.api.batch_reads import BatchReads
 from cute_logger.replication.streams.indexes import time_content
@@ -196,6 +196,18 @@ async def test_skipping_leaves_no_trace_in_other_readers_of_a_pattern(node, log)
     assert [each["stream"] for each in rest["records"]] == ["s2"] * 50 + ["s"] * 50
 
 
+@pytest.mark.parametrize("order", ["asc", "desc"])
+@pytest.mark.parametrize("removal", ["trim", "delete"])
+async def test_pattern_reader_learns_of_records_removed_in_its_range(log, order, removal) -> None:
+    for number in range(12):
+        await log.produce("s" if number < 8 else "s2", [line(BASE + number)], create=True)
+    pages = log.read_log_pages("s*", from_time=BASE, page_records=2, order=order)
+    assert len((await anext(pages)).records) == 2
+    await (log.trim("s", 6) if removal == "trim" else log.delete_stream("s"))
+    with pytest.raises(Gap):
+        _ = [page async for page in pages]
+
+
 def some_stamps(random: Random, now: int) -> list[int | None]:
     odd = [None, BASE + 10 * YEAR, BASE - 20 * YEAR, 2**63 - 1, now - random.randrange(2_000)]
     share = random.choice([0, 0, 0, 0.05, 1])
@@ -231,7 +243,10 @@ async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch
             if random.random() < 0.3:
                 await node.restart()
             for name, way in ways(log, random.choice([20, 500])).items():
-                before = await ways(log)["read"]()
+                # By default a read begins at the oldest record that a committed compaction keeps,
+                # but a search finds older ones until this node has swapped the file.
+                start = node.replica.reads.find("s").log_start_offset
+                before = await ways(log)["read"](start=start)
                 edges = [each.timestamp for each in before if each.timestamp < 2**62]
                 since = random.choice(edges) + random.randrange(2)
                 until = random.choice([since + 1, since + 100, random.choice(edges)])
