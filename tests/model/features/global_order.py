@@ -206,7 +206,7 @@ async def subscriber(run: Run) -> AsyncIterator[None]:
     following = asyncio.create_task(follow())
     try:
         yield
-        await run.create(f"last-{len(run.clusters)}", {})
+        await run.create(f"last-{len(run.steps)}", {})
         last = run.model.partitions[-1]
         index = (await run.append(last, run.some(last))).index
 
