@@ -90,19 +90,24 @@ def verify(
 
 async def report(
     calls: BackupCalls, cluster_id: str | None, location: BackupLocation, found: Verification
-) -> bool:
+) -> str | None:
     """Record in the running cluster `cluster_id` what was found of its own backups.
 
-    Return False if it has none there. First adds a damage to `found` if the location lacks the
-    cluster's last backup, or the cluster has discarded what the location ends with. Raises what the
-    client and the location raise.
+    First adds a damage to `found` if the location has lost the cluster's last backup, or the
+    cluster has discarded what the location ends with. Return any warning. Raises what
+    the client and the location raise.
     """
-    label = await last_recorded(calls, cluster_id, location.url)
-    if label is not None and not any(name.startswith(label) for name in location.files("backups")):
-        found.damages.append(
-            Damage(label, f"the cluster's last backup is missing at {location.url}")
-        )
     own = [each for each in found.backups if owner_of(each.name) == cluster_id]
+    label, warning = await last_recorded(calls, cluster_id, location.url), None
+    if label is not None and not any(name.startswith(label) for name in location.files("backups")):
+        reason = f"the cluster's last backup is missing at {location.url}"
+        checkpoint = f"/{label.rpartition('.')[2]}."
+        if not own or any(
+            checkpoint in name for name in location.files(f"{cluster_id}/checkpoints")
+        ):
+            found.damages.append(Damage(label, reason))
+        else:
+            warning = f"{reason}, unless another machine took it to its own folder of that name"
     if own and not (await compare(calls, Archive(location, cluster_id or ""))).is_same_history:
         reason = (
             "the cluster does not continue this backup and its archive, as after a rollback of its"
@@ -110,12 +115,11 @@ async def report(
         )
         found.damages.append(Damage(own[-1].name, reason))
     damaged = [each.backup for each in found.damages if owner_of(f"{each.backup}.") == cluster_id]
-    if own or damaged:
-        name, index = (damaged or [own[-1].name])[0], own[-1].raft_index if own else 0
-        await calls.note_verification(
-            url=location.url, name=name, index=index, is_sound=not damaged
-        )
-    return bool(own or damaged)
+    if not (own or damaged):
+        return f"the result is not recorded in the cluster: {cluster_id} has no backup there"
+    name, index = (damaged or [own[-1].name])[0], own[-1].raft_index if own else 0
+    await calls.note_verification(url=location.url, name=name, index=index, is_sound=not damaged)
+    return warning
 
 
 def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damage]]:

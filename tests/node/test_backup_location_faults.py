@@ -160,6 +160,14 @@ async def test_commands_report_an_emptied_location(filled: Site) -> None:
     assert await filled.count() == ORDERS
 
 
+async def test_verify_only_warns_if_another_machine_has_a_folder_of_that_name(filled: Site) -> None:
+    filled.path.rename(filled.folder / "ours")
+    await filled.cute("create")
+    shutil.rmtree(filled.path)
+    (filled.folder / "ours").rename(filled.path)
+    assert "another machine" in await filled.cute("verify")
+
+
 @pytest.mark.parametrize("lost", ["", "backups", "archive", "*/segments", "*/checkpoints"])
 async def test_running_archiver_reports_lost_files_and_takes_a_backup(
     filled: Site, monkeypatch: pytest.MonkeyPatch, lost: str

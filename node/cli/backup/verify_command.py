@@ -80,16 +80,14 @@ async def _tell_cluster(
     from ...backup.verify import report
 
     is_named, known = urls_of(server) != split_urls(DEFAULT_SERVERS), len(found.damages)
-    failure = None
     try:
         async with client_of(Calls, server) as client:
             info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)
             if owners and info.cluster_id not in owners:
                 return []
-            if not await report(BackupCalls(client), info.cluster_id, location, found):
-                failure = f"cluster {info.cluster_id} has no backup there"
+            warning = await report(BackupCalls(client), info.cluster_id, location, found)
     except (CuteError, OSError, click.UsageError) as error:
-        failure = str(error)
-    if failure is not None and is_named:
-        click.echo(f"warning: the result is not recorded in the cluster: {failure}", err=True)
+        warning = f"the result is not recorded in the cluster: {error}"
+    if warning is not None and is_named:
+        click.echo(f"warning: {warning}", err=True)
     return found.damages[known:]
