@@ -8,6 +8,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import click
 
+from ...common.log_levels import normalized_level
 from ...common.where import Groups, level_term, names_of, parse_where, parse_words, where_text
 from .line_format import typed_text
 from .output import escaped
@@ -100,7 +101,11 @@ def note_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
 
 
 def note_unmatched_types(groups: Groups | None) -> None:
-    """After no record matched, name on stderr a value that JSON does not read as text."""
+    """After no record matched, name on stderr a value that may not mean what it seems to."""
+    for term in (term for group in groups or () for term in group if term.name == "level"):
+        if len(term.values) == 1 and normalized_level(text := term.values[0].text):
+            hint = f"--level {text} matches every spelling, and higher levels"
+            click.echo(escaped(f"cute: level={text} matches only that spelling; {hint}"), err=True)
     values = [value for group in groups or () for term in group for value in term.values]
     for text, is_text in values:
         if text and not is_text and typed_text(text).is_text:

@@ -148,16 +148,20 @@ function Terms({ groups, onChange }) {
   </p>`;
 }
 
+const NUMBER_TERM = /^([^=!]+)=(-?\d[\d.eE+-]*)$/;
+
 function Stored(props) {
   const { stream, asked, sample, terms, pattern, actions } = props;
   const { top, ...selection } = asked;
   const found = usePages(stream, { ...selection, by: "query", all: "1" });
   const known = new Set(namesIn(sample, actions));
   const unknown = new Set(terms?.groups.flat().flatMap((term) => (term.indexed || known.has(term.name) ? [] : term.name)));
+  const [, name, number] = terms?.groups.flat().map((term) => NUMBER_TERM.exec(term.text)).find(Boolean) ?? [];
   return html`<${Results} ...${props} found=${found}>
     <${LineList} stream=${stream} records=${found.records} isBusy=${found.isBusy} pattern=${pattern} actions=${actions} />
     <${Outcome} found=${found}>
-      No retained line matches. ${unknown.size > 0 && `The newest lines have no field ${list(unknown)}.`}
+      No retained line matches. ${unknown.size > 0 && `The newest lines have no field ${list(unknown)}. `}
+      ${number && `${number} is read as a number; to match the text, write ${name}="${number}".`}
     <//>
     ${found.records.length > 0 && html`<${Download} name=${stream.name} pages=${found.pages} />`}
   <//>`;

@@ -130,6 +130,9 @@ async def test_any_value_can_be_picked_and_stays_text(single: ProcessCluster, vi
 
     for number in range(len(odd)):
         await pick(f"m{number}", f"Only this {name}", [f"m{number}"])
+    await tab.goto(f"{address}?q=message=9287404148826463")
+    await tab.get_by_text('write message="9287404148826463"').wait_for()
+    await tab.go_back()
     await pick("m1", f"Exclude this {name}", [each for each in every if each != "m1"])
     await pick("[31m", "Only this request.a/b", [last])
     await pick("[31m", "Only this shadowed", [last])
