@@ -245,13 +245,15 @@ class LogHandler(logging.Handler):
         if is_own or not (passed := self.filter(record)):
             return False
         if len(self._entries) < DEFERRED_MAX:
-            self._add_entry(passed if isinstance(passed, logging.LogRecord) else record)
+            self.emit(passed if isinstance(passed, logging.LogRecord) else record)
         else:
             self._lose(1, "the send buffer is full")
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
         self._add_entry(record)
+        if self._client._thread.is_current:  # see `_defer`
+            return
         # Sending may be interrupted by a signal whose handler logs, and may log itself.
         while self._entries and self._sender != threading.get_ident():
             self._send_entries()
@@ -336,7 +338,8 @@ class LogHandler(logging.Handler):
             text = f"{count} log records are missing here"
             if isinstance(self.formatter, _JsonFormatter):
                 fields = {"name": __name__, "levelname": "WARNING", "msg": text, "lost": count}
-                text = self.format(logging.makeLogRecord(fields))
+                with suppress(Exception):  # a subclass may need attributes that this record lacks
+                    text = self.format(logging.makeLogRecord(fields))
             self._send(Record(text.encode(), None, headers), count)
 
     def _report_to_stderr(self, text: str) -> None:
@@ -434,7 +437,7 @@ def _is_reconfiguring() -> bool:
 
 def _write_line(file: Any, text: str) -> None:
     if file is not None:  # as in a program without a console
-        with suppress(OSError, ValueError, RuntimeError):  # closed, or interrupted by a signal
+        with suppress(Exception):  # closed, interrupted by a signal, or a substitute without `flush`
             file.write(f"{text}\n")
             file.flush()
 

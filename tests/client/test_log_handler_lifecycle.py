@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from textwrap import dedent
+from types import SimpleNamespace
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -223,6 +224,51 @@ def test_loss_is_printed_although_stderr_is_redirected_to_the_logger(
     printed = capfd.readouterr().err
     assert "dropping log records for stream app: " in printed
     assert "log records dropped for stream app: 1" in printed
+
+
+def test_stderr_without_flush_fails_neither_a_logging_call_nor_the_clients_thread(
+    cute_cluster: CuteCluster, attach: Attach, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    printed = []
+    monkeypatch.setattr(sys, "stderr", SimpleNamespace(write=printed.append))
+    monkeypatch.setattr(log_handler, "REPORT_EVERY_S", 0)
+    logger, handler = attach(create=False, buffer_bytes=1000)
+    logger.info("x" * 1000)
+    handler.flush()
+    assert "buffer is full" in printed[0]
+    cute_cluster.client().create_stream("app")
+    logger.info("kept")
+    handler.flush()
+    assert stored(cute_cluster) == ["1 log records are missing here", "kept"]
+
+
+def test_gap_is_recorded_although_a_subclass_cannot_format_it(cute_cluster: CuteCluster) -> None:
+    class Tagged(LogHandler):
+        def format(self, record: logging.LogRecord) -> str:
+            return f"{record.tenant} {record.msg}"
+
+    handler = Tagged(cute_cluster.urls, "app", json=True, create=True, buffer_bytes=1000)
+    for text in ("x" * 1000, "kept"):
+        handler.handle(logging.makeLogRecord({"name": "shop", "msg": text, "tenant": "a"}))
+    handler.close()
+    assert stored(cute_cluster) == ["1 log records are missing here", "a kept"]
+
+
+def test_line_from_the_clients_thread_passes_the_emit_of_a_subclass(
+    cute_cluster: CuteCluster,
+) -> None:
+    class Redacting(LogHandler):
+        def emit(self, record: logging.LogRecord) -> None:
+            record.msg = record.msg.replace("hunter2", "***")
+            super().emit(record)
+
+    async def collect_garbage() -> None:
+        handler.handle(logging.makeLogRecord({"name": "shop", "msg": "password hunter2"}))
+
+    handler = Redacting(cute_cluster.urls, "app", create=True)
+    handler._client._thread.run(collect_garbage())
+    handler.close()
+    assert stored(cute_cluster) == ["password ***"]
 
 
 def test_line_without_a_thread_is_counted_and_later_ones_are_sent(
