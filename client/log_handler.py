@@ -405,10 +405,10 @@ class LogHandler(logging.Handler):
         sending them.
         """
         if self._can_wait() and not _is_reconfiguring():
-            self._finish(monotonic() + CLOSING_S)
+            self._finish(monotonic() + CLOSING_S, is_last=_process_end.is_reached)
         super().close()
 
-    def _finish(self, deadline: float) -> None:
+    def _finish(self, deadline: float, *, is_last: bool = True) -> None:
         if self._is_stalled and monotonic() < self._timed_out_at + 1:
             deadline = 0  # `logging.shutdown` flushes first: do not wait twice
         self._wait(deadline)
@@ -416,7 +416,7 @@ class LogHandler(logging.Handler):
             # Other threads may have logged meanwhile.
             if self._wait(deadline):
                 self._producer._abort()
-                self._is_abandoned = _process_end.is_reached
+                self._is_abandoned = is_last
             self._client.close()
             if count := self._take_lost():
                 self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
@@ -437,7 +437,9 @@ def _is_reconfiguring() -> bool:
 
 def _write_line(file: Any, text: str) -> None:
     if file is not None:  # as in a program without a console
-        with suppress(Exception):  # closed, interrupted by a signal, or a substitute without `flush`
+        with suppress(
+            Exception
+        ):  # closed, interrupted by a signal, or a substitute without `flush`
             file.write(f"{text}\n")
             file.flush()
 
@@ -453,7 +455,7 @@ def _for_all(method: Callable[[LogHandler, float], None]) -> None:
 
 
 def _reset_in_child() -> None:
-    _process_end.is_reached = False
+    _process_end.reset()
     for handler in _handlers:
         handler._reset()
 

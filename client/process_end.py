@@ -1,7 +1,7 @@
 """The last moments at which a process can send buffered data, found without a signal handler.
 
 Exit hooks are not enough: `multiprocessing`, Celery and uvicorn end processes without them.
-`Pool` and uvicorn offer no callback either, so one private attribute of the running instance is
+`Pool`, uvicorn and `threading` offer no callback either, so one private attribute of each is
 wrapped. If a later version lacks that attribute, nothing is wrapped.
 """
 
@@ -10,6 +10,8 @@ from __future__ import annotations
 import atexit
 import logging
 import sys
+import threading
+import weakref
 from _signal import SIGTERM, getsignal  # type: ignore[import-not-found]  # without slow enums
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -22,18 +24,27 @@ class ProcessEnd:
 
     def __init__(self, *, flush: Callable[[], None], finish: Callable[[], None]) -> None:
         """`flush` is called when the process may be killed next, `finish` when it is ending."""
-        self.is_reached = False
-        """True once `finish` was called: no hook will send what is buffered later."""
         self._flush = flush
         self._finish = finish
-        self._process: object = None
-        self._at_shutdown: logging.Handler | None = None
+        self._at_shutdown: list[logging.Handler] = []
+        self.reset()
         atexit.register(self._wait_for_shutdown)
+
+    def reset(self) -> None:
+        """Start again, as in the child of a fork, which does not run its parent's finalizers."""
+        self.is_reached = False
+        """True once the last hook was called: none will send what is buffered later."""
+        self._watched: Callable[[], object] = lambda: None
 
     def watch(self) -> None:
         """Add the hooks that the process needs now; cheap enough to call for every log record."""
-        if self._process is not current_process():
-            self._process = current_process()
+        if self._watched() is not (process := current_process()):
+            # A spawned worker imports the program under a provisional process object. It drops
+            # that before it runs its target, which may never log.
+            is_provisional = hasattr(process, "_inheriting")
+            self._watched = weakref.ref(
+                process, (lambda _: self.watch()) if is_provisional else None
+            )
             self._watch_worker()
         if "uvicorn" in sys.modules:
             server: Any = getattr(getsignal(SIGTERM), "__self__", None)
@@ -46,7 +57,7 @@ class ProcessEnd:
         process = current_process()
         if parent_process() is None and not process.daemon:
             return
-        util.Finalize(None, self._reach, exitpriority=0)
+        util.Finalize(None, self._wait_for_threads, exitpriority=-100)  # after joining children
         self.is_reached = util.is_exiting()
         pool = sys.modules.get("multiprocessing.pool")
         if pool is not None and getattr(process, "_target", None) is pool.worker:
@@ -54,9 +65,27 @@ class ProcessEnd:
                 results = process._args[1]  # type: ignore[attr-defined]
                 results._wlock = _ResultLock(results._wlock or nullcontext(), self._flush)
 
+    def _wait_for_threads(self) -> None:
+        """Finish after a worker's threads, which may run long after its target has returned."""
+        join = getattr(threading, "_shutdown", None)
+        others = {*threading.enumerate()} - {threading.current_thread()}
+        if join is None or all(thread.daemon for thread in others):
+            self._reach()
+        else:
+            self._flush()
+            threading._shutdown = lambda: (join(), self._reach())  # type: ignore[attr-defined]
+
     def _wait_for_shutdown(self) -> None:
-        """Finish in `logging.shutdown`, which follows the exit hooks that may still log."""
-        self._at_shutdown = _AtShutdown(self._reach)
+        """Finish in `logging.shutdown`, which follows the exit hooks that may still log.
+
+        Finish first, so that all handlers share one timeout, and again last, because closing a
+        `MemoryHandler` passes on its records. The newest handler is closed first.
+        """
+        last = _AtShutdown(self._reach)
+        with suppress(AttributeError):
+            handlers = logging._handlerList  # type: ignore[attr-defined]
+            handlers.insert(0, handlers.pop())
+        self._at_shutdown = [_AtShutdown(self._finish), last]
 
     def _reach(self, **_signal_arguments: object) -> None:
         self.is_reached = True

@@ -415,6 +415,26 @@ PROGRAMS = {
         setup()
         multiprocessing.get_context("fork").Process(target=target).start()
     """,
+    "fork inside a process": """
+        def target():
+            work(0)
+            if child := os.fork():
+                os.waitpid(child, 0)
+            work(1)
+        setup()
+        multiprocessing.get_context("fork").Process(target=target).start()
+    """,
+    "forkserver process that logs only while importing": """
+        setup(); work(0)
+        if __name__ == "__main__":
+            multiprocessing.get_context("forkserver").Process(target=int).start()
+    """,
+    "spawn pool that logs only while importing": """
+        setup(); work(0)
+        if __name__ == "__main__":
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                pool.apply(int)
+    """,
     "fork pool": POOL.format("fork"),
     "spawn pool": POOL.format("spawn"),
     "forkserver pool": POOL.format("forkserver"),
@@ -441,6 +461,9 @@ PROGRAMS = {
 }
 COSTLY = (
     "fileConfig",
+    "fork inside a process",
+    "forkserver process that logs only while importing",
+    "spawn pool that logs only while importing",
     "spawn pool",
     "forkserver pool",
     "process executor",
@@ -475,6 +498,57 @@ def test_stream_has_the_lines_of_the_file(
     )
     assert in_file
     assert in_stream == in_file
+
+
+LATE_THREADS = {
+    "thread": """
+        def target():
+            work(0)
+            late = lambda: (threading.main_thread().join(), work(1), work(2))
+            threading.Thread(target=late).start()
+    """,
+    "daemon thread while a child is joined": """
+        def target():
+            work(0)
+            is_exiting, has_logged = threading.Event(), context.Event()
+            multiprocessing.util.Finalize(None, is_exiting.set, exitpriority=1)
+            context.Process(target=has_logged.wait).start()
+            late = lambda: (is_exiting.wait(), time.sleep(0.5), work(1), work(2), has_logged.set())
+            threading.Thread(target=late, daemon=True).start()
+    """,
+}
+
+
+@pytest.mark.parametrize("name", sampled(LATE_THREADS, ["thread"]))
+def test_process_keeps_buffering_after_its_target_has_returned(
+    hung_url: str, tmp_path: Path, name: str
+) -> None:
+    program = """
+        import time
+        setup(); logging.root.setLevel("INFO")
+        sys.modules["cute_logger.client.log_handler"].CLOSING_S = 0.1
+        context = multiprocessing.get_context("fork")
+        context.Process(target=target).start()
+    """
+    ended = run([hung_url], tmp_path, LATE_THREADS[name] + program)
+    assert ended.stderr.splitlines()[-1] == "log records dropped for stream app: 3"
+
+
+def test_lines_of_a_memory_handler_are_not_awaited_one_by_one_at_exit(
+    cute_cluster: CuteCluster, tmp_path: Path
+) -> None:
+    program = """
+        memory = logging.handlers.MemoryHandler(1000)  # older, so it is closed after its target
+        memory.setTarget(handler := setup())
+        logging.root.handlers = [memory]; logging.root.setLevel("INFO")
+        wait = handler._wait
+        handler._wait = lambda deadline: print("wait") or wait(deadline)
+        for number in range(100):
+            work(number)
+    """
+    ended = run(cute_cluster.urls, tmp_path, program)
+    assert stored(cute_cluster) == [f"line {number}" for number in range(100)]
+    assert ended.stdout.count("wait") < 10
 
 
 def test_exit_during_an_outage_reports_every_line(hung_url: str, tmp_path: Path) -> None:
