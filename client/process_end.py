@@ -71,9 +71,14 @@ class ProcessEnd:
         others = {*threading.enumerate()} - {threading.current_thread()}
         if join is None or all(thread.daemon for thread in others):
             self._reach()
-        else:
-            self._flush()
-            threading._shutdown = lambda: (join(), self._reach())  # type: ignore[attr-defined]
+            return
+
+        def join_and_finish() -> None:
+            join()
+            self._reach()
+
+        self._flush()  # billiard's processes end without joining threads
+        threading._shutdown = join_and_finish  # type: ignore[attr-defined]
 
     def _wait_for_shutdown(self) -> None:
         """Finish in `logging.shutdown`, which follows the exit hooks that may still log.
