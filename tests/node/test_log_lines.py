@@ -250,6 +250,13 @@ async def test_lines_are_found_however_they_were_saved(node) -> None:
     assert await messages(node) == ["привет", *[each for text in texts for each in (text, "b")] * 2]
 
 
+async def test_a_line_after_a_long_hole_is_stored(node) -> None:
+    for hole in (b"\0" * 5 * MIB, b"\0" * (4 * MIB - 5), b" " * 5 * MIB):
+        await post(node, b'first\n%b{"msg": "a"}\n' % hole)
+    assert await messages(node) == ["first", "a"] * 3
+    assert counts(await post(node, b"\xb0" * 5 * MIB))["cut"] == 1
+
+
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:
     body = b'caf\xe9\n\xc3\xa9 \xff\ncut \xf0\x9f\x98\n{"msg": "\\ud83d", "\\ude00": ["\\ude00"]}'
     assert counts(await post(node, body))["recoded"] == 3

@@ -48,7 +48,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _DAY_US: Final = 86_400_000_000
 _EARLIEST_US: Final = 365 * _DAY_US
 """A device without a clock counts from 1970 when it boots."""
-_IGNORED: Final = b" \t\r\n\f\v\0\x1a\x1e"
+IGNORED: Final = b" \t\r\n\f\v\0\x1a\x1e"
 """White space; the holes of a truncated file; the end of a DOS file; JSON's record separator."""
 _BRACE: Final = ord("{")
 _NAME_CHARS_MAX: Final = 250
@@ -105,7 +105,7 @@ class LineConverter:
         if not raw.isascii():
             raw, is_valid = _as_utf_8(raw.removeprefix(codecs.BOM_UTF8))
             marks += [] if is_valid else ["recoded"]
-        if not (bare := raw.strip(_IGNORED)):
+        if not (bare := raw.strip(IGNORED)):
             return
         line: dict[str, Any] = {"time": self._arrival}
         headers: dict[str, str] = {}
@@ -176,7 +176,7 @@ class LineConverter:
 
     def add_beginning(self, raw: bytes) -> None:
         """Add a line that is too long to read whole; an object keeps its first fields."""
-        raw = raw.rstrip(_CONTINUATION)[:-1]  # it may end within a character
+        raw = (raw[:-3] + raw[-3:].rstrip(_CONTINUATION))[:-1]  # it may end within a character
         closed = raw[: _end_of_text(raw)] + b'"}'
         is_object = raw.startswith(b"{") and fields_in(closed) is not None
         self.add(closed if is_object else raw, is_cut=True)

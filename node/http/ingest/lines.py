@@ -28,7 +28,7 @@ from ..request import Request
 from ..responses import respond
 from .batches import Packer, too_many
 from .json_scanner import JsonScanner, Malformed
-from .line_fields import LineConverter, fields_in
+from .line_fields import IGNORED, LineConverter, fields_in
 from .log_requests import store_logs
 from .plain import short_array
 from .spool import Bytes, slices
@@ -215,4 +215,6 @@ def _lines(body: Bytes, at: int, bytes_max: int) -> Iterator[bytes]:
         if size <= bytes_max:
             begun.append(rest)
             size += len(rest)
+        if size > PIECE_BYTES and not any(piece.strip(IGNORED) for piece in begun):
+            begun, size = [], 0  # or it would take the place of the text that follows
     yield b"".join(begun)
