@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import itertools
 import json
 import logging
 import random
@@ -255,6 +256,32 @@ async def test_a_line_after_a_long_hole_is_stored(node) -> None:
         await post(node, b'first\n%b{"msg": "a"}\n' % hole)
     assert await messages(node) == ["first", "a"] * 3
     assert counts(await post(node, b"\xb0" * 5 * MIB))["cut"] == 1
+
+
+BROKEN = [
+    *(b'{"msg": "a 5" disk"}', b'{"msg": "C:\\"}', b'{"msg": "a"} b"}', b'{"msg": oops}'),
+    *(b'{"msg": "[a" b"}', b'{"msg": "a", "v": [1}', b'{"v": [{"a": 1}, {"b": oops}]}'),
+    b'{"v": %b}' % (b"[" * 10_001 + b"]" * 10_001),
+    b'{"msg": "%b"}' % (b"x" * 5000),
+]
+
+
+@pytest.mark.parametrize("form", [b"[%b]", b"%b"])
+async def test_a_broken_object_does_not_take_the_next_ones_with_it(node, form, monkeypatch) -> None:
+    await node.create("logs", **{"max.message.bytes": 1000})
+    monkeypatch.setattr(lines, "_PARSED_BYTES_MAX", 1000)
+    monkeypatch.setattr(json_scanner, "_WINDOW_BYTES", 50)
+    good, separators = [], [b"", b" "] if form == b"%b" else [b",", b",\n  "]
+    for broken, separator, kind in itertools.product(BROKEN, separators, [JSON, FORM]):
+        for pattern in ("gbgg", "bgbg", "gbbgbg"):
+            items = []
+            for letter in pattern:
+                good += [f"good {len(good)}"] * (letter == "g")
+                text = b'{"v": [{"a": ",{"}, {"b": 1}], "msg": "%b"}'
+                items.append(text % good[-1].encode() if letter == "g" else broken)
+            response = await post(node, form % separator.join(items), kind)
+            assert response["stored"] == len(items), items
+    assert [text for text in await messages(node) if text and text[:4] == "good"] == good
 
 
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:

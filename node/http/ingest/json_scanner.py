@@ -16,16 +16,16 @@ from .spool import Bytes
 
 _WINDOW_BYTES: Final = 128 * KiB
 _DEPTH_MAX: Final = 10_000
-_TEXT: Final = rb'[^"\\]*+(?:\\.[^"\\]*+)*+'
+TEXT: Final = rb'[^"\\]*+(?:\\.[^"\\]*+)*+'
 
 
 def _balanced(depth: int) -> bytes:
     """Return a pattern for whole strings and pairs of brackets, nested up to `depth` times."""
     nested = rb"|[\[{]%b[\]}]" % _balanced(depth - 1) if depth else b""
-    return rb'(?:[^"\[\]{}]++|"%b"%b)*+' % (_TEXT, nested)
+    return rb'(?:[^"\[\]{}]++|"%b"%b)*+' % (TEXT, nested)
 
 
-_IN_STRING: Final = re.compile(_TEXT, re.DOTALL)
+_IN_STRING: Final = re.compile(TEXT, re.DOTALL)
 _IN_BRACKETS: Final = re.compile(_balanced(4), re.DOTALL)
 _SCALAR: Final = re.compile(rb"[^\s,\]}]*+")
 _SPACE: Final = re.compile(rb"\s*+")
@@ -85,6 +85,11 @@ class JsonScanner:
             start, end = self.value()
             self._take(b":")
             yield self._data[start : min(end, start + 100)]
+
+    def seek(self, at: int) -> None:
+        self.at = at
+        if not self._start <= at < self._start + len(self._window):
+            self._window, self._start = self._data[at : at + _WINDOW_BYTES], at
 
     def end(self) -> None:
         """Check that only white space is left."""

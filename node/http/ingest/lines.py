@@ -27,7 +27,7 @@ from ..encodings import SLICE_BYTES, decompressed
 from ..request import Request
 from ..responses import respond
 from .batches import Packer, too_many
-from .json_scanner import JsonScanner, Malformed
+from .json_scanner import TEXT, JsonScanner, Malformed
 from .line_fields import IGNORED, LineConverter, fields_in
 from .log_requests import store_logs
 from .plain import short_array
@@ -54,6 +54,14 @@ _CHARSET: Final = re.compile(
 _ARRAY_OF_OBJECTS: Final = re.compile(rb"\s*\[\s*\{")
 _ARRAY: Final = re.compile(rb'\s*\[\s*[]{"]')
 _OBJECT: Final = re.compile(rb'\s*\{\s*"')
+_ARRAY_END: Final = re.compile(rb"\}\s*\]\s*\Z")
+_NEXT_ELEMENT: Final = re.compile(rb',(?=\s*+\{\s*+"[\w@])|(\n\{)')
+_NEXT_OBJECT: Final = re.compile(rb'(?<=\})(?= *+\{\s*+"[\w@])|(\n\{)')
+"""Places where an object seems to begin. The group is a sign of JSON lines instead."""
+_WRONG_END: Final = re.compile(rb". *+(?:[^\s,\]{]|\]\s*+[,\]}])|\]\s*+\Z")
+"""A value's last byte and what follows, if it was closed too early or took the array's end."""
+_STRAY_QUOTE: Final = re.compile(rb'(?:[^"]++|"%b"(?![\w@]))*+"%b"' % (TEXT, TEXT), re.DOTALL)
+_SEARCH_BYTES: Final = 1024
 
 
 class LinesQuery(WriteQuery, frozen=True, kw_only=True):
@@ -145,7 +153,8 @@ def _as_utf_8(content_type: str, body: Bytes) -> Iterator[bytes] | None:
 def _split(body: Bytes, bytes_max: int, *, is_json: bool) -> Iterator[bytes]:
     """Yield the lines or elements of a body; of one above `bytes_max`, at least the beginning."""
     head, at = body[:1024], 0
-    if (is_json and _ARRAY_OF_OBJECTS.match(head)) or _is_array(body, is_json=is_json):
+    may_be_array = is_json or _ARRAY_END.search(body[max(0, len(body) - 64) : len(body)])
+    if (may_be_array and _ARRAY_OF_OBJECTS.match(head)) or _is_array(body, is_json=is_json):
         at = yield from _elements(body, bytes_max)
     elif _OBJECT.match(head):
         at = yield from _objects(body, bytes_max)
@@ -164,19 +173,54 @@ def _is_array(body: Bytes, *, is_json: bool) -> bool:
     return False
 
 
+class _Splitter(JsonScanner):
+    """A scanner that finds the next object after one whose quotes or brackets do not match."""
+
+    def __init__(self, body: Bytes, bytes_max: int, boundary: re.Pattern[bytes]) -> None:
+        super().__init__(body)
+        self._bytes_max, self._boundary = bytes_max, boundary
+        self._wasted_bytes_left = 4 * len(body) + MiB
+        """A bound on scanning twice: each broken value may seem to last to the end of the body."""
+
+    def item(self) -> bytes:
+        """Skip a value; return it, or its beginning if it is above `bytes_max`."""
+        self.peek()
+        body, start, text = self._data, self.at, b""
+        with suppress(Malformed):
+            text = self._since(self.value()[0])
+            has_others = self._boundary.search(text) and _STRAY_QUOTE.match(text)
+            if not (has_others or _WRONG_END.match(body[self.at - 1 : self.at + 64])):
+                return text
+        if self._wasted_bytes_left > 0:
+            self._wasted_bytes_left -= self.at - start
+            for at in range(start, len(body), _SEARCH_BYTES // 2):
+                if found := self._boundary.search(body[at : at + _SEARCH_BYTES]):
+                    if found[1]:
+                        break
+                    self.seek(at + found.start())
+                    return self._since(start)
+        self._wasted_bytes_left = 0
+        if not text:
+            raise self._unexpected("the end of a value")
+        return text
+
+    def _since(self, start: int) -> bytes:
+        return self._data[start : min(self.at, start + self._bytes_max + 1)]
+
+
 def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     """Yield the elements of an array. Return its end, or the position at which it is broken."""
     if isinstance(body, bytes) and (elements := short_array(body)) is not None:
         yield from map(bytes, elements)
         return len(body)
-    scanner, end = JsonScanner(body), 0
+    scanner, end = _Splitter(body, bytes_max, _NEXT_ELEMENT), 0
     try:
         while scanner.peek() == b"[":  # a shipper may join several
             for _ in scanner.elements():
                 end = scanner.at
                 if scanner.peek() not in (b",", b"]"):  # a comma too many
-                    start, end = scanner.value()
-                    yield body[start : min(end, start + bytes_max + 1)]
+                    yield scanner.item()
+                    end = scanner.at
             end = scanner.at
             if not _ARRAY_OF_OBJECTS.match(body[end : end + 1024]):
                 break
@@ -187,16 +231,15 @@ def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
 
 def _objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     """Yield objects that are indented, or not on lines of their own; return where they end."""
-    scanner, end = JsonScanner(body), 0
+    scanner, end = _Splitter(body, bytes_max, _NEXT_OBJECT), 0
     with suppress(Malformed):
         while scanner.peek() == b"{":
-            start, stop = scanner.value()
-            value = body[start : min(stop, start + bytes_max)]
+            value, stop = scanner.item(), scanner.at
             is_alone = scanner.peek() != b"{" or b"\n" in body[stop : min(scanner.at, stop + 99)]
             if not end and is_alone and b"\n" not in value:
                 break  # ordinary JSON lines
-            if fields_in(value.decode(errors="replace").encode()) is None:
-                break
+            if b"\n" in value and fields_in(value.decode(errors="replace").encode()) is None:
+                break  # a broken line, and those after it
             end = stop
             yield value
     return end
