@@ -284,6 +284,17 @@ async def test_a_broken_object_does_not_take_the_next_ones_with_it(node, form, m
     assert [text for text in await messages(node) if text and text[:4] == "good"] == good
 
 
+async def test_a_first_line_in_utf_16_does_not_garble_the_others(node) -> None:
+    for name in ("utf-16", "utf-16-le", "utf-16-be"):
+        await post(node, "hello".encode(name) + b'\n{"msg": "one"}\r\nand two', TEXT)
+    found = await messages(node)
+    assert (found[1::3], found[2::3]) == (["one"] * 3, ["and two"] * 3)
+    texts = ["値が上がっている", "上海 ok"]  # in UTF-16, 上 has the byte of a line end
+    for count in (1, 2):
+        await post(node, "\n".join(texts[:count]).encode("utf-16"), TEXT, Cute_Stream="wide")
+    assert await messages(node, "wide") == [texts[0], *texts]
+
+
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:
     body = b'caf\xe9\n\xc3\xa9 \xff\ncut \xf0\x9f\x98\n{"msg": "\\ud83d", "\\ude00": ["\\ude00"]}'
     assert counts(await post(node, body))["recoded"] == 3

@@ -17,7 +17,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NoPlainText, plain
-from cute_logger.common.units import MiB
+from cute_logger.common.units import KiB, MiB
 
 from ...requests.admission.log_tally import LINES_PATH
 from ...requests.problems import invalid
@@ -45,6 +45,8 @@ _BEGINNINGS: Final = {
     "utf-16-le": re.compile(rb"(?:[^\0]\0){4}"),
     "utf-16-be": re.compile(rb"(?:\0[^\0]){4}"),
 }
+_NARROW_LINE: Final = re.compile(rb"\n(?=[^\n\0]*?[a-z]{4}|\{\")[\t -~]++(?:\r?\n(?!\0)|\Z)")
+"""A line of ASCII, which has no place in UTF-16."""
 _CHARSET: Final = re.compile(
     r'charset="?(iso-8859-1?\d|(?:windows-|cp)125\d|latin-?1|koi8-[ru]|shift[-_]jis|euc-jp|euc-kr'
     r"|gbk|gb2312|gb18030|big5|utf-16[lb]e)\b",
@@ -143,6 +145,9 @@ def _as_utf_8(content_type: str, body: Bytes) -> Iterator[bytes] | None:
     names = [name for name, pattern in _BEGINNINGS.items() if pattern.match(head)]
     if names == ["utf-8-sig"]:
         return slices(body, PIECE_BYTES, len(codecs.BOM_UTF8))
+    start = body[: 16 * KiB] if names else b""
+    if len(_NARROW_LINE.findall(start)) > start.count(b"\n\0"):
+        names = []  # a shipper has passed on a line of such a file among others
     for name in [*names, declared[1]] if declared else names:
         with suppress(LookupError):
             codecs.lookup(name)
