@@ -295,6 +295,14 @@ async def test_a_first_line_in_utf_16_does_not_garble_the_others(node) -> None:
     assert await messages(node, "wide") == [texts[0], *texts]
 
 
+async def test_the_bytes_of_a_journald_message_are_read_like_a_line(node) -> None:
+    sent = ["café".encode(), "café".encode("cp1252"), b"\x1b[31m" + b"a" * 30_000]
+    response = await post(node, json_lines(*({"MESSAGE": [*each]} for each in sent)))
+    assert await messages(node) == ["café", "café", sent[2].decode()]
+    assert [each.get("recoded") for each in await objects(node)] == [None, True, None]
+    assert response["recoded"] == 1
+
+
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:
     body = b'caf\xe9\n\xc3\xa9 \xff\ncut \xf0\x9f\x98\n{"msg": "\\ud83d", "\\ude00": ["\\ude00"]}'
     assert counts(await post(node, body))["recoded"] == 3

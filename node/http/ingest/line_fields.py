@@ -69,6 +69,7 @@ _KEPT_BYTES_MIN: Final = 40
 _decode: Final = msgspec.json.Decoder(float_hook=Raw).decode
 _decode_shallow: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_text: Final = msgspec.json.Decoder(str).decode
+_decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 _encode: Final = msgspec.json.Encoder().encode
 _decode_leniently: Final = json.JSONDecoder(
     strict=False, parse_constant=str, parse_float=Raw, parse_int=Raw
@@ -113,6 +114,8 @@ class LineConverter:
         if bare[0] == _BRACE and (fields := fields_in(bare)) is not None:
             if type(fields.get("log")) is dict or type(fields.get("service")) is dict:
                 _flatten(fields)
+            if type(fields.get("MESSAGE", "")) is not str and not _decode_journal_message(fields):
+                marks = ["recoded"]
             layout = self._layouts.get(tuple(fields)) or self._layout(fields, len(bare))
             has_time, ms = bool(layout.time), self._take_time(fields, layout.time, line)
             self._take_others(fields, layout, line, headers)
@@ -247,10 +250,15 @@ class LineConverter:
         if message := _take_text(fields, messages):
             is_from_docker = had_log and "log" not in fields  # which keeps the end of the line
             line["message"] = message.rstrip("\r\n") if is_from_docker else message
-        elif type(numbers := fields.get("MESSAGE")) is list:  # journald, for control characters
-            with suppress(TypeError, ValueError):
-                line["message"] = bytes(numbers).decode(errors="replace")
-                del fields["MESSAGE"]
+
+
+def _decode_journal_message(fields: dict[str, Any]) -> bool:
+    """Turn journald's array of bytes into text; return False if that was not UTF-8."""
+    with suppress(msgspec.DecodeError, ValueError):
+        text, is_valid = _as_utf_8(bytes(_decode_numbers(_encode(fields["MESSAGE"]))))
+        fields["MESSAGE"] = text.decode()
+        return is_valid
+    return True
 
 
 def _take_text(fields: dict[str, Any], names: list[str]) -> str | None:
