@@ -303,6 +303,17 @@ async def test_the_bytes_of_a_journald_message_are_read_like_a_line(node) -> Non
     assert response["recoded"] == 1
 
 
+async def test_a_name_that_occurs_twice_keeps_both_values(node) -> None:
+    usual = b'{"ts":%d,"level":"error","msg":"m","v":{"a":1.50}%%b}' % MS
+    twice = b',"level":"gold","msg":"x","msg":"y","ts":%d' % MS
+    await post(node, b"\n".join([usual % b"", usual % twice, usual % (b',"v":0' * 50)]))
+    first, second, third = await objects(node)
+    assert first == {"time": TIME, "level": "ERROR", "message": "m", "v": {"a": 1.5}}
+    others = {"attribute.level": "gold", "attribute.msg": "x", "attribute.msg.2": "y"}
+    assert second == first | others | {"attribute.ts": MS}
+    assert (third.items() > first.items(), len(third)) == (True, len(first) + 50)
+
+
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:
     body = b'caf\xe9\n\xc3\xa9 \xff\ncut \xf0\x9f\x98\n{"msg": "\\ud83d", "\\ude00": ["\\ude00"]}'
     assert counts(await post(node, body))["recoded"] == 3

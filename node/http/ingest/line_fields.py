@@ -71,8 +71,27 @@ _decode_shallow: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_text: Final = msgspec.json.Decoder(str).decode
 _decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 _encode: Final = msgspec.json.Encoder().encode
+
+
+def _keep_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return an object's fields. slog, zap and pino repeat a name that a program uses too."""
+    fields: dict[str, Any] = {}
+    counts: dict[str, int] = {}
+    for name, value in pairs:
+        free = name
+        while free in fields:
+            count = counts[name] = counts.get(name, 0) + 1
+            free = f"attribute.{name}" if count == 1 else f"attribute.{name}.{count}"
+        fields[free] = value
+    return fields
+
+
 _decode_leniently: Final = json.JSONDecoder(
-    strict=False, parse_constant=str, parse_float=Raw, parse_int=Raw
+    object_pairs_hook=_keep_duplicates,
+    strict=False,
+    parse_constant=str,
+    parse_float=Raw,
+    parse_int=Raw,
 ).decode
 
 
@@ -150,6 +169,8 @@ class LineConverter:
             return False
         try:
             fields = _decode(raw)
+            if (names := raw.count(b'":')) > len(fields) and _has_fewer_names(fields, names):
+                return False
             (time_name,), (level_name,), loggers, services, (name,) = self._layouts[tuple(fields)]
             at, given, message = fields.pop(time_name), fields.pop(level_name), fields.pop(name)
             level, differs = self._levels[given]
@@ -297,8 +318,11 @@ def fields_in(text: bytes) -> dict[str, Any] | None:
     """Return the fields of text that begins with a brace; None unless it is a JSON object."""
     try:
         if len(text) <= _DEPTH_MAX or (len(text) <= _DECODED_BYTES_MAX and _is_shallow(text)):
-            return _decode(text)  # type: ignore[no-any-return]
-    except msgspec.DecodeError:
+            fields: dict[str, Any] = _decode(text)
+            if (names := text.count(b'":')) > len(fields) and _has_fewer_names(fields, names):
+                fields = _decode_leniently(text.decode())
+            return fields
+    except (msgspec.DecodeError, ValueError):
         pass
     if next(islice(_NAME_END.finditer(text), _FIELDS_MAX, None), None):
         return None
@@ -313,6 +337,11 @@ def fields_in(text: bytes) -> dict[str, Any] | None:
         if len(text) <= MiB and text.count(b",") <= _FIELDS_MAX and _is_shallow(text):
             return _decode_leniently(text.decode().removesuffix(","))  # type: ignore[no-any-return]
     return None
+
+
+def _has_fewer_names(fields: dict[str, Any], count: int) -> bool:
+    """Return whether decoding has dropped duplicates from `count` names, nested ones included."""
+    return _encode(fields).count(b'":') < count
 
 
 def _end_of_text(raw: bytes) -> int:
