@@ -159,11 +159,16 @@ async def test_the_usual_senders_need_no_options(node) -> None:
 async def test_both_routes_write_the_same_record(node) -> None:
     fields = {"time": MS, "level": "err", "logger": "cart", "service": "shop", "message": "m"}
     await post(node, json_lines(fields))
-    await post(
-        node, export(JSON, [line("m", timeUnixNano=MS * 10**6, severityText="err")]), JSON, OTLP
-    )
+    record = line("m", timeUnixNano=MS * 10**6, severityNumber=17, severityText="err")
+    await post(node, export(JSON, [record]), JSON, OTLP)
     first, second = await stored(node)
     assert (first.value, first.headers, first.timestamp) == (second.value, second.headers, MS)
+
+
+async def test_otlp_keeps_a_severity_text_without_a_number_as_the_level(node) -> None:
+    levels = {"notice": "NOTICE", "Severe": "SEVERE", "40": "40", "warn": "WARNING"}
+    await post(node, export(JSON, [{"severityText": text} for text in levels]), JSON, OTLP)
+    assert [each["level"] for each in await objects(node)] == [*levels.values()]
 
 
 async def test_levels_are_normalized_and_other_values_kept_exactly(node) -> None:

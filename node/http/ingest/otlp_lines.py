@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cute_logger.common.log_levels import LEVELS, normalized_level
+from cute_logger.common.log_levels import LEVELS
 from cute_logger.common.log_lines import add_fields
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
@@ -78,7 +78,7 @@ def _row(
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
     named = level if severity == level else _level_named(_text(severity))
-    if level := level or normalized_level(named) or named:
+    if level := level or named:
         line["level"] = headers["level"] = level
     if named and named != level:
         line["severity"] = _text(severity)
