@@ -542,6 +542,13 @@ async def test_a_resource_may_expand_a_request_far_beyond_its_size(node) -> None
     assert await messages(node) == [*map(str, range(1000))]
 
 
+async def test_json_in_a_file_rejects_no_record_that_fits(node, monkeypatch) -> None:
+    monkeypatch.setattr(spool, "MEMORY_BYTES", 100)
+    text = "é" * 200_000  # three times its size in JSON
+    assert await post(node, export(JSON, [line(text)]), JSON, OTLP) == {}
+    assert await messages(node) == [text]
+
+
 async def test_a_malformed_large_request_stores_nothing(node, monkeypatch) -> None:
     monkeypatch.setattr(spool, "MEMORY_BYTES", 100)
     monkeypatch.setattr(batches, "RECORDS_MAX", 2)

@@ -271,10 +271,11 @@ _UP_TO_LONE_SURROGATE: Final = re.compile(
 def from_json(raw: Bytes, body_bytes_max: int, bytes_max: int) -> Iterator[Resource]:
     """Yield the resources of a request. Raises Problem.
 
-    In a body that is not in memory, no message above `bytes_max` is decoded.
+    In a body that is not in memory, no message above both limits is decoded: with its escapes and
+    wrappers, a log record may be several times the size that it is stored in.
     """
     if not isinstance(raw, bytes):
-        yield from _LargeJson(raw, bytes_max).resources()
+        yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()
         return
     _check_value_count(raw, body_bytes_max)
     resources = _decoded(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
@@ -330,14 +331,18 @@ class _LargeJson:
             first = last
 
     def _head(self, start: int, end: int) -> Any:
-        if end - start > self._bytes_max:
-            raise invalid("body", f"a resource or scope exceeds {self._bytes_max} bytes")
+        if self._is_too_large(start, end):
+            raise invalid("body", f"a resource or scope of {end - start} bytes is too large")
         return (end and self._message(_HEAD, start, end)) or _Head()
 
     def _message(self, decoder: msgspec.json.Decoder[Any], start: int, end: int) -> Any:
-        if end - start > self._bytes_max:
+        if self._is_too_large(start, end):
             return None
         return _decoded(decoder, valid_unicode(self._body[start:end]))
+
+    def _is_too_large(self, start: int, end: int) -> bool:
+        values_max = max(self._bytes_max // _VALUE_BYTES, LINES_MAX)
+        return end - start > self._bytes_max or self._body[start:end].count(b",") > values_max
 
 
 def _check_value_count(text: bytes, body_bytes_max: int) -> None:
