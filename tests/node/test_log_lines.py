@@ -24,6 +24,7 @@ from cute_logger.node.http.ingest.line_fields import LineConverter
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.node.logs import RateLimit
 from cute_logger.node.requests.admission import context, log_tally
+from cute_logger.node.requests.admission.access import Caller
 from support.extent import extent
 from support.otlp import COMPRESSORS, JSON, PROTOBUF, export, line
 
@@ -472,6 +473,13 @@ async def test_tokens_limit_streams_reports_and_bytes(cluster) -> None:
     assert [*seen["log_problems"]] == ["logs"]
     await post(follower, gzip.compress(b" " * 20 * MIB + b"\na"), **bearer)
     await post(follower, b"a", status=429, **bearer)
+
+
+async def test_a_refused_request_is_charged_for_what_it_expanded_to(node, monkeypatch) -> None:
+    charged = []
+    monkeypatch.setattr(Caller, "charge", lambda _, size: charged.append(size))
+    await post(node, gzip.compress(b" " * MIB) * 5 + b"damage", status=400, Content_Encoding="gzip")
+    assert 5 * MIB <= sum(charged) < 5 * MIB + KIB  # with the response
 
 
 def _large(kind: str, size: int) -> tuple[bytes, str, int]:

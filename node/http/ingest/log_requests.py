@@ -84,9 +84,12 @@ async def store_logs(
                 packer.flush()
                 batches.finish()
 
-            await body.convert(steps, pack)
-        hold(request, min(batches.bytes_in_memory, context.bodies.bytes_max * 3 // 4))
-        request.caller.charge(max(0, max(body.size, batches.size) - request.body_bytes_taken))
+            try:
+                await body.convert(steps, pack)
+                hold(request, min(batches.bytes_in_memory, context.bodies.bytes_max * 3 // 4))
+            finally:  # the bytes that the request holds are charged when it ends
+                size = max(body.size, batches.size)
+                request.caller.charge(max(0, size - request.body_bytes_taken))
 
         def stored(receipt: Receipt | None) -> web.Response:
             counts = Counter[str]() if receipt and receipt.duplicate else packer.counts
@@ -111,7 +114,7 @@ class _Body:
         self._spools = spools
         self._spool = self._new_spool()
         self.size = 0
-        """Size of the body, decompressed."""
+        """Size of the body, as far as it was decompressed."""
 
     async def receive(self) -> None:
         request = self._request
@@ -160,6 +163,7 @@ class _Body:
         for piece in pieces:
             self._check_size(piece, spool)
             spool.add(piece)
+            self.size = len(spool)
         self._spool.close()
         self._spool = spool
         return spool.finish()
