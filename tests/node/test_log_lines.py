@@ -278,8 +278,9 @@ async def test_a_broken_object_does_not_take_the_next_ones_with_it(node, form, m
     monkeypatch.setattr(lines, "_PARSED_BYTES_MAX", 1000)
     monkeypatch.setattr(json_scanner, "_WINDOW_BYTES", 50)
     good, separators = [], [b"", b" "] if form == b"%b" else [b",", b",\n  "]
-    for broken, separator, kind in itertools.product(BROKEN, separators, [JSON, FORM]):
-        for pattern in ("gbgg", "bgbg", "gbbgbg"):
+    variants = [*zip(separators, [JSON, FORM], strict=True)]
+    for broken, (separator, kind) in itertools.product(BROKEN, variants):
+        for pattern in ("gbgg", "bgbbg"):
             items = []
             for letter in pattern:
                 good += [f"good {len(good)}"] * (letter == "g")

@@ -58,7 +58,7 @@ _ARRAY: Final = re.compile(rb'\s*\[\s*[]{"]')
 _OBJECT: Final = re.compile(rb'\s*\{\s*"')
 _ARRAY_END: Final = re.compile(rb"\}\s*\]\s*\Z")
 _NEXT_ELEMENT: Final = re.compile(rb',(?=\s*+\{\s*+"[\w@])|(\n\{)')
-_NEXT_OBJECT: Final = re.compile(rb'(?<=\})(?= *+\{\s*+"[\w@])|(\n\{)')
+_NEXT_OBJECT: Final = re.compile(rb'\}(?= *+\{\s*+"[\w@])|(\n\{)')
 """Places where an object seems to begin. The group is a sign of JSON lines instead."""
 _WRONG_END: Final = re.compile(rb". *+(?:[^\s,\]{]|\]\s*+[,\]}])|\]\s*+\Z")
 """A value's last byte and what follows, if it was closed too early or took the array's end."""
@@ -202,7 +202,7 @@ class _Splitter(JsonScanner):
                 if found := self._boundary.search(body[at : at + _SEARCH_BYTES]):
                     if found[1]:
                         break
-                    self.seek(at + found.start())
+                    self.seek(at + found.start() + (found[0] == b"}"))
                     return self._since(start)
         self._wasted_bytes_left = 0
         if not text:
