@@ -133,8 +133,8 @@ class LineConverter:
         if bare[0] == _BRACE and (fields := fields_in(bare)) is not None:
             if type(fields.get("log")) is dict or type(fields.get("service")) is dict:
                 _flatten(fields)
-            if type(fields.get("MESSAGE", "")) is not str and not _decode_journal_message(fields):
-                marks = ["recoded"]
+            is_text = type(fields.get("MESSAGE", "")) is str
+            marks = marks if is_text or _decode_journal_message(fields) else ["recoded"]
             layout = self._layouts.get(tuple(fields)) or self._layout(fields, len(bare))
             has_time, ms = bool(layout.time), self._take_time(fields, layout.time, line)
             self._take_others(fields, layout, line, headers)
