@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import itertools
 import json
 import logging
 import random
@@ -23,6 +24,7 @@ from cute_logger.node.http.ingest.line_fields import LineConverter
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.node.logs import RateLimit
 from cute_logger.node.requests.admission import context, log_tally
+from cute_logger.node.requests.admission.access import Caller
 from support.extent import extent
 from support.otlp import COMPRESSORS, JSON, PROTOBUF, export, line
 
@@ -158,11 +160,16 @@ async def test_the_usual_senders_need_no_options(node) -> None:
 async def test_both_routes_write_the_same_record(node) -> None:
     fields = {"time": MS, "level": "err", "logger": "cart", "service": "shop", "message": "m"}
     await post(node, json_lines(fields))
-    await post(
-        node, export(JSON, [line("m", timeUnixNano=MS * 10**6, severityText="err")]), JSON, OTLP
-    )
+    record = line("m", timeUnixNano=MS * 10**6, severityNumber=17, severityText="err")
+    await post(node, export(JSON, [record]), JSON, OTLP)
     first, second = await stored(node)
     assert (first.value, first.headers, first.timestamp) == (second.value, second.headers, MS)
+
+
+async def test_otlp_keeps_a_severity_text_without_a_number_as_the_level(node) -> None:
+    levels = {"notice": "NOTICE", "Severe": "SEVERE", "40": "40", "warn": "WARNING"}
+    await post(node, export(JSON, [{"severityText": text} for text in levels]), JSON, OTLP)
+    assert [each["level"] for each in await objects(node)] == [*levels.values()]
 
 
 async def test_levels_are_normalized_and_other_values_kept_exactly(node) -> None:
@@ -248,6 +255,70 @@ async def test_lines_are_found_however_they_were_saved(node) -> None:
         for text in texts:
             await post(node, f"{text}\n{OBJECTS[1]}\n".encode(), kind)
     assert await messages(node) == ["привет", *[each for text in texts for each in (text, "b")] * 2]
+
+
+async def test_a_line_after_a_long_hole_is_stored(node) -> None:
+    for hole in (b"\0" * 5 * MIB, b"\0" * (4 * MIB - 5), b" " * 5 * MIB):
+        await post(node, b'first\n%b{"msg": "a"}\n' % hole)
+    assert await messages(node) == ["first", "a"] * 3
+    assert counts(await post(node, b"\xb0" * 5 * MIB))["cut"] == 1
+
+
+BROKEN = [
+    *(b'{"msg": "a 5" disk"}', b'{"msg": "C:\\"}', b'{"msg": "a"} b"}', b'{"msg": oops}'),
+    *(b'{"msg": "[a" b"}', b'{"msg": "a", "v": [1}', b'{"v": [{"a": 1}, {"b": oops}]}'),
+    b'{"v": %b}' % (b"[" * 10_001 + b"]" * 10_001),
+    b'{"msg": "%b"}' % (b"x" * 5000),
+]
+
+
+@pytest.mark.parametrize("form", [b"[%b]", b"%b"])
+async def test_a_broken_object_does_not_take_the_next_ones_with_it(node, form, monkeypatch) -> None:
+    await node.create("logs", **{"max.message.bytes": 1000})
+    monkeypatch.setattr(lines, "_PARSED_BYTES_MAX", 1000)
+    monkeypatch.setattr(json_scanner, "_WINDOW_BYTES", 50)
+    good, separators = [], [b"", b" "] if form == b"%b" else [b",", b",\n  "]
+    variants = [*zip(separators, [JSON, FORM], strict=True)]
+    for broken, (separator, kind) in itertools.product(BROKEN, variants):
+        for pattern in ("gbgg", "bgbbg"):
+            items = []
+            for letter in pattern:
+                good += [f"good {len(good)}"] * (letter == "g")
+                text = b'{"v": [{"a": ",{"}, {"b": 1}], "msg": "%b"}'
+                items.append(text % good[-1].encode() if letter == "g" else broken)
+            response = await post(node, form % separator.join(items), kind)
+            assert response["stored"] == len(items), items
+    assert [text for text in await messages(node) if text and text[:4] == "good"] == good
+
+
+async def test_a_first_line_in_utf_16_does_not_garble_the_others(node) -> None:
+    for name in ("utf-16", "utf-16-le", "utf-16-be"):
+        await post(node, "hello".encode(name) + b'\n{"msg": "one"}\r\nand two', TEXT)
+    found = await messages(node)
+    assert (found[1::3], found[2::3]) == (["one"] * 3, ["and two"] * 3)
+    texts = ["値が上がっている", "上海 ok"]  # in UTF-16, 上 has the byte of a line end
+    for count in (1, 2):
+        await post(node, "\n".join(texts[:count]).encode("utf-16"), TEXT, Cute_Stream="wide")
+    assert await messages(node, "wide") == [texts[0], *texts]
+
+
+async def test_the_bytes_of_a_journald_message_are_read_like_a_line(node) -> None:
+    sent = ["café".encode(), "café".encode("cp1252"), b"\x1b[31m" + b"a" * 30_000]
+    response = await post(node, json_lines(*({"MESSAGE": [*each]} for each in sent)))
+    assert await messages(node) == ["café", "café", sent[2].decode()]
+    assert [each.get("recoded") for each in await objects(node)] == [None, True, None]
+    assert response["recoded"] == 1
+
+
+async def test_a_name_that_occurs_twice_keeps_both_values(node) -> None:
+    usual = b'{"ts":%d,"level":"error","msg":"m","v":{"a":1.50}%%b}' % MS
+    twice = b',"level":"gold","msg":"x","msg":"y","ts":%d' % MS
+    await post(node, b"\n".join([usual % b"", usual % twice, usual % (b',"v":0' * 50)]))
+    first, second, third = await objects(node)
+    assert first == {"time": TIME, "level": "ERROR", "message": "m", "v": {"a": 1.5}}
+    others = {"attribute.level": "gold", "attribute.msg": "x", "attribute.msg.2": "y"}
+    assert second == first | others | {"attribute.ts": MS}
+    assert (third.items() > first.items(), len(third)) == (True, len(first) + 50)
 
 
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:
@@ -405,6 +476,13 @@ async def test_tokens_limit_streams_reports_and_bytes(cluster) -> None:
     await post(follower, b"a", status=429, **bearer)
 
 
+async def test_a_refused_request_is_charged_for_what_it_expanded_to(node, monkeypatch) -> None:
+    charged = []
+    monkeypatch.setattr(Caller, "charge", lambda _, size: charged.append(size))
+    await post(node, gzip.compress(b" " * MIB) * 5 + b"damage", status=400, Content_Encoding="gzip")
+    assert 5 * MIB <= sum(charged) < 5 * MIB + KIB  # with the response
+
+
 def _large(kind: str, size: int) -> tuple[bytes, str, int]:
     """Return a body of up to `size` bytes that hardly compresses, its path, and its lines."""
     texts = [random.Random(number).randbytes(50_000).hex() for number in range(size // 100_100)]
@@ -471,6 +549,13 @@ async def test_a_resource_may_expand_a_request_far_beyond_its_size(node) -> None
     body = export(PROTOBUF, map(line, map(str, range(1000))), pod="x" * 30_000)
     await post(node, body, PROTOBUF, OTLP)
     assert await messages(node) == [*map(str, range(1000))]
+
+
+async def test_json_in_a_file_rejects_no_record_that_fits(node, monkeypatch) -> None:
+    monkeypatch.setattr(spool, "MEMORY_BYTES", 100)
+    text = "é" * 200_000  # three times its size in JSON
+    assert await post(node, export(JSON, [line(text)]), JSON, OTLP) == {}
+    assert await messages(node) == [text]
 
 
 async def test_a_malformed_large_request_stores_nothing(node, monkeypatch) -> None:

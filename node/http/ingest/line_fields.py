@@ -48,7 +48,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _DAY_US: Final = 86_400_000_000
 _EARLIEST_US: Final = 365 * _DAY_US
 """A device without a clock counts from 1970 when it boots."""
-_IGNORED: Final = b" \t\r\n\f\v\0\x1a\x1e"
+IGNORED: Final = b" \t\r\n\f\v\0\x1a\x1e"
 """White space; the holes of a truncated file; the end of a DOS file; JSON's record separator."""
 _BRACE: Final = ord("{")
 _NAME_CHARS_MAX: Final = 250
@@ -69,9 +69,29 @@ _KEPT_BYTES_MIN: Final = 40
 _decode: Final = msgspec.json.Decoder(float_hook=Raw).decode
 _decode_shallow: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_text: Final = msgspec.json.Decoder(str).decode
+_decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 _encode: Final = msgspec.json.Encoder().encode
+
+
+def _keep_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return an object's fields. slog, zap and pino repeat a name that a program uses too."""
+    fields: dict[str, Any] = {}
+    counts: dict[str, int] = {}
+    for name, value in pairs:
+        free = name
+        while free in fields:
+            count = counts[name] = counts.get(name, 0) + 1
+            free = f"attribute.{name}" if count == 1 else f"attribute.{name}.{count}"
+        fields[free] = value
+    return fields
+
+
 _decode_leniently: Final = json.JSONDecoder(
-    strict=False, parse_constant=str, parse_float=Raw, parse_int=Raw
+    object_pairs_hook=_keep_duplicates,
+    strict=False,
+    parse_constant=str,
+    parse_float=Raw,
+    parse_int=Raw,
 ).decode
 
 
@@ -105,7 +125,7 @@ class LineConverter:
         if not raw.isascii():
             raw, is_valid = _as_utf_8(raw.removeprefix(codecs.BOM_UTF8))
             marks += [] if is_valid else ["recoded"]
-        if not (bare := raw.strip(_IGNORED)):
+        if not (bare := raw.strip(IGNORED)):
             return
         line: dict[str, Any] = {"time": self._arrival}
         headers: dict[str, str] = {}
@@ -113,6 +133,8 @@ class LineConverter:
         if bare[0] == _BRACE and (fields := fields_in(bare)) is not None:
             if type(fields.get("log")) is dict or type(fields.get("service")) is dict:
                 _flatten(fields)
+            is_text = type(fields.get("MESSAGE", "")) is str
+            marks = marks if is_text or _decode_journal_message(fields) else ["recoded"]
             layout = self._layouts.get(tuple(fields)) or self._layout(fields, len(bare))
             has_time, ms = bool(layout.time), self._take_time(fields, layout.time, line)
             self._take_others(fields, layout, line, headers)
@@ -147,6 +169,8 @@ class LineConverter:
             return False
         try:
             fields = _decode(raw)
+            if (names := raw.count(b'":')) > len(fields) and _has_fewer_names(fields, names):
+                return False
             (time_name,), (level_name,), loggers, services, (name,) = self._layouts[tuple(fields)]
             at, given, message = fields.pop(time_name), fields.pop(level_name), fields.pop(name)
             level, differs = self._levels[given]
@@ -176,7 +200,7 @@ class LineConverter:
 
     def add_beginning(self, raw: bytes) -> None:
         """Add a line that is too long to read whole; an object keeps its first fields."""
-        raw = raw.rstrip(_CONTINUATION)[:-1]  # it may end within a character
+        raw = (raw[:-3] + raw[-3:].rstrip(_CONTINUATION))[:-1]  # it may end within a character
         closed = raw[: _end_of_text(raw)] + b'"}'
         is_object = raw.startswith(b"{") and fields_in(closed) is not None
         self.add(closed if is_object else raw, is_cut=True)
@@ -247,10 +271,15 @@ class LineConverter:
         if message := _take_text(fields, messages):
             is_from_docker = had_log and "log" not in fields  # which keeps the end of the line
             line["message"] = message.rstrip("\r\n") if is_from_docker else message
-        elif type(numbers := fields.get("MESSAGE")) is list:  # journald, for control characters
-            with suppress(TypeError, ValueError):
-                line["message"] = bytes(numbers).decode(errors="replace")
-                del fields["MESSAGE"]
+
+
+def _decode_journal_message(fields: dict[str, Any]) -> bool:
+    """Turn journald's array of bytes into text; return False if that was not UTF-8."""
+    with suppress(msgspec.DecodeError, ValueError):
+        text, is_valid = _as_utf_8(bytes(_decode_numbers(_encode(fields["MESSAGE"]))))
+        fields["MESSAGE"] = text.decode()
+        return is_valid
+    return True
 
 
 def _take_text(fields: dict[str, Any], names: list[str]) -> str | None:
@@ -289,8 +318,11 @@ def fields_in(text: bytes) -> dict[str, Any] | None:
     """Return the fields of text that begins with a brace; None unless it is a JSON object."""
     try:
         if len(text) <= _DEPTH_MAX or (len(text) <= _DECODED_BYTES_MAX and _is_shallow(text)):
-            return _decode(text)  # type: ignore[no-any-return]
-    except msgspec.DecodeError:
+            fields: dict[str, Any] = _decode(text)
+            if (names := text.count(b'":')) > len(fields) and _has_fewer_names(fields, names):
+                fields = _decode_leniently(text.decode())
+            return fields
+    except (msgspec.DecodeError, ValueError):
         pass
     if next(islice(_NAME_END.finditer(text), _FIELDS_MAX, None), None):
         return None
@@ -305,6 +337,11 @@ def fields_in(text: bytes) -> dict[str, Any] | None:
         if len(text) <= MiB and text.count(b",") <= _FIELDS_MAX and _is_shallow(text):
             return _decode_leniently(text.decode().removesuffix(","))  # type: ignore[no-any-return]
     return None
+
+
+def _has_fewer_names(fields: dict[str, Any], count: int) -> bool:
+    """Return whether decoding has dropped duplicates from `count` names, nested ones included."""
+    return _encode(fields).count(b'":') < count
 
 
 def _end_of_text(raw: bytes) -> int:
