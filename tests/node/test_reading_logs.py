@@ -136,6 +136,10 @@ async def test_search_tells_a_misspelt_name_from_a_missing_value(shell: Shell) -
     )
     for command in ("read", "count"):
         assert "4711 is not text" in (await shell.run(f"{command} logs trace_id=4711")).stderr
+        assert (
+            "--level err matches"
+            in (await shell.run(f"{command} logs level=err service=none")).stderr
+        )
     await shell.log.create_index("logs", "trace", "value:/trace_id")
     done = await shell.run("search logs trace_id=4bf9 service=pay")
     assert done.stderr == 'cute: scanning for the field "service"\n'
