@@ -116,7 +116,7 @@ async def harm_location(run: Run) -> None:
     await hostile.cute("verify")
     done = await hostile.cute("create", "--keep=1d")
     require(not done.code or "the backup succeeded" in done.stderr, f"create: {done.stderr}")
-    await hostile.check_restore()
+    await hostile.check_restore("--no-archive")  # or an earlier backup would stand in for it
 
 
 @operation(weight=0.3)
