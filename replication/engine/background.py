@@ -174,21 +174,19 @@ class Background:
             self._propose_trims(now)
             self._keep_time(now)
             self._leave_if_drained(now)
-        self._bound_copies(now)
         snapshots.poll()
+        if (pinned := snapshots.pinned_index) is not None or self.holds.is_in_use:
+            self._bound_copies(now)
+            pinned = snapshots.pinned_index
         is_fetching = self.persistence.is_fetching = snapshots.fetching_index is not None
         if is_fetching and self.lag.fetched_bytes is None:
             self.reports.hurry()  # neighbours wait for this node instead of fetching the same
         self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None
         self.leftovers.poll(now, is_fetching=is_fetching)
         self.repairs.poll()
-        self.compactor.poll(
-            now,
-            is_serving=snapshots.pinned_index is not None,
-            is_fetching=is_fetching,
-        )
+        self.compactor.poll(now, is_serving=pinned is not None, is_fetching=is_fetching)
         self.indexer.poll(now, is_synced=core.synced)
-        self.persistence.poll(snapshots.pinned_index, is_synced=core.synced)
+        self.persistence.poll(pinned, is_synced=core.synced)
 
     def receive(self, peer: str, message: Message) -> None:
         """Dispatch a message to its component."""

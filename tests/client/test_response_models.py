@@ -45,7 +45,7 @@ ANSWERS = [
     Answer(
         f"GET {_STREAM}/search",
         indexes.search_page_from,
-        {"log_start_offset", "term", "lag_ms", "types"},
+        {"log_start_offset", "term", "lag_ms", "types", "terms"},
     ),
     Answer(f"POST {_POSITION}/lease", groups.lease_from, {"high_watermark", "term"}),
     Answer(f"PUT {_POSITION}/offset", groups.commit_receipt_from, {"term"}),

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from cute_logger.client import AsyncClient
@@ -228,6 +229,15 @@ async def test_a_group_on_a_pattern_loses_records(ward: Ward) -> None:
         after = await scraped(ward, "cute_pattern_group_gaps", bool)
         await client.delete_group("archiver")
     check_raised(ward.folder, {"CutePatternGroupGap"}, before, after)
+
+
+async def test_redated_log_lines_are_found_by_the_runbook(tmp_path: Path) -> None:
+    lines = b'{"time": "1970-01-01T00:00:07Z", "msg": "booted"}\n{"msg": "punctual"}\n'
+    async with ProcessCluster.running(tmp_path, count=1) as node:
+        async with aiohttp.ClientSession(raise_for_status=True) as http:
+            (await http.post(f"{node.urls[0]}/v1/logs/lines", data=lines)).close()
+        said = await Runbook("log-lines", node).do()
+    assert ("booted" in said, "punctual" in said) == (True, False)
 
 
 async def test_approaching_limit_is_diagnosed(ward: Ward) -> None:

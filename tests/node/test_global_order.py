@@ -17,6 +17,7 @@ from cute_logger.client.api.backups import BackupCalls
 from cute_logger.node.backup import create
 from cute_logger.node.backup.location import Folder
 from cute_logger.node.backup.point_in_time import RestorePoint
+from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.model.patterns import patterns_of
@@ -25,7 +26,7 @@ from cute_logger.replication.streams.compaction.schedule import pass_over
 from cute_logger.replication.streams.global_order import merge
 from support.replicas import kafka_append_of
 
-from .test_backups import BAR, restored
+from .test_backups import restored
 
 NAMES = ["o-c", "o-a", "o-b"]
 COMPACTED = {"cleanup.policy": "compact", "segment.bytes": "16KiB", "min.compaction.lag.ms": "1d"}
@@ -366,11 +367,11 @@ async def test_invalid_log_request_error_names_the_problem(node, query, field):
 async def test_point_in_time_restore_keeps_the_global_order(node, log, tmp_path):
     place, calls = Folder(str(tmp_path / "backups")), BackupCalls(log)
     await log.produce("o-a", "in the first backup")
-    await create.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     await log.transact([TxAppend(name, name) for name in NAMES * 2])
     before = await log.read_log_page("o-*")
     await log.produce("o-a", "not wanted")
-    await create.take(calls, place, BAR)
+    await create.take(calls, place, NO_PROGRESS)
     leads, lacking = await restored(place, RestorePoint(stream="o-a", offset=3), tmp_path / "new")
     assert lacking == set()
     async with leads as new, AsyncClient([new.config.http_url]) as other:

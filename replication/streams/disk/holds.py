@@ -80,6 +80,11 @@ class Holds:
         """True if a hold has ended since the last sweep began."""
         self._is_sweeping = False
 
+    @property
+    def is_in_use(self) -> bool:
+        """True while there is a hold, or a kept segment."""
+        return bool(self._holds or self.kept_bytes)
+
     def __contains__(self, hold_id: str) -> bool:
         return hold_id in self._holds
 
