@@ -142,7 +142,7 @@ class SnapshotSource:
 
     def poll(self) -> None:
         """Release the snapshot if it has not been read for `IDLE_S`, or its hold has ended."""
-        if clock.now() - self._read_at > IDLE_S or SNAPSHOT not in self._holds:
+        if self.pinned and (clock.now() - self._read_at > IDLE_S or SNAPSHOT not in self._holds):
             self.release()
 
     def release(self) -> None:
