@@ -21,7 +21,7 @@ test: $(STAMP)  ## every behaviour; of long campaigns (seeds, faults, floods, ot
 
 test-fast: $(STAMP)  ## the tests whose nodes run in the test's own process; two minutes
 	$(PYTEST) $(addprefix tests/,common storage replication client node) \
-		$(addprefix --ignore=tests/node/,ui cli test_backups_in_object_storage.py)
+		$(addprefix --ignore=tests/node/,ui cli backup/test_object_storage.py)
 
 test-all: $(STAMP)  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
 	$(INSTALL) --editable '.[pyright]'

@@ -26,7 +26,7 @@ from cute_logger import LogHandler
 from cute_logger.client import log_handler
 from cute_logger.testing import CuteCluster
 from support.extent import sampled
-from support.waiting import DEADLINE_S, until
+from support.waiting import DEADLINE_S, until_blocking
 
 Attach = Callable[..., tuple[logging.Logger, LogHandler]]
 
@@ -104,7 +104,7 @@ def test_waits_are_bounded_and_reported_while_the_cluster_is_down(
     reconfigure(handler)
     assert not capsys.readouterr().err
     cute_cluster.heal()
-    until(handler._newest.done)
+    until_blocking(handler._newest.done)
     logger.info("50")
     assert handler._newest.done()
     assert stored(cute_cluster) == [*map(str, range(51))]
@@ -138,7 +138,7 @@ def test_handler_that_a_reconfiguration_replaced_ends_its_thread(
         gc.collect()
         return not thread.is_alive()
 
-    until(has_ended)
+    until_blocking(has_ended)
     assert stored(cute_cluster) == ["kept"]
 
 
@@ -283,7 +283,7 @@ def test_line_without_a_thread_is_counted_and_later_ones_are_sent(
         patch.setattr(threading.Thread, "start", refuse)
         logger.info("lost")
     logger.info("kept")
-    until(lambda: stored(cute_cluster) == ["1 log records are missing here", "kept"])
+    until_blocking(lambda: stored(cute_cluster) == ["1 log records are missing here", "kept"])
 
 
 def test_create_compresses_only_new_streams_and_recreates_a_deleted_one(

@@ -24,7 +24,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import HOST, certified, files_of
 from support.extent import sampled
 from support.scripted_node import Plays, ScriptedNode
-from support.waiting import until
+from support.waiting import until_blocking
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc")
 
@@ -169,7 +169,7 @@ def test_dropped_clients_release_threads_and_descriptors(log: Client) -> None:
     del producer
     assert next(Client().tail("dropped")).value == b"a"
     # `log` may open one more connection meanwhile.
-    until(lambda: (now := resources())[0] <= threads and now[1] <= descriptors + 1)
+    until_blocking(lambda: (now := resources())[0] <= threads and now[1] <= descriptors + 1)
 
 
 def test_iterators_and_consumers_keep_their_client_open(log: Client) -> None:
@@ -212,7 +212,7 @@ def test_callers_get_an_error_when_the_loop_thread_dies(
         waiting = threads.submit(log.produce, "s", "a")
         producer = log.producer("s")
         sent = producer.send("b")
-        until(lambda: len(remote.appends) == 2)
+        until_blocking(lambda: len(remote.appends) == 2)
         log._thread.call_later(0, lambda: fault(asyncio.get_running_loop()))
         with pytest.raises(OutcomeUnknown, match="thread has failed"):
             waiting.result(60)

@@ -20,8 +20,8 @@ from support.alerts import check_raised, scrape
 from support.archives import following, pieces_in, until_archived
 from support.builds import LEVEL_6, command_of
 from support.command import cute, cute_here
-from support.replicas import until
 from support.runbooks import Runbook
+from support.waiting import until
 
 ROOT_TOKEN = "r" * 40
 

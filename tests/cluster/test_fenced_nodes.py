@@ -13,7 +13,7 @@ from cute_logger.client import AsyncClient, CuteError
 from support.command import Finished, cute_here
 from support.ports import free_ports
 from support.replaced import ROOT, replaced
-from support.two_sites import eventually
+from support.waiting import until
 
 
 async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: P
             async def is_recorded() -> bool:
                 return any(b"late" in (each.value or b"") for each in await admin.read("_audit"))
 
-            await eventually(is_recorded, "the audit's record")
+            await until(is_recorded, "the audit's record")
 
             await sites.fence()
             receipts = [await log.produce("s", "new") for log in (writer, admin)]
@@ -66,7 +66,7 @@ async def test_status_names_both_clusters_and_shows_the_new_one(tmp_path: Path) 
                 text = (await run("status")).stdout.decode()
                 return text if part in text and text.startswith("leader n2") else ""
 
-            return str(await eventually(said, f"the status to say: {part}"))
+            return str(await until(said, f"the status to say: {part}"))
 
         shutil.copytree(folder, tmp_path / "learner")
         port = cluster.raft["n2"]

@@ -10,8 +10,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Unauthenticated
 from cute_logger.testing.cluster import ProcessCluster
-from support.replicas import until
 from support.runbooks import Runbook
+from support.waiting import until
 
 
 async def test_leaked_root_token_is_replaced_without_failed_appends(tmp_path: Path) -> None:

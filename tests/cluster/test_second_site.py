@@ -18,7 +18,8 @@ from support.extent import extent
 from support.lost_site import Story
 from support.processes import http
 from support.runbooks import Runbook
-from support.two_sites import FAR, FIRST, TwoSites, eventually, two_sites
+from support.two_sites import FAR, FIRST, TwoSites, two_sites
+from support.waiting import until
 
 
 @pytest.mark.parametrize("round_trip_s", extent([None], [None, 0.08]))
@@ -47,7 +48,7 @@ async def finding(sites: TwoSites, code: str, *names: str) -> dict[str, Any]:
         said = json.loads((await cute_here("doctor", "--json", "--server", urls)).stdout)
         return next((said | each for each in said["findings"] if each["code"] == code), None)
 
-    return dict(await eventually(found, f"the doctor to find {code}"))
+    return dict(await until(found, f"the doctor to find {code}"))
 
 
 async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
@@ -67,7 +68,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
                 re.search(rf"^{FAR} is .+ and .+ behind$", status.stdout.decode(), re.M) is not None
             )
 
-        await eventually(is_in_status, "the learner's lag")
+        await until(is_in_status, "the learner's lag")
 
         # A learner without a leader stays ready for local reads.
         cluster.kill(*FIRST)
@@ -77,7 +78,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
             assert code == 200
             return ready.get("lag_ms")
 
-        assert await eventually(is_alone, "the learner to lose its leader") < 600_000
+        assert await until(is_alone, "the learner to lose its leader") < 600_000
         assert await sites.metric(FAR, "cute_ready") == 0
 
         # A rehearsal stops nothing, and whoever meets both clusters says so.
@@ -96,7 +97,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
 
             caplog.clear()
             with caplog.at_level(logging.WARNING):
-                await eventually(has_warned, "the client's warning")
+                await until(has_warned, "the client's warning")
 
         # A take-over stops the old cluster, and a client of that goes on with the new one.
         cluster.kill(FAR)
@@ -107,7 +108,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
         async def are_fenced() -> bool:
             return all([await sites.metric(name, "cute_fenced") for name in FIRST])
 
-        await eventually(are_fenced, "the fence")
+        await until(are_fenced, "the fence")
         assert (await finding(sites, "fenced", *FIRST))["verdict"] == "down"
         assert (await finding(sites, "fenced", *FIRST, FAR))["verdict"] == "attention"
         assert old in (await finding(sites, "other_cluster", FAR))["reason"]

@@ -17,8 +17,8 @@ from support import netns
 from support.command import cute
 from support.netns import Network
 from support.ports import free_ports
-from support.replicas import until
 from support.sniffer import sniffing
+from support.waiting import until
 
 NAMES = ("n1", "n2", "n3")
 SECRET, CONTROL = b"nobody else shall read this", b"this is meant to be seen"

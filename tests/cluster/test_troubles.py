@@ -24,9 +24,9 @@ from support.certificates import certified
 from support.clocks import Clock
 from support.data_folders import flip
 from support.disks import Disk
-from support.replicas import until
 from support.runbooks import Runbook
 from support.tracing import SYNCS, Injection
+from support.waiting import until
 
 from .test_doctor import finds
 

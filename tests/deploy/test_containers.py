@@ -22,7 +22,7 @@ import yaml
 from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.machines import ROOT, Machine
-from support.replicas import until
+from support.waiting import until
 
 MANIFESTS = ROOT / "deploy/kubernetes"
 PODS = ("cute-0", "cute-1", "cute-2")

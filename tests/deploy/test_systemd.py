@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.machines import ROOT, Machine
-from support.replicas import until
+from support.waiting import until
 
 UNITS = sorted((ROOT / "deploy/systemd").iterdir())
 SETTINGS = """

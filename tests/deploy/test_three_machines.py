@@ -19,7 +19,7 @@ import pytest
 from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.machines import ROOT, Machine
-from support.replicas import until
+from support.waiting import until
 
 START_S = 180
 """A busy machine boots slowly, and here it boots three."""

@@ -25,7 +25,7 @@ import pytest
 from cute_logger import Client
 from cute_logger.testing import CuteCluster
 from support.extent import extent, sampled
-from support.waiting import until
+from support.waiting import until_blocking
 
 PAGE = Path(__file__).parents[2] / "docs" / "django-and-flask.md"
 FILES = {
@@ -228,19 +228,25 @@ def test_every_audit_record_is_stored_once_and_every_job_is_done(
     def make_progress() -> None:
         """Wait until more requests have succeeded, and more jobs are done."""
         requests, jobs = len(visitors.succeeded), len(log.read("reminders"))
-        until(lambda: any(each.done() for each in visits) or len(visitors.succeeded) > requests + 9)
-        until(lambda: any(each.done() for each in visits) or len(log.read("reminders")) > jobs)
+        until_blocking(
+            lambda: any(each.done() for each in visits) or len(visitors.succeeded) > requests + 9
+        )
+        until_blocking(
+            lambda: any(each.done() for each in visits) or len(log.read("reminders")) > jobs
+        )
 
     with ThreadPoolExecutor() as threads:
         visits = [threads.submit(visitors.visit) for _ in range(3)]
         try:
             for _ in range(extent(1, 3)):
                 make_progress()
-                until(lambda: last_worker() not in killed)
+                until_blocking(lambda: last_worker() not in killed)
                 killed.append(last_worker())
                 leader = cute_cluster.kill_leader()
                 # The relay now dies with a batch whose outcome it does not know.
-                until(lambda: shop.query("SELECT batch FROM shop_outbox WHERE batch NOT NULL"))
+                until_blocking(
+                    lambda: shop.query("SELECT batch FROM shop_outbox WHERE batch NOT NULL")
+                )
                 os.kill(killed[-1], signal.SIGKILL)
                 relay.kill()
                 mailer.kill()
@@ -254,7 +260,7 @@ def test_every_audit_record_is_stored_once_and_every_job_is_done(
 
     gunicorn.terminate()
     assert gunicorn.wait(DEADLINE_S) == 0
-    until(lambda: not shop.query("SELECT id FROM shop_outbox"))
+    until_blocking(lambda: not shop.query("SELECT id FROM shop_outbox"))
     log.wait_for_jobs("mails", "mailers", timeout=DEADLINE_S)
     mailer.terminate()
     assert mailer.wait(DEADLINE_S) == 0

@@ -18,7 +18,7 @@ import pytest
 from cute_logger import Client, UnknownKey
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.clocks import Clock
-from support.waiting import until
+from support.waiting import until_blocking
 
 PAGE = (Path(__file__).parents[2] / "docs" / "erasure.md").read_text()
 VAULT, PROGRAM = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
@@ -95,14 +95,14 @@ async def test_key_is_erased_from_reads_then_disks_then_backups(
         vault.erase("s3")
 
         skip(2)
-        until(lambda: holders(data, key) == {"wal"})
+        until_blocking(lambda: holders(data, key) == {"wal"})
         assert key not in [each.value for each in log.read("keys")]
         back_up()
         assert holders(backups, key)
 
         for _ in range(3):
             skip(15)
-        until(lambda: not holders(data, key))
+        until_blocking(lambda: not holders(data, key))
         wall.jump(31 * 86_400_000)
         (tmp_path / "hours.days").write_bytes(bytes(31))
         back_up()

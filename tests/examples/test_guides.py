@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.testing import CuteCluster
-from support.waiting import until
+from support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 120
@@ -93,8 +93,8 @@ def started(cluster: CuteCluster, program: str, output: Path) -> Iterator[None]:
 def wait_for_offset(cluster: CuteCluster, group: str, stream: str, offset: int) -> None:
     """Wait until a program has created the stream, and its group has reached the offset."""
     log = cluster.client()
-    until(lambda: stream in [each.name for each in log.streams()])
-    until(lambda: (log.committed_offset(group, stream) or 0) >= offset)
+    until_blocking(lambda: stream in [each.name for each in log.streams()])
+    until_blocking(lambda: (log.committed_offset(group, stream) or 0) >= offset)
 
 
 def type_session(cluster: CuteCluster, page: str) -> None:
@@ -196,7 +196,9 @@ def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteC
     output, log = Path("output"), cluster.client()
     with started(cluster, program, output), started(cluster, program, output):
         wait_for_offset(cluster, "reporters", "nightly", 1)
-        until(lambda: [job.state for job in log.jobs("nightly", "reporters")] == ["delayed"])
+        until_blocking(
+            lambda: [job.state for job in log.jobs("nightly", "reporters")] == ["delayed"]
+        )
     jobs = log.read("nightly", consistency="linearizable")
     days = [date.fromisoformat(each.value.decode()) for each in jobs]
     assert days == [days[0] + timedelta(days=number) for number in range(len(days))]
@@ -247,7 +249,7 @@ def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> 
 
     log.create_stream("invoices")
     with started(cluster, consume, Path("output")):
-        until(lambda: len(log.read("invoices")) >= 3)
+        until_blocking(lambda: len(log.read("invoices")) >= 3)
     assert [each.value for each in log.read("invoices")] == [b"for " + value for _, value in rows]
 
 

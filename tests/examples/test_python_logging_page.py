@@ -16,7 +16,7 @@ import pytest
 
 from cute_logger.testing import CuteCluster
 from support.extent import sampled
-from support.waiting import DEADLINE_S, until
+from support.waiting import DEADLINE_S, until_blocking
 
 PAGE = Path(__file__).parents[2] / "docs" / "python-logging.md"
 FIRST, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.M | re.S)
@@ -168,5 +168,5 @@ def test_celery_stopped_by_sigterm_loses_no_line(
 ) -> None:
     process = start(f"celery --app tasks worker {WORKERS[worker]}")
     file = tmp_path / "shop.log"
-    until(lambda: process.poll() is not None or file.read_text().count("root 'order") == 6)
+    until_blocking(lambda: process.poll() is not None or file.read_text().count("root 'order") == 6)
     stop_and_compare(process, cute_cluster, tmp_path)

@@ -21,7 +21,7 @@ from cute_logger import Client, Forbidden, LeaseLost, Record
 from cute_logger.testing import CuteCluster
 from support.ports import free_ports
 from support.postgres import postgres, programs
-from support.waiting import until
+from support.waiting import until_blocking
 
 PAGE = Path(__file__).parents[2] / "docs" / "recipes.md"
 RECIPES = {
@@ -109,7 +109,7 @@ def test_sqlite_counts_each_record_once(log: Client, page: Programs) -> None:
     for counted in ({b"alice": 2, b"bob": 1}, {b"alice": 4, b"bob": 2}):
         log.produce("orders", [*ORDERS])
         with page.started(program):
-            until(lambda wanted=counted: customers(page.folder / "customers.db") == wanted)
+            until_blocking(lambda wanted=counted: customers(page.folder / "customers.db") == wanted)
 
 
 def customers(path: Path) -> dict[bytes, int]:
@@ -133,8 +133,8 @@ def test_postgresql_counts_each_record_once_regardless_of_group_offset(
     with postgres(binaries) as variables:
         for _ in range(2):
             with page.started(program, variables):
-                until(lambda: log.committed_offset("customers", "orders") == 3)
-            until(lambda: is_moved_back(log))
+                until_blocking(lambda: log.committed_offset("customers", "orders") == 3)
+            until_blocking(lambda: is_moved_back(log))
         with psycopg.connect(host=variables["PGHOST"], user="postgres") as db:
             counted = dict(db.execute("SELECT * FROM customers"))
     assert counted == {b"alice": 2, b"bob": 1}
@@ -165,7 +165,7 @@ def test_browsers_get_changes_from_aiohttp(log: Client, page: Programs) -> None:
 
 def check_events(log: Client, port: int, server: subprocess.Popen[str]) -> None:
     log.produce("orders", ["two apples", "a\npear"])
-    until(lambda: events(port, -1, 2) == [(0, "two apples"), (1, "a\npear")])
+    until_blocking(lambda: events(port, -1, 2) == [(0, "two apples"), (1, "a\npear")])
     assert events(port, 0, 1) == [(1, "a\npear")]
     server.send_signal(signal.SIGTERM)
     server.wait(DEADLINE_S)

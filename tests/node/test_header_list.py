@@ -13,7 +13,7 @@ from cute_logger.storage.batches.kafka_batch import kafka_parts
 from support.command import cute_here
 from support.kafka_batches import kafka_batch
 
-from .test_kafka_appends import append
+from .kafka.test_appends_as_records import append
 
 PAIRS = [("id", b"\xff\xfe"), ("hop", "a"), ("hop", "b"), ("none", None)]
 IN_JSON = [["id", {"b64": "//4="}], ["hop", "a"], ["hop", "b"], ["none", None]]

@@ -24,7 +24,7 @@ from cute_logger.node.config import ConfigError
 from cute_logger.node.service_manager import ServiceManager
 from support.certificates import HOST, certified, files_of, settings_of
 from support.command import cute_here
-from support.replicas import until
+from support.waiting import until
 
 from .conftest import node_config
 

@@ -17,7 +17,8 @@ from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.errors import MembershipConflict, NotReady
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.replica import Replica
-from support.replicas import Cluster, MakeCluster, until
+from support.replicas import Cluster, MakeCluster
+from support.waiting import until
 
 
 def doctor(node: Replica) -> tuple[str, list[str]]:

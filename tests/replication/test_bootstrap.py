@@ -9,7 +9,8 @@ import pytest
 from cute_logger.replication.errors import MembershipConflict, UnknownMember
 from cute_logger.replication.streams.inspection.survey import survey
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
-from support.replicas import FAST, Cluster, MakeCluster, until
+from support.replicas import FAST, Cluster, MakeCluster
+from support.waiting import until
 
 
 async def restart_without_disks(

@@ -15,7 +15,8 @@ from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
 from cute_logger.replication.streams.disk import checkpoints
 from cute_logger.replication.streams.snapshots import catchup, source
-from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
+from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of
+from support.waiting import until
 
 SHORT_LOG = Limits(
     wal_segment_bytes=32 << 10,

@@ -13,7 +13,8 @@ import pytest
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.streams.disk import holds
 from cute_logger.replication.streams.snapshots import catchup
-from support.replicas import Cluster, MakeCluster, append_of, until
+from support.replicas import Cluster, MakeCluster, append_of
+from support.waiting import until
 
 from .test_catchup import SHORT_LOG, all_equal, fill, log_is_given_up, stop
 

@@ -12,7 +12,8 @@ from cute_logger.replication.model.measures import Measures
 from cute_logger.replication.streams.repair.scrub import CheckpointScrub
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder import checkpoint
-from support.replicas import MakeCluster, until
+from support.replicas import MakeCluster
+from support.waiting import until
 
 SECTIONS = [b"one" * 100, b"two" * 200, b"three"]
 

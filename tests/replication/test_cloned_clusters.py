@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from support.ports import free_ports
-from support.replicas import FAST, Cluster, MakeCluster, until
+from support.replicas import FAST, Cluster, MakeCluster
+from support.waiting import until
 
 
 def copy_of(cluster: Cluster, folder: Path) -> Cluster:

@@ -39,7 +39,8 @@ from cute_logger.storage.log.log import LogState
 from cute_logger.storage.log.state import Compacted
 from cute_logger.storage.segments.names import SegmentName
 from support.applied import Applied
-from support.replicas import Cluster, MakeCluster, kafka_append_of, until
+from support.replicas import Cluster, MakeCluster, kafka_append_of
+from support.waiting import until
 
 FAST = Limits(
     retention_period_s=0.05,

@@ -22,7 +22,8 @@ from cute_logger.replication.streams.disk import checkpoints as persistence
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
-from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of, until
+from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
+from support.waiting import until
 
 RESERVE = 1 << 20
 ROOMY = 1 << 40

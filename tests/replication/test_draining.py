@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cute_logger.replication.errors import MembershipConflict
-from support.replicas import FAST, MakeCluster, until
+from support.replicas import FAST, MakeCluster
+from support.waiting import until
 
 
 async def test_drained_leader_steps_down_and_is_not_reelected(

@@ -17,7 +17,8 @@ from cute_logger.replication.streams.snapshots.neighbours import (
     Distant,
     Neighbours,
 )
-from support.replicas import Cluster, MakeCluster, append_of, until
+from support.replicas import Cluster, MakeCluster, append_of
+from support.waiting import until
 
 MIB = 1 << 20
 

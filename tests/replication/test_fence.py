@@ -32,7 +32,8 @@ from cute_logger.storage.folder.node_mark import Succession
 from support.command import Finished, cute_here
 from support.data_folders import contents
 from support.ports import free_ports
-from support.replicas import Cluster, MakeCluster, append_of, until
+from support.replicas import Cluster, MakeCluster, append_of
+from support.waiting import until
 
 TAKEN_OVER = Succession("old", "new", "n4", "disk of n4", 10, 1)
 

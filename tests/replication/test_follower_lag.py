@@ -13,7 +13,8 @@ from cute_logger.replication.engine.follower_lag import MARKS_MAX, PRECISION, Fo
 from cute_logger.replication.model.cluster_status import NodeStatus
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
-from support.replicas import Cluster, MakeCluster, until
+from support.replicas import Cluster, MakeCluster
+from support.waiting import until
 
 SMALL_LOG = Limits(wal_segment_bytes=1 << 16, wal_retain_bytes=1 << 16, checkpoint_bytes=1 << 16)
 

@@ -16,7 +16,8 @@ from cute_logger.replication.raft.members import Config, Member, rebootstrapped
 from cute_logger.replication.streams.inspection.survey import Survey, survey
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
-from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
+from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of
+from support.waiting import until
 
 
 def look_at(cluster: Cluster, name: str) -> Survey:

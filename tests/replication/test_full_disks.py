@@ -19,7 +19,8 @@ from cute_logger.replication.runtime import clock, descriptors
 from cute_logger.replication.streams.compaction import compactor
 from cute_logger.replication.streams.disk import capacity
 from cute_logger.storage.batches.record import Record, encode_records
-from support.replicas import PATIENT, Cluster, append_of, until
+from support.replicas import PATIENT, Cluster, append_of
+from support.waiting import until
 
 MiB = 1 << 20
 LIMITS = Limits(

@@ -18,7 +18,7 @@ from cute_logger.replication.raft.messages import PROTOCOL, Hello, encode_frame
 from cute_logger.replication.transport.peers import Peers
 from support.certificates import HOST, certified, files_of, sign
 from support.ports import free_ports
-from support.replicas import until
+from support.waiting import until
 
 
 class Inbox:

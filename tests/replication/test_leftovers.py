@@ -16,7 +16,8 @@ from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.replica import Replica
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import set_aside
-from support.replicas import Cluster, MakeCluster, until
+from support.replicas import Cluster, MakeCluster
+from support.waiting import until
 
 
 @pytest.fixture

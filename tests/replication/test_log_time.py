@@ -18,7 +18,8 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.machine import STEP_BACK_MS_MAX
 from support.applied import Applied
-from support.replicas import MakeCluster, append_of, until
+from support.replicas import MakeCluster, append_of
+from support.waiting import until
 
 DAY_MS = 24 * 3600 * 1000
 

@@ -20,7 +20,8 @@ from cute_logger.replication.errors import (
 from cute_logger.replication.replica import Replica
 from cute_logger.storage.folder.data_folder import DataFolder
 from support.ports import free_ports
-from support.replicas import FAST, PATIENT, Cluster, MakeCluster, until
+from support.replicas import FAST, PATIENT, Cluster, MakeCluster
+from support.waiting import until
 
 
 async def add(cluster: Cluster, name: str, role: str = "voter", timeout_s: float = 10) -> None:

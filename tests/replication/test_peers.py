@@ -13,7 +13,7 @@ from cute_logger.replication.raft.messages import Hello, Message
 from cute_logger.replication.transport import peers as peers_module
 from cute_logger.replication.transport.peers import Peers
 from support.ports import free_ports
-from support.replicas import until
+from support.waiting import until
 
 NEVER_S = (3600.0, 3600.0)
 

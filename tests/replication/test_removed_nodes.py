@@ -27,7 +27,8 @@ from cute_logger.replication.raft.messages import (
 )
 from cute_logger.replication.transport.peers import Peers
 from support.certificates import certified
-from support.replicas import FAST, Cluster, MakeCluster, until
+from support.replicas import FAST, Cluster, MakeCluster
+from support.waiting import until
 
 FUTURE = 10**9
 """A term, and an index, that nobody has come to."""

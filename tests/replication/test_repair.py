@@ -17,7 +17,8 @@ from cute_logger.replication.streams.repair import repairs as repair
 from cute_logger.replication.streams.repair import scrub
 from cute_logger.replication.transport.fetcher import RESPONSE_S
 from cute_logger.storage.batches.batch import parse_batch
-from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of, until
+from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
+from support.waiting import until
 
 ON_READ = Limits(cache_bytes=1 << 10, scrub_bytes_per_s=0)
 """Reads come from the disk, and nobody looks for damage unasked."""

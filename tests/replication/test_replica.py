@@ -30,7 +30,8 @@ from cute_logger.replication.raft.messages import (
     encode_frame,
 )
 from cute_logger.replication.streams.disk import checkpoints
-from support.replicas import FAST, Cluster, MakeCluster, append_of, until
+from support.replicas import FAST, Cluster, MakeCluster, append_of
+from support.waiting import until
 
 SMALL = Limits(
     wal_segment_bytes=32 << 10,

@@ -15,7 +15,8 @@ from cute_logger.replication.errors import BeyondHighWatermark, OffsetTrimmed, U
 from cute_logger.replication.state.retention import due_trims, kept_from
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
-from support.replicas import Cluster, MakeCluster, until
+from support.replicas import Cluster, MakeCluster
+from support.waiting import until
 
 FAST = Limits(retention_period_s=0.05, checkpoint_after_trim_s=0.05, cache_bytes=2000)
 VALUE = bytes(1000)

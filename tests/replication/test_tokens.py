@@ -13,7 +13,8 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.replication.state.tokens import Token
 from support.applied import Applied, lower
-from support.replicas import MakeCluster, until
+from support.replicas import MakeCluster
+from support.waiting import until
 
 
 def token(name: str, secret: str = "", ends_at: int | None = None) -> Token:

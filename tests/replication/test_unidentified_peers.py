@@ -19,7 +19,8 @@ from cute_logger.replication.runtime.descriptors import descriptor_shares
 from cute_logger.replication.transport.links import BUFFER_BYTES_MIN, Inbound
 from cute_logger.replication.transport.peers import Peers
 from support.received import receive
-from support.replicas import free_ports, until
+from support.replicas import free_ports
+from support.waiting import until
 
 
 class Inbox:

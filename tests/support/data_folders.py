@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path
 from typing import Any, Final
 
-from .waiting import until
+from .waiting import until_blocking
 
 COMMITTED: Final = Path(__file__).parents[1] / "data_folders"
 
@@ -36,7 +36,7 @@ def copy_running(folder: Path, copy: Path) -> None:
         except (shutil.Error, FileNotFoundError):  # a file was renamed or removed
             return False
 
-    until(is_copied)
+    until_blocking(is_copied)
 
 
 def commit(name: str, folder: Path, facts: object) -> None:

@@ -19,7 +19,8 @@ from cute_logger.client import AsyncClient, CuteError
 
 from .processes import http
 from .runbooks import Runbook
-from .two_sites import FAR, FIRST, TwoSites, eventually
+from .two_sites import FAR, FIRST, TwoSites
+from .waiting import until
 
 STREAM = "orders"
 LOST = "/var/lib/cute-lost"
@@ -80,7 +81,7 @@ class Story:
         async def are_there() -> bool:
             return len(self.acks) >= wanted
 
-        await eventually(are_there, "appends")
+        await until(are_there, "appends")
 
     def _gap_s(self, since: float) -> float:
         return max(b.at - a.at for a, b in pairwise(self.acks) if b.at > since)
@@ -91,7 +92,7 @@ class Story:
             found = [await self.sites.metric(name, metric, peer=FAR) for name in FIRST]
             return [seconds for seconds in found if seconds is not None]
 
-        return float(max(await eventually(told, "a leader that knows how far the learner is")))
+        return float(max(await until(told, "a leader that knows how far the learner is")))
 
     async def _read_nearby(self) -> None:
         """A client whose first address is the far one moves its subscription and reads here."""
@@ -102,7 +103,7 @@ class Story:
                 await anext(records)
                 return log._caller._endpoints._preferred not in (None, far)
 
-            await eventually(has_moved, "a subscription at a near node")
+            await until(has_moved, "a subscription at a near node")
             began = time.monotonic()
             await log.read(STREAM, limit=1)
             self.figures["a read with both sites' addresses, s"] = time.monotonic() - began
@@ -121,7 +122,7 @@ class Story:
         async def has_caught_up() -> bool:
             return (await http("GET", f"{url}/v1/streams/{STREAM}"))[1]["high_watermark"] > newest
 
-        await eventually(has_caught_up, f"the learner to make up for {behind_s} s")
+        await until(has_caught_up, f"the learner to make up for {behind_s} s")
         self.figures["catch-up after the cut, s"] = time.monotonic() - healed_at
 
     async def _burn(self) -> tuple[float, float]:
@@ -162,7 +163,7 @@ class Story:
                 strays += (await http("POST", url, json=body))[0] == 200
             return all([(await sites.status(name)).get("fenced_by") for name in FIRST])
 
-        await eventually(are_fenced, "the first site to be fenced")
+        await until(are_fenced, "the first site to be fenced")
         self.figures["acknowledged by the old site on its return"] = strays
         await self._appends()
 

@@ -14,7 +14,7 @@ from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster
 
-from .two_sites import eventually
+from .waiting import until
 
 ROOT: Final = "a-root-token-of-this-test"
 
@@ -48,7 +48,7 @@ class Replaced:
         async def is_done() -> bool:
             return bool((await view("n2")).leader and (await view("n1")).fenced_by)
 
-        await eventually(is_done, "the fence")
+        await until(is_done, "the fence")
 
 
 @asynccontextmanager
@@ -67,7 +67,7 @@ async def replaced(folder: Path) -> AsyncIterator[Replaced]:
             async def has_level() -> bool:
                 return (await log.cluster()).feature_level == NEWEST_LEVEL
 
-            await eventually(has_level, "the newest feature level")
+            await until(has_level, "the newest feature level")
             await log.create_stream("s")
             token = await log.create_token("app", "write")
             old = (await log.cluster()).cluster_id or ""

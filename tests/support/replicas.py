@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from cute_logger.common.tls.certificates import Certificates
 from cute_logger.node.requests.writes.kafka_appends import kafka_append
@@ -24,6 +21,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from .certificates import HOST, files_of
 from .kafka_batches import kafka_batch
 from .ports import free_ports
+from .waiting import until
 
 PATIENT = Timing(0.05, 3.0, 3.3, 3.0)
 """A leader stays, however busy the machine is. When it stops, its connections close, and the next
@@ -32,17 +30,6 @@ FAST = Timing(0.05, 0.3, 0.6, 0.6)
 """For tests in which nodes have to notice that others are silent."""
 DEADLINE_S = 60.0
 """For what happens soon, on a machine that does much else too."""
-
-
-async def until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
-    """The first true value of `condition`, or a failure that says what did not happen."""
-    try:
-        async with asyncio.timeout(deadline_s):
-            while not (value := condition()):
-                await asyncio.sleep(0.005)
-            return value
-    except TimeoutError:
-        pytest.fail(f"not within {deadline_s} s: {what}")
 
 
 def append_of(*values: bytes, stream: str = "s", **fields: Any) -> Append:

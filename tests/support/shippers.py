@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from support.waiting import until
+from support.waiting import until_blocking
 
 MANUAL = Path(__file__).parents[2] / "docs/logs.md"
 SYSLOG_NG = shlex.split(os.environ.get("SYSLOG_NG") or shutil.which("syslog-ng") or "")
@@ -66,7 +66,7 @@ def shipping(
 
     with subprocess.Popen(command(address[1]), env=os.environ | {"CUTE_TOKEN": token}) as process:
         try:
-            until(connect)
+            until_blocking(connect)
             with connections[0] as connection:
                 yield connection, process.pid
         finally:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, Final
@@ -66,17 +65,6 @@ class TwoSites:
             families = text_string_to_metric_families(await answer.text())
         samples = (sample for family in families for sample in family.samples)
         return next((s.value for s in samples if (s.name, s.labels) == (metric, labels)), None)
-
-
-async def eventually(ask: Callable[[], Awaitable[Any]], what: str, deadline_s: float = 120) -> Any:
-    """Return the first true answer."""
-    try:
-        async with asyncio.timeout(deadline_s):
-            while not (answer := await ask()):
-                await asyncio.sleep(0.1)
-            return answer
-    except TimeoutError:
-        raise AssertionError(f"not within {deadline_s} s: {what}") from None
 
 
 @asynccontextmanager

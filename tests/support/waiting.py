@@ -1,15 +1,38 @@
-"""Waiting for a condition in tests without an event loop."""
+"""Waiting for a condition, with a deadline."""
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import time
 from collections.abc import Callable
+from typing import Any
 
-DEADLINE_S = 120
+DEADLINE_S = 120.0
+"""Seconds to wait for something that happens soon, even on a busy machine."""
 
 
-def until(condition: Callable[[], object]) -> None:
+async def until(
+    condition: Callable[[], Any], what: str = "the condition", deadline_s: float = DEADLINE_S
+) -> Any:
+    """Return the first true result of `condition`, which may return an awaitable."""
+    try:
+        async with asyncio.timeout(deadline_s) as deadline:
+            while True:
+                result = condition()
+                sends_request = inspect.isawaitable(result)
+                if result := await result if sends_request else result:
+                    return result
+                await asyncio.sleep(0.1 if sends_request else 0.005)
+    except TimeoutError:
+        if not deadline.expired():
+            raise
+        raise AssertionError(f"not within {deadline_s} s: {what}") from None
+
+
+def until_blocking(condition: Callable[[], object]) -> None:
+    """Like `until`, for tests without an event loop."""
     deadline = time.monotonic() + DEADLINE_S
     while not condition():
-        assert time.monotonic() < deadline, f"the condition did not hold within {DEADLINE_S} s"
+        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: the condition"
         time.sleep(0.02)

@@ -16,7 +16,7 @@ import pytest
 
 from cute_logger.testing import CuteCluster
 from support.ports import is_free
-from support.waiting import until
+from support.waiting import until_blocking
 
 DEADLINE_S = 60
 
@@ -59,7 +59,7 @@ def test_another_node_leads_while_the_leader_is_gone(cluster: CuteCluster, fault
     assert cluster.leader != old
     log.produce("orders", "meanwhile")
     cluster.heal()
-    until(lambda: values_at(cluster, old) == ["before", "meanwhile"])
+    until_blocking(lambda: values_at(cluster, old) == ["before", "meanwhile"])
 
 
 def test_partitioned_node_can_neither_send_nor_receive(cluster: CuteCluster) -> None:
@@ -73,7 +73,7 @@ def test_partitioned_node_can_neither_send_nor_receive(cluster: CuteCluster) -> 
     refused.value.close()
     assert refused.value.code == 503
     cluster.heal()
-    until(lambda: values_at(cluster, alone) == ["behind its back"])
+    until_blocking(lambda: values_at(cluster, alone) == ["behind its back"])
 
 
 def test_node_in_both_partitions_reaches_both(cluster: CuteCluster) -> None:
@@ -81,7 +81,7 @@ def test_node_in_both_partitions_reaches_both(cluster: CuteCluster) -> None:
     one, other = (node for node in cluster.nodes if node != leader)
     cluster.partition([one, leader], [leader, other])
     cluster.client().produce("orders", "to all")
-    until(lambda: values_at(cluster, one) == values_at(cluster, other) == ["to all"])
+    until_blocking(lambda: values_at(cluster, one) == values_at(cluster, other) == ["to all"])
 
 
 def test_a_clock_is_wrong_until_it_is_healed(cluster: CuteCluster) -> None:
@@ -92,9 +92,9 @@ def test_a_clock_is_wrong_until_it_is_healed(cluster: CuteCluster) -> None:
         return offset_ms is not None and abs(offset_ms - 1000 * seconds) < 1000
 
     cluster.shift_clock("n2", 3600)
-    until(lambda: is_ahead_by(3600))
+    until_blocking(lambda: is_ahead_by(3600))
     cluster.heal()
-    until(lambda: is_ahead_by(0))
+    until_blocking(lambda: is_ahead_by(0))
 
 
 def test_an_empty_disk_is_filled_again(cluster: CuteCluster) -> None:
@@ -138,7 +138,7 @@ def test_nodes_end_with_the_process_that_started_them(tmp_path: Path) -> None:
         ports = [int(url.rpartition(":")[2]) for url in tests.stdout.readline().split()]
         tests.kill()
     assert len(ports) == 3
-    until(lambda: all(map(is_free, ports)))
+    until_blocking(lambda: all(map(is_free, ports)))
 
 
 def test_clear_removes_a_lease_on_the_global_order(tmp_path: Path) -> None:

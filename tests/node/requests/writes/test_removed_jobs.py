@@ -14,7 +14,7 @@ from cute_logger.node.cli.health.findings import Survey, diagnose
 from cute_logger.replication import replica
 from cute_logger.replication.state.jobs.removed import RECENT_MAX, RECENT_S, RemovalReports
 
-from .conftest import leading, node_config
+from ...conftest import leading, node_config
 
 JOBS = "/v1/groups/g/streams/jobs/jobs"
 LATER = {"cute-not-before": "2999-01-01T00:00:00Z"}

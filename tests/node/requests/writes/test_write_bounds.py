@@ -29,7 +29,7 @@ from support.door import RECEIPT, append, door
 from support.kafka import kafka as connected
 from support.kafka_batches import PACKED, kafka_batch
 
-from .conftest import Node
+from ...conftest import Node
 
 RECORDS = "/v1/streams/s/records"
 

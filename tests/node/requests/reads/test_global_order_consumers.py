@@ -23,8 +23,8 @@ from cute_logger.client import (
 from cute_logger.node.http.handlers import events as stream_events
 from cute_logger.node.http.handlers.global_order import events as log_events
 
+from ...http.test_events import LINES, SSE, Event, Events, follow, idle
 from .test_global_order import log, node, values  # noqa: F401
-from .test_http_events import LINES, SSE, Event, Events, follow, idle
 
 
 @asynccontextmanager

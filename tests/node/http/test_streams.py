@@ -7,7 +7,7 @@ import pytest
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.engine.engine import Engine
 
-from .conftest import node_config, serving
+from ..conftest import node_config, serving
 
 NAMES_REFUSED = [
     "a%20b",

@@ -21,7 +21,7 @@ from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute_here, start_cute
 
-from .test_http_compaction import compacted
+from ...http.test_compaction import compacted
 
 BASE = 1_769_000_000_000
 RECORDS = "/v1/streams/logs/records"

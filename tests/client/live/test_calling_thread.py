@@ -32,8 +32,9 @@ from cute_logger.client.transport import caller, direct, leader_watch
 from support.certificates import HOST, certified, settings_of
 from support.extent import extent
 from support.ports import free_ports
+from support.waiting import until
 
-from .conftest import DEADLINE_S, until
+from ...node.conftest import DEADLINE_S
 
 ROOT = "the-root-token"
 in_thread = asyncio.to_thread

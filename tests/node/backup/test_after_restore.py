@@ -20,7 +20,7 @@ from cute_logger.storage.filesystem import OS_FILES
 from support.command import cute_here
 from support.data_folders import copy_running
 
-from .conftest import leading, node_config
+from ..conftest import leading, node_config
 from .test_archive import Site, moment, open_site, site  # noqa: F401
 
 HOUR_MS = 3_600_000

@@ -13,8 +13,8 @@ from cute_logger.node.backup import archiver, catalog, create
 from cute_logger.node.backup.progress import NO_PROGRESS
 from support.command import cute, cute_here
 from support.data_folders import flip
+from support.waiting import until
 
-from .conftest import until
 from .test_archive import Site, moment, open_site, site  # noqa: F401
 
 # ruff: noqa: F811

@@ -15,7 +15,7 @@ import pytest
 
 from support.command import cute
 
-from .conftest import Node
+from ..conftest import Node
 
 pytest.importorskip("s3fs", reason="backups in object storage need the extra s3")
 moto = pytest.importorskip("moto.server", reason="needs moto, an S3 server for tests")

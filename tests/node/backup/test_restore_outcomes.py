@@ -20,10 +20,10 @@ from cute_logger.storage.batches.record import encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from support.data_folders import flip
 from support.extent import beyond_sample, sampled
+from support.waiting import until
 
-from .conftest import until
 from .test_archive import Site, add_entry, moment, open_site, values_of  # noqa: F401
-from .test_backup_histories import roll_back, save_disk
+from .test_histories import roll_back, save_disk
 
 
 @pytest.fixture

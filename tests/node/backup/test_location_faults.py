@@ -19,8 +19,8 @@ from cute_logger.node.backup.location import Folder, UnreachableLocation, Unread
 from cute_logger.node.cli.health.findings import Survey, diagnose, notes
 from support.command import cute_here
 from support.data_folders import flip
+from support.waiting import until
 
-from .conftest import until
 from .test_archive import Site, open_site, site  # noqa: F401
 
 # ruff: noqa: F811

@@ -20,8 +20,9 @@ from cute_logger.replication.streams.disk import holds
 from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.storage.folder import checkpoint
 from support.data_folders import flip
+from support.waiting import until
 
-from .conftest import Node, until
+from ..conftest import Node
 
 VALUE = Random(0).randbytes(9000).hex()
 COMPACT = {"cleanup.policy": "compact", "max.compaction.lag.ms": 1}

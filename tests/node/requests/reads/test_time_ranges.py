@@ -21,7 +21,7 @@ from cute_logger.storage.indexes import time_blocks
 from support.data_folders import flip
 from support.extent import extent
 
-from .conftest import Node
+from ...conftest import Node
 
 BASE = 1_769_000_000_000
 YEAR = 365 * 86_400_000

@@ -26,7 +26,7 @@ from support.command import cute_here
 from support.data_folders import copied, facts_of
 from support.extent import sampled
 
-from .conftest import leading, node_config
+from ..conftest import leading, node_config
 
 NEWEST = [*BUILDS][-1]
 KEEP_ALL = "--keep=36500d"

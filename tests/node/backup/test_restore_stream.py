@@ -16,7 +16,7 @@ from cute_logger.node.backup.restore_stream import BATCH_BYTES, batches
 from cute_logger.storage.batches.record import StoredRecord
 from support.command import cute, cute_here
 
-from .conftest import Node, leading, node_config
+from ..conftest import Node, leading, node_config
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ from support.extent import beyond_sample
 from support.nginx import DEFAULTS, documented, nginx
 from support.ports import free_ports
 
-from .conftest import DEADLINE_S, Node
+from ...node.conftest import DEADLINE_S, Node
 
 RECEIPT_KEYS = ["home", "/home", "x/../home", "users/7", ".", "..", "%2F", "a?b#c", "a+b;c", "a\\b"]
 KEYS = [*map(str.encode, [*RECEIPT_KEYS, "a b", "é", "a\n", "/" * 4000]), b"\0\0\0\7", b"\xff"]

@@ -12,7 +12,7 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api import read_options
 
-from .conftest import Node
+from ...conftest import Node
 
 FIRST_S = int(time.time()) - 3600
 """The time of offset 0; each further record is a minute later."""

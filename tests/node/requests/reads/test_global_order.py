@@ -26,7 +26,7 @@ from cute_logger.replication.streams.compaction.schedule import pass_over
 from cute_logger.replication.streams.global_order import merge
 from support.replicas import kafka_append_of
 
-from .test_backups import restored
+from ...backup.test_backups import restored
 
 NAMES = ["o-c", "o-a", "o-b"]
 COMPACTED = {"cleanup.policy": "compact", "segment.bytes": "16KiB", "min.compaction.lag.ms": "1d"}

@@ -12,7 +12,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.node.cli.transfer.importing import Importing
 from support.command import cute, cute_here, start_cute
 
-from .conftest import Node
+from ...conftest import Node
 
 RECORDS: list[Record | bytes | str] = [
     Record(b"plain", timestamp=5),

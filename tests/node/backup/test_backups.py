@@ -28,8 +28,9 @@ from cute_logger.storage.errors import WrongFormat
 from support.command import cute_here
 from support.data_folders import flip
 from support.owners import as_root, give_away, of_others
+from support.waiting import until
 
-from .conftest import Node, leading, node_config, until
+from ..conftest import Node, leading, node_config
 
 CLUSTER = {"n1": ("127.0.0.1", 1), "n2": ("127.0.0.1", 2)}
 DAY_MS = 86_400_000

@@ -24,9 +24,9 @@ from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import scan, search, tally
 from support.command import cute_here
 
-from .test_access import ROOT
+from ...http.test_compaction import compacted
+from ..admission.test_access import ROOT
 from .test_expanding_reads import bounded_callbacks
-from .test_http_compaction import compacted
 
 BASE = 1_769_000_040_000
 LOGS = "/v1/streams/logs"

@@ -39,8 +39,9 @@ from support.archives import pieces_in, until_archived
 from support.command import cute_here
 from support.data_folders import copied, facts_of, flip
 from support.kafka import kafka
+from support.waiting import until
 
-from .conftest import Node, leading, node_config, until
+from ..conftest import Node, leading, node_config
 
 SHORT_LOG = {"wal_retain_bytes": 0, "wal_segment_bytes": 1 << 20, "checkpoint_bytes": 1 << 20}
 

@@ -18,7 +18,7 @@ from support.certificates import certified, settings_of
 from support.command import Finished, cute_here
 from support.ports import free_ports
 
-from .conftest import Node, node_config, serving
+from ...conftest import Node, node_config, serving
 
 
 def raft_of(node: Node) -> str:
