@@ -20,13 +20,13 @@ from ..common.log_lines import LOG_STREAM_CONFIG, add_fields
 from .api.base import nodes_and_trust
 from .arguments import checked_stream, checked_token
 from .async_client import CLOSING_S
+from .blocking.loop_thread import LoopThread
+from .blocking.process_end import ProcessEnd
+from .blocking.sent_future import SentFuture
 from .errors import ClientUnusable
 from .json_values import to_json
-from .loop_thread import LoopThread
 from .native import original, thread_id, wait_until_released
-from .process_end import ProcessEnd
 from .producer.producer import BatchingProducer, ProducerConfig
-from .producer.sent_future import SentFuture
 from .record import Record
 from .sync_client import Client
 from .sync_producer import SyncProducer

@@ -9,9 +9,9 @@ from operator import attrgetter, length_hint
 from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
+from .blocking.loop_thread import LoopThread
 from .consumer.consumer import Consumer
 from .errors import ClientUnusable
-from .loop_thread import LoopThread
 from .models.groups import TxReceipt
 from .record import Record
 from .signatures import takes_as

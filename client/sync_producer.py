@@ -12,12 +12,12 @@ from typing import Self
 
 from msgspec import UNSET, UnsetType
 
+from .blocking.loop_thread import LoopThread
+from .blocking.sent_future import SentFuture
 from .errors import ClientUnusable, CuteError
-from .loop_thread import LoopThread
 from .native import thread_rlock
 from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, add_failure, sized_row
-from .producer.sent_future import SentFuture
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
 from .record import Data, Record, record_of
 

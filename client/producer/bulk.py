@@ -14,11 +14,11 @@ from typing import Any, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
+from ..blocking.sent_future import SentFuture
 from ..errors import CuteError, MixedOutcome, Refused
 from ..json_values import is_pydantic, to_json
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
 from ..record import Data, Record, check_one_source, records_of
-from .sent_future import SentFuture
 from .unseen import AnyFuture
 
 Outcome: TypeAlias = range | CuteError

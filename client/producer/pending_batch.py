@@ -7,11 +7,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 
+from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 from ..models.streams import Receipt
 from ..protocol.batches import Packed, RecordRow, pack_rows_in_thread
 from .bulk import BulkPart
-from .sent_future import SentFuture
 from .unseen import AnyFuture
 
 

@@ -17,6 +17,7 @@ from typing import Self
 from msgspec import UNSET, UnsetType
 
 from ..arguments import checked_compression, checked_count
+from ..blocking.sent_future import SentFuture
 from ..delays import due_after, due_at
 from ..errors import ClientUnusable, CuteError, Refused
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
@@ -25,7 +26,6 @@ from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
-from .sent_future import SentFuture
 from .unseen import Unseen
 
 _log = logging.getLogger(__name__)

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, TypeAlias
 
+from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
-from .sent_future import SentFuture
 
 FUTURES_MAX = 10_000
 """Maximum number of failed futures kept; the records of further ones are only counted."""

@@ -1,9 +1,4 @@
-"""A client's lifetime: on one event loop, until it is closed.
-
-An append of a blocking `Client` starts on the thread that calls it, and moves to the loop only if
-it has to (`LoopThread.run_here`). Code that an append can reach must therefore await `on_loop`
-before it uses asyncio, or state that only the loop may change.
-"""
+"""A client's lifetime: on one event loop, until it is closed."""
 
 from __future__ import annotations
 

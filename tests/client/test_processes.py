@@ -206,7 +206,7 @@ def test_callers_get_an_error_when_the_loop_thread_dies(
     fault: Callable[[asyncio.AbstractEventLoop], None],
 ) -> None:
     monkeypatch.setattr("cute_logger.client.async_client.CLOSING_S", 0.01)
-    monkeypatch.setattr("cute_logger.client.loop_thread.ENDING_S", 0.01)
+    monkeypatch.setattr("cute_logger.client.blocking.loop_thread.ENDING_S", 0.01)
     remote.plays = [Plays.after(asyncio.Event()), Plays.after(asyncio.Event())]
     with ThreadPoolExecutor() as threads, Client(remote.url) as log:
         waiting = threads.submit(log.produce, "s", "a")

@@ -27,8 +27,9 @@ from cute_logger.client import (
     Unauthenticated,
     UnknownStream,
 )
+from cute_logger.client.blocking import direct
 from cute_logger.client.producer import producer_pool
-from cute_logger.client.transport import caller, direct, leader_watch
+from cute_logger.client.transport import caller, leader_watch
 from support.certificates import HOST, certified, settings_of
 from support.extent import extent
 from support.ports import free_ports

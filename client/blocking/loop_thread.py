@@ -15,9 +15,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
-from .client_loop import ClientLoop
-from .errors import ClientUnusable, OutcomeUnknown
-from .native import (
+from ..errors import ClientUnusable, OutcomeUnknown
+from ..native import (
     Deliver,
     deliver_directly,
     deliver_here,
@@ -30,9 +29,10 @@ from .native import (
     threads_share_id,
     wait_until_released,
 )
-from .transport.lifetime import Lifetime
+from ..transport.lifetime import Lifetime
+from .client_loop import ClientLoop
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("cute_logger.client.loop_thread")  # the released name
 
 T = TypeVar("T")
 Cleanup: TypeAlias = Callable[[], Coroutine[Any, Any, None]]

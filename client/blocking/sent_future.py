@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from ..errors import CuteError
 from ..native import Deliver, deliver_directly, deliver_here, original
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("cute_logger.client.producer.sent_future")  # the released name
 
 T = TypeVar("T")
 

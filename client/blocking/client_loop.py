@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
-from .native import original, start_thread
+from ..native import original, start_thread
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -23,12 +23,12 @@ import msgspec
 
 from ..protocol import frames
 from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
-from .connecting import CONNECT_TIMEOUT_S, connected_socket
-from .failures import NoAnswer
-from .framed import IDLE_S, SILENT_S
-from .trust import trust_now
+from ..transport.connecting import CONNECT_TIMEOUT_S, connected_socket
+from ..transport.failures import NoAnswer
+from ..transport.framed import IDLE_S, SILENT_S
+from ..transport.trust import trust_now
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("cute_logger.client.transport.direct")  # the released name
 
 BATCH_BYTES_MAX: Final = 64 * 1024
 """Largest batch that is sent directly. For larger ones the thread switch is a small cost."""
