@@ -15,7 +15,9 @@ from uuid import UUID
 
 import msgspec
 
-from .lazy import importing
+from .lazy import import_lock
+
+_importing = import_lock()
 
 
 def to_json(value: object) -> bytes:
@@ -93,7 +95,7 @@ def decoder_for(kind: Any) -> Callable[[bytes | str], Any]:
     The function raises ValueError or msgspec.DecodeError.
     """
     if any(map(is_pydantic, _types_in(kind, set()))) and not _contains_struct(kind):
-        with importing:  # pydantic imports more while it builds a validator
+        with _importing:  # pydantic imports more while it builds a validator
             from pydantic import TypeAdapter
 
             return TypeAdapter(kind).validate_json

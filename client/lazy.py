@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -11,16 +12,21 @@ from .native import thread_rlock
 
 T = TypeVar("T")
 
-importing: Final = thread_rlock()
-"""The lock to hold around an import in a function. A fork waits for it: the child would otherwise
-inherit the half-imported module and its lock, but not the thread that could finish it.
-"""
-if sys.platform != "win32":
-    os.register_at_fork(
-        before=importing.acquire,
-        after_in_parent=importing.release,
-        after_in_child=importing.release,
-    )
+
+def import_lock() -> threading.RLock:
+    """Return a lock to hold around an import in a function. A fork waits for it: the child would
+    otherwise inherit the half-imported module and its lock, but not the thread that imports it.
+    """
+    lock = thread_rlock()
+    if sys.platform != "win32":
+        os.register_at_fork(
+            before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
+        )
+    return lock
+
+
+importing: Final = import_lock()
+"""The lock for imports on a client's thread. Code on a calling thread needs one of its own."""
 
 
 class LazyAttribute(Generic[T]):

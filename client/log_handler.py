@@ -5,27 +5,30 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
 from os import PathLike
 from time import monotonic
-from typing import Any, cast
+from traceback import walk_stack
+from typing import Any, NamedTuple, cast
 from weakref import WeakSet
 
 from ..common.log_lines import LOG_STREAM_CONFIG, add_fields
 from .api.base import nodes_and_trust
 from .arguments import checked_stream, checked_token
 from .async_client import CLOSING_S
+from .blocking.client_loop import ClientLoop
 from .blocking.loop_thread import LoopThread
 from .blocking.process_end import ProcessEnd
 from .blocking.sent_future import SentFuture
+from .blocking.waiting import Latch
 from .errors import ClientUnusable
 from .json_values import to_json
-from .native import original, thread_id, wait_until_released
+from .lazy import LazyAttribute
+from .native import original, thread_id
 from .producer.producer import BatchingProducer, ProducerConfig
 from .record import Record
 from .sync_client import Client
@@ -116,21 +119,31 @@ class _Outcome(SentFuture[int]):
         """`on_done` gets `count`, and the failure or None."""
         self._count = count
         self._on_done = on_done
-        self._waiting: list[threading.Lock] = []
+
+    @LazyAttribute
+    def _latch(self) -> Latch:
+        return Latch()
 
     def set_result(self, result: Any) -> None:
         self._on_done(self._count, result if isinstance(result, BaseException) else None)
         del self._on_done  # the producer keeps failed futures, which must not keep the handler
         self._outcome = result
-        while self._waiting:
-            self._waiting.pop().release()
+        if "_latch" in vars(self):
+            self._latch.set()
 
     def wait(self, seconds: float) -> bool:
         """Return True as soon as there is an outcome, or False after `seconds`."""
-        lock = original("threading", "Lock")()
-        lock.acquire()
-        self._waiting.append(lock)
-        return self.done() or wait_until_released(lock, seconds)
+        latch = self._latch
+        return self.done() or latch.wait(seconds)
+
+
+class _Opened(NamedTuple):
+    """A handler's client and producer, from its opening until it is closed."""
+
+    client: Client
+    producer: SyncProducer
+    successor: dict[None, _Opened]
+    """Several callers may reopen the handler at once; the first one that is put here is used."""
 
 
 class LogHandler(logging.Handler):
@@ -174,7 +187,7 @@ class LogHandler(logging.Handler):
         self._config = ProducerConfig(LINGER_MS, buffer_bytes=buffer_bytes, timeout_s=KEPT_S)
         self._creates = create
         self._waits = wait
-        self._open()
+        self._opened = self._open()
         self._reset()
         super().__init__()  # last: `logging` closes every handler at exit, even a half-made one
         if json or service is not None:
@@ -182,7 +195,7 @@ class LogHandler(logging.Handler):
         _handlers.add(self)
         _process_end.watch()
 
-    def _open(self) -> None:
+    def _open(self) -> _Opened:
         client, stream, config = self._new_client(), self._stream, self._config
         settings = LOG_STREAM_CONFIG if self._creates else None
 
@@ -192,16 +205,24 @@ class LogHandler(logging.Handler):
         # Not `client.producer`: that is closed at exit, before the last hooks have logged.
         producer = SyncProducer(make)
         client._producers.add(producer)
-        self._client, self._producer = client, producer
+        return _Opened(client, producer, {})
+
+    @property
+    def _client(self) -> Client:
+        return self._opened.client
+
+    @property
+    def _producer(self) -> SyncProducer:
+        return self._opened.producer
+
+    @property
+    def _newest(self) -> _Outcome | None:
+        return cast("_Outcome | None", self._producer._newest)
 
     def _reset(self) -> None:
         """Start without records; in the child of a fork, they belong to the parent."""
         self._entries: deque[Record] = deque()
-        """Records that the producer has not been offered yet."""
-        self._sender: int | None = None
-        """Id of the thread that is sending `_entries`."""
-        self._newest: _Outcome | None = None
-        """Outcome of the last accepted record; the others have theirs first."""
+        """Records that were logged where they could not be sent."""
         self._accepted_count = self._resolved_count = 0
         self._overdue: _Outcome | None = None
         """The outcome that a flush last timed out on, at `_timed_out_at`."""
@@ -226,15 +247,18 @@ class LogHandler(logging.Handler):
         # A new event loop logs. Filling that logger's cache takes the lock of `logging`, which
         # `dictConfig` holds while it waits for this handler's: so fill it first.
         _ASYNCIO_LOG.isEnabledFor(logging.DEBUG)
-        is_emitted = super().handle(record)
-        if is_emitted and (self._waits or _process_end.is_reached):
-            is_from_new_loop = record.name == "asyncio" and self._sender == threading.get_ident()
-            if not is_from_new_loop:  # a flush would create another
-                self._flush_unless_stalled(monotonic() + CLOSING_S)
-        return is_emitted
+        if not (passed := self.filter(record)):
+            return False
+        # Only a subclass's `emit` needs the lock; see the rule in `blocking/__init__.py`.
+        is_own_emit = type(self).emit is LogHandler.emit
+        with nullcontext() if is_own_emit else self.lock or nullcontext():
+            self.emit(passed if isinstance(passed, logging.LogRecord) else record)
+        if (self._waits or _process_end.is_reached) and not _is_from_new_loop(record):
+            self._flush_unless_stalled(monotonic() + CLOSING_S)
+        return True
 
     def _defer(self, record: logging.LogRecord) -> bool:
-        """Keep a record from the client's thread, which must not take the lock, for the next call.
+        """Keep a record from the client's thread, which must never wait, for the next call.
 
         The garbage collector runs the program's finalizers there too. The client's own records are
         ignored, because sending them could cause more.
@@ -251,42 +275,44 @@ class LogHandler(logging.Handler):
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._add_entry(record)
-        if self._client._thread.is_current:  # see `_defer`
+        entry = self._entry_of(record)
+        if entry is None:
             return
-        # Sending may be interrupted by a signal whose handler logs, and may log itself.
-        while self._entries and self._sender != threading.get_ident():
+        if self._client._thread.is_current or _is_from_new_loop(record):
+            self._entries.append(entry)
+            return
+        self._send_entries()
+        self._send(entry)
+        if self._entries:  # sending may log
             self._send_entries()
         if self._producer._pending_bytes > self._config.buffer_bytes // 4:
             # Threads that log in a loop starve the client's thread of the interpreter lock, and
             # would fill the buffer although the cluster is idle.
             original("time", "sleep")(0)
 
-    def _add_entry(self, record: logging.LogRecord) -> None:
+    def _entry_of(self, record: logging.LogRecord) -> Record | None:
         try:
             text = self.format(record)
             if self._is_abandoned or sys.is_finalizing():  # the client's thread runs no more
                 self._report_to_stderr(f"log record dropped for stream {self._stream}: {text}")
-                return
+                return None
             _process_end.watch()
             headers = {"level": record.levelname, "logger": record.name}
             if not isinstance(self.formatter, _JsonFormatter):
                 headers |= _span_ids(record)
             value = text.encode(errors="backslashreplace")
-            self._entries.append(Record(value, None, headers, int(record.created * 1000)))
+            return Record(value, None, headers, int(record.created * 1000))
         except Exception:
             self.handleError(record)
+            return None
 
     def _send_entries(self) -> None:
-        """Offer the number of lost records and `_entries` to the producer; needs the lock."""
-        before, self._sender = self._sender, threading.get_ident()
-        try:
+        """Offer the number of lost records and `_entries` to the producer."""
+        if self._lost:
             self._report_to_stream()
-            with suppress(IndexError):
-                while True:
-                    self._send(self._entries.popleft())
-        finally:
-            self._sender = before
+        while self._entries:
+            with suppress(IndexError):  # another thread has taken the last one
+                self._send(self._entries.popleft())
 
     def _send(self, record: Record, count: int = 1) -> None:
         """Send `record` without blocking; if that fails, add `count` to the number of lost log
@@ -300,16 +326,18 @@ class LogHandler(logging.Handler):
             return
         if is_accepted:
             self._accepted_count += count
-            self._newest = outcome
         else:
             self._lose(count, "the send buffer is full")
 
     def _offer(self, record: Record, outcome: _Outcome) -> bool:
         while True:
-            if self._client._thread.is_closed:
-                self._open()
-            with suppress(ClientUnusable):  # a signal handler has closed the handler meanwhile
-                return self._producer.offer(record, outcome)
+            opened = self._opened
+            if opened.client._thread.is_closed:
+                opened.client.close()  # wait for its records, which later ones must not overtake
+                self._opened = opened.successor.setdefault(None, self._open())
+                continue
+            with suppress(ClientUnusable):  # the handler was closed meanwhile
+                return opened.producer.offer(record, outcome)
 
     def _on_done(self, count: int, failure: object) -> None:
         self._resolved_count += count
@@ -343,8 +371,8 @@ class LogHandler(logging.Handler):
             self._send(Record(text.encode(), None, headers), count)
 
     def _report_to_stderr(self, text: str) -> None:
-        self._reporters.add(thread_id())
         try:
+            self._reporters.add(thread_id())
             _write_line(sys.stderr, text)
         finally:
             self._reporters.discard(thread_id())
@@ -388,9 +416,9 @@ class LogHandler(logging.Handler):
         """Send the buffered records now; return the newest one's outcome if the wait times out."""
         if not self._can_wait():
             return None
-        with self._locked():
-            self._send_entries()
-            newest, producer = self._newest, self._producer
+        self._send_entries()
+        producer = self._producer
+        newest = cast("_Outcome | None", producer._newest)
         if newest is None or newest.done():
             return None
         with suppress(ClientUnusable):  # closing resolves the records
@@ -412,22 +440,21 @@ class LogHandler(logging.Handler):
         if self._is_stalled and monotonic() < self._timed_out_at + 1:
             deadline = 0  # `logging.shutdown` flushes first: do not wait twice
         self._wait(deadline)
-        with self._locked():
-            # Other threads may have logged meanwhile.
-            if self._wait(deadline):
-                self._producer._abort()
-                self._is_abandoned = is_last
-            self._client.close()
-            if count := self._take_lost():
-                self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
+        client, producer, _ = self._opened
+        if self._wait(deadline):  # other threads may have logged meanwhile
+            producer._abort()
+            self._is_abandoned = is_last
+        client.close()
+        if count := self._take_lost():
+            self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        self.acquire()
-        try:
-            yield
-        finally:
-            self.release()
+
+def _is_from_new_loop(record: logging.LogRecord) -> bool:
+    """Return whether a client's new event loop is logging; sending that would create another."""
+    if record.name != "asyncio":
+        return False
+    callers = walk_stack(sys._getframe())
+    return any(frame.f_code is ClientLoop.__init__.__code__ for frame, _ in callers)
 
 
 def _is_reconfiguring() -> bool:

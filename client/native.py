@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Callable
 from importlib import import_module
-from time import monotonic
 from typing import Any, Final, TypeAlias
 
 Deliver: TypeAlias = Callable[[Callable[[], object]], object]
@@ -69,22 +68,6 @@ def start_thread(target: Callable[[], object]) -> None:
         original("_thread", "start_new_thread")(target, ())
     else:
         threading.Thread(target=target, name="cute-client-helper", daemon=True).start()
-
-
-def wait_until_released(lock: threading.Lock, seconds: float = threading.TIMEOUT_MAX / 2) -> bool:
-    """Wait for another real thread to release `lock`, while other greenlets keep running. Return
-    False after `seconds`.
-    """
-    deadline = monotonic() + seconds
-    if threads_are_greenlets():
-        gevent = sys.modules["gevent"]
-        if gevent.getcurrent() is not gevent.get_hub():  # a signal handler there cannot switch
-            while lock.locked() and monotonic() < deadline:
-                gevent.sleep(0.002)
-    is_released = lock.acquire(timeout=max(0, deadline - monotonic()))
-    if is_released:
-        lock.release()
-    return is_released
 
 
 def deliver_directly(callback: Callable[[], object]) -> None:

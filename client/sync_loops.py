@@ -9,6 +9,7 @@ from operator import attrgetter, length_hint
 from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
+from .blocking.guarded_exit import guarded_exit
 from .blocking.loop_thread import LoopThread
 from .consumer.consumer import Consumer
 from .errors import ClientUnusable
@@ -71,8 +72,7 @@ class SyncIterator(Generic[T]):
     def close(self) -> None:
         """End the iteration; a second call does nothing."""
         self._is_closed, self._unread = True, iter(())
-        with suppress(ClientUnusable):  # then it has ended with its client
-            self._pages.thread.submit(self._pages.source.aclose())
+        self._pages.thread.submit(self._pages.source.aclose())
 
 
 def each_page(thread: LoopThread, pages: AsyncGenerator[T, None]) -> SyncIterator[T]:
@@ -95,11 +95,18 @@ class _SyncLoop(Generic[T]):
         self._thread = thread
         self._source = source
         self._take = take
+        self._is_entered = False
+        self._exit_guard: object = None
 
     def __enter__(self) -> Self:
-        self._thread.run(self._source.__aenter__())
+        try:
+            self._thread.run(self._enter())
+        except BaseException:
+            self._exit_was_skipped(None)
+            raise
         return self
 
+    @guarded_exit
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -107,7 +114,24 @@ class _SyncLoop(Generic[T]):
         trace: TracebackType | None,
     ) -> None:
         if not self._thread.is_inherited:  # the child of a fork leaves the lease to its parent
-            self._thread.run(self._source.__aexit__(kind, error, trace))
+            self._thread.run(self._exit(error))
+        self._exit_guard = None
+
+    def _exit_was_skipped(self, _: object) -> None:
+        """Leave the source if an interrupt has left it entered, and renewing leases for ever."""
+        self._exit_guard = None
+        if self._thread.is_running:
+            self._thread.submit(self._exit(KeyboardInterrupt()))
+
+    async def _enter(self) -> None:
+        await self._source.__aenter__()
+        self._is_entered = True
+
+    async def _exit(self, error: BaseException | None) -> None:
+        if self._is_entered:
+            self._is_entered = False
+            kind = None if error is None else type(error)
+            await self._source.__aexit__(kind, error, error.__traceback__ if error else None)
 
     def __iter__(self) -> Self:
         return self
@@ -130,7 +154,7 @@ class _SyncLoop(Generic[T]):
         Safe to call from any thread, and from a signal handler.
         """
         self._source.is_stopped = True
-        if not self._thread.is_inherited:
+        with suppress(ClientUnusable):  # the loops have ended with the client
             self._thread.call_later(0, self._source.stop)
 
 

@@ -8,18 +8,20 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Self
+from typing import Self, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
 from .blocking.loop_thread import LoopThread
 from .blocking.sent_future import SentFuture
 from .errors import ClientUnusable, CuteError
-from .native import thread_rlock
 from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, add_failure, sized_row
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
 from .record import Data, Record, record_of
+
+_Handed: TypeAlias = tuple[RecordRow | bytes, int, SentFuture[int]]
+"""A record with its size and its future."""
 
 
 class SyncProducer:
@@ -47,18 +49,15 @@ class SyncProducer:
     def begin(self) -> None:
         """Start with an empty buffer; the client calls this in the child of a fork."""
         self._thread, self._producer = self._make()
-        self._lock = thread_rlock()  # reentrant: a signal handler may send or close
-        """The lock that serializes sending threads. The event loop never acquires it, because the
-        thread that holds it may be waiting for the loop.
-        """
-        self._handed: deque[tuple[RecordRow | bytes, int, SentFuture[int]]] = deque()
+        self._handed: deque[_Handed] = deque()
         """Records that the event loop has not taken yet."""
         self._handed_bytes = 0
-        """Total bytes ever put into `_handed`; only senders write it."""
-        self._taken_bytes = 0
-        """Total bytes ever taken out of `_handed`; only the event loop writes it."""
-        self._is_expected = False
-        """True if the event loop is scheduled to empty `_handed`."""
+        """Size of `_handed`. An interrupt may leave it off by a record, until it is empty."""
+        self._last_taken: SentFuture[int] | None = None
+        self._round = 0
+        """Number of times that the event loop has begun to empty `_handed`."""
+        self._lingering_round = self._urgent_round = -1
+        """The last rounds whose end is known to be scheduled: after `linger_ms`, and at once."""
         self._batch_bytes = self._producer.config.batch_bytes
         self._linger_s = self._producer.config.linger_ms / 1000
         weakref.finalize(
@@ -104,40 +103,57 @@ class SyncProducer:
 
     def _enqueue(self, row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> bool:
         """Queue a record for the event loop; return False if there is no room."""
-        with self._lock:
-            before = self._handed_bytes - self._taken_bytes
-            after = before + size
-            if after > self._producer.free_bytes:
-                return False
-            self._handed.append((row, size, outcome))
-            self._handed_bytes += size
-            if before < self._batch_bytes <= after:
-                self._expect(0, self.take_over)
-            elif not self._is_expected:
-                self._expect(self._linger_s, self._send_queued)
-            return True
+        if self._is_closed:
+            raise ClientUnusable("the producer is closed")
+        if not self._handed:
+            self._handed_bytes = 0
+        if self._producer.free_bytes < self._handed_bytes + size:
+            return False
+        self._handed_bytes += size
+        self._handed.append(handed := (row, size, outcome))
+        this_round = self._round
+        if self._handed_bytes >= self._batch_bytes and self._urgent_round != this_round:
+            self._expect(0, self.take_over, handed)
+            self._lingering_round = self._urgent_round = this_round
+        elif self._lingering_round != this_round:
+            self._expect(self._linger_s, self._send_queued, handed)
+            self._lingering_round = this_round
+        return True
 
-    def _expect(self, seconds: float, taking: Callable[[], None]) -> None:
+    def _expect(self, seconds: float, taking: Callable[[], None], handed: _Handed) -> None:
         """Schedule the callback `taking`, which drains the queue, on the event loop in `seconds`.
 
-        If the producer or the client is closed, remove the last queued record and raise
+        If the producer or the client is closed, remove `handed` from the queue and raise
         ClientUnusable. Do the same with the error of an event loop that cannot be started.
         """
-        self._is_expected = True
         try:
             if self._is_closed:
                 raise ClientUnusable("the producer is closed")
             self._thread.call_later(seconds, taking)
-        except (ClientUnusable, RuntimeError, OSError):
-            self._is_expected = False
-            with suppress(IndexError):  # the loop has just taken it: its future gets the outcome
-                self._handed.pop()
+        except (ClientUnusable, RuntimeError, OSError) as error:
+            if self._withdraw(handed) or not isinstance(error, ClientUnusable):
                 raise
+
+    def _withdraw(self, handed: _Handed) -> bool:
+        """Remove a queued record; return False if the loop has taken it, and will resolve it."""
+        while handed in [*self._handed]:
+            with suppress(ValueError, IndexError):  # another thread has changed the queue
+                self._handed.remove(handed)
+                return True
+        return False
+
+    @property
+    def _newest(self) -> SentFuture[int] | None:
+        """The future of the last accepted record; the others are resolved before it."""
+        try:
+            return self._handed[-1][2]
+        except IndexError:
+            return self._last_taken
 
     @property
     def _pending_bytes(self) -> int:
         """Size of the accepted records that have no outcome yet."""
-        return self._handed_bytes - self._taken_bytes + self._producer._buffered_bytes
+        return self._handed_bytes + self._producer._buffered_bytes
 
     def _send_now(self) -> None:
         """Send the queued records without lingering or waiting. Raises ClientUnusable."""
@@ -150,8 +166,7 @@ class SyncProducer:
             self.take_over()
             await self._producer.abort()
 
-        with suppress(ClientUnusable):
-            self._thread.submit(abort())
+        self._thread.submit(abort())
 
     def _send_queued(self) -> None:
         self.take_over()
@@ -159,12 +174,18 @@ class SyncProducer:
 
     def take_over(self) -> None:
         """Pass the queued records to the `BatchingProducer`; called on the client's own thread."""
-        self._is_expected = False  # first, so that a later sender schedules another call
-        take = self._producer.take
-        for _ in range(len(self._handed)):
-            row, size, outcome = self._handed.popleft()
+        self._round += 1  # first, so that a later sender schedules another call
+        queued = [*self._handed]
+        if queued:
+            self._last_taken = queued[-1][2]
+        take = _refuse if self._producer._is_closed else self._producer.take
+        for _ in queued:
+            try:
+                row, size, outcome = self._handed.popleft()
+            except IndexError:  # its sender has withdrawn it
+                return
             take(row, size, outcome)
-            self._taken_bytes += size
+            self._handed_bytes -= size
 
     async def _wait_for_room(self, size: int) -> None:
         self.take_over()
@@ -232,6 +253,10 @@ class SyncProducer:
             add_failure(error, failure)
 
 
+def _refuse(row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> None:
+    outcome.set_exception(ClientUnusable("the producer is closed"))
+
+
 def _flush_dropped(thread: LoopThread, producer: BatchingProducer, owner: object) -> None:
     """Flush a garbage-collected producer, keeping `owner` (and through it the client) alive until
     the buffered records are sent.
@@ -241,5 +266,4 @@ def _flush_dropped(thread: LoopThread, producer: BatchingProducer, owner: object
         await producer.flush()
 
     if thread.is_running:
-        with suppress(ClientUnusable):
-            thread.submit(flush(thread, owner))
+        thread.submit(flush(thread, owner))

@@ -38,6 +38,15 @@ class ClientLoop(asyncio.SelectorEventLoop):
             self._ssock.setblocking(False)
             self._csock.setblocking(False)
 
+    def _write_to_self(self) -> None:
+        """Wake the loop. asyncio's method would also swallow a signal handler's TimeoutError."""
+        try:
+            if (wake := self._csock) is not None:
+                wake.send(b"\0")
+        except OSError as error:  # the socket is full, or the loop is closed
+            if error.errno is None or isinstance(error, TimeoutError):
+                raise
+
     def renew_selector(self) -> None:
         """Move the open sockets to a new selector, in case the old one is broken."""
         old, self._selector = self._selector, _new_selector()

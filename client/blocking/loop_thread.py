@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import concurrent.futures
 import logging
 import os
 import sys
@@ -13,24 +12,23 @@ import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
 from ..errors import ClientUnusable, OutcomeUnknown
+from ..lazy import LazyAttribute
 from ..native import (
     Deliver,
     deliver_directly,
     deliver_here,
     is_patched,
-    original,
     start_thread,
     thread_id,
-    thread_rlock,
     threads_are_greenlets,
     threads_share_id,
-    wait_until_released,
 )
 from ..transport.lifetime import Lifetime
 from .client_loop import ClientLoop
+from .waiting import Latch, run_shielded
 
 _log = logging.getLogger("cute_logger.client.loop_thread")  # the released name
 
@@ -69,7 +67,7 @@ class LoopThread:
 
     @property
     def is_running(self) -> bool:
-        return self._runner.is_started and self._runner.refusal is None
+        return self._runner.started is not None and self._runner.refusal is None
 
     @property
     def is_current(self) -> bool:
@@ -88,7 +86,12 @@ class LoopThread:
                 "a future's callback runs on the client's own thread, where a blocking call would "
                 "deadlock: call the client from another thread"
             )
-        return self._runner.submit(work, deliver_here).wait()
+        call = _Call(work, deliver_here)
+        try:
+            return self._runner.run(call)
+        finally:
+            if call.is_refused:
+                work.close()
 
     def run_here(self, work: Coroutine[Any, Any, T], lifetime: Lifetime) -> T:
         """Do what `run` does, but run `work` on this thread until it awaits `lifetime.on_loop`.
@@ -113,26 +116,28 @@ class LoopThread:
         try:
             work.send(None)
             while True:
+                call = _Call(work, deliver_here)
                 try:
-                    call = self._runner.resume(work, deliver_here)
-                    break
+                    return self._runner.run(call)
                 except ClientUnusable as refusal:
+                    if not call.is_refused:
+                        raise
                     work.throw(refusal)  # only `work` knows whether it has sent anything
         except StopIteration as end:
             return cast("T", end.value)
-        return call.wait()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Schedule `work` on the loop. Raises ClientUnusable after `stop`."""
-        if self.is_current:
-            return self._runner.submit(work, lambda: deliver_directly)
-        return self._runner.submit(work, deliver_here)
+    def submit(self, work: Coroutine[Any, Any, object]) -> Latch:
+        """Schedule `work`, unless the loop is stopped; return a latch that is set when it ends."""
+        call = _Background(work, lambda: deliver_directly)
+        self._runner.resume(call)
+        return call.ended
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> None:
         """Schedule `callback` on the loop. Raises ClientUnusable after `stop`."""
-        with self._runner.lock:
-            loop = self._runner.open_loop()
-            loop.call_soon_threadsafe(loop.call_later, seconds, callback)
+        loop = self._runner.open_loop()
+        if loop is None:
+            raise ClientUnusable(str(self._runner.refusal))
+        _call_soon(loop, loop.call_later, seconds, callback)
 
     def stop(self) -> None:
         """Take no more work, run the cleanup, and wait for the thread to end."""
@@ -140,44 +145,62 @@ class LoopThread:
         self._runner.join()
 
 
-class _Call(concurrent.futures.Future[T]):
-    """The future of submitted work; cancelling it cancels the work's task."""
+class _Call(Generic[T]):
+    """Work for the loop, and its outcome, for which one thread waits."""
 
-    def __init__(self, loop: ClientLoop, deliver: Deliver) -> None:
-        super().__init__()
-        self.deliver = deliver
+    def __init__(self, work: Coroutine[Any, Any, T], delivery: Callable[[], Deliver]) -> None:
+        self.work = work
         self.task: asyncio.Task[T] | None = None
-        self._loop = loop
+        self.is_refused = False
+        """True if the loop will never run the work."""
+        self._result: T | None = None
+        self._error: BaseException | None = None
+        self._waiter = threading.Lock()
+        self._waiter.acquire()
+        self._deliver = delivery()
+
+    def resolve(self, result: T | None, error: BaseException | None) -> None:
+        self._result, self._error = result, error
+        self._deliver(self._waiter.release)
 
     def wait(self) -> T:
-        """Return the result. An interrupt in the waiting thread cancels the work."""
-        try:
-            return self.result()
-        except concurrent.futures.CancelledError as error:
-            raise OutcomeUnknown("the client was closed before a response arrived") from error
-        except BaseException:
-            self.cancel()
+        self._waiter.acquire()
+        if isinstance(self._error, asyncio.CancelledError):
+            raise OutcomeUnknown("the client was closed before a response arrived")
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = self.task = None  # the traceback refers to this object
+        return cast("T", self._result)
+
+
+class _Background(_Call[object]):
+    """Work whose outcome is of no interest."""
+
+    @LazyAttribute
+    def ended(self) -> Latch:
+        return Latch()
+
+    def resolve(self, result: object, error: BaseException | None) -> None:
+        if self.is_refused:
+            self.work.close()
+        self.ended.set()
+
+
+class _Started(NamedTuple):
+    loop: ClientLoop
+    thread: threading.Thread | None
+    """None under gevent, whose `threading` cannot start a real thread."""
+
+
+def _call_soon(loop: ClientLoop, callback: Callable[..., object], *args: object) -> None:
+    """Schedule `callback` from any thread, unless the loop has ended."""
+    try:
+        loop.call_soon_threadsafe(callback, *args)
+    except RuntimeError:
+        if not loop.is_closed():
             raise
-
-    def cancel(self) -> bool:
-        if not super().cancel():
-            return False
-        with suppress(RuntimeError):  # the loop has ended, and the task with it
-            self._loop.call_soon_threadsafe(self._cancel_task)
-        return True
-
-    def _cancel_task(self) -> None:
-        if self.task is not None:
-            self.task.cancel()
-
-    def resolve(self, result: Any, error: BaseException | None) -> None:
-        if isinstance(error, asyncio.CancelledError):
-            super().cancel()
-        if self.set_running_or_notify_cancel():
-            if error is None:
-                self.set_result(result)
-            else:
-                self.set_exception(error)
 
 
 class _Runner:
@@ -188,21 +211,26 @@ class _Runner:
     """
 
     def __init__(self, cleanup: Cleanup) -> None:
-        self.lock = thread_rlock()  # reentrant: a signal handler may call the client
         self.refusal: str | None = None
         """The reason why no more work is accepted, or None."""
-        self.is_started = False
         self.is_inherited = False
         self.thread_id: int | None = None
         self._cleanup = cleanup
-        self._loop: ClientLoop | None = None
-        self._thread: threading.Thread | None = None
-        """None under gevent, whose `threading` cannot start a real thread."""
-        self._serving: threading.Lock = original("threading", "Lock")()
-        """A lock that is held until the loop's thread ends."""
-        self._calls: set[_Call[Any]] = set()
+        self._started: dict[None, _Started] = {}
+        """Several callers may start a loop at once; the first one that is put here is used."""
+        self._ended = Latch()
+        self._calls: dict[_Call[Any], bool] = {}
+        """The calls without an outcome. The thread that removes one resolves it."""
         self._ending: asyncio.Task[None] | None = None
         _runners.add(self)
+
+    @property
+    def started(self) -> _Started | None:
+        return self._started.get(None)
+
+    @property
+    def _thread(self) -> threading.Thread | None:
+        return self.started.thread if self.started else None
 
     def is_current(self) -> bool:
         if self.thread_id != thread_id():
@@ -211,97 +239,124 @@ class _Runner:
 
     def leave_to_parent(self) -> None:
         """Refuse further work in the child of a fork, where the thread does not exist."""
-        self.lock = thread_rlock()
-        self.is_started, self.thread_id = False, None
+        _parents_loops.extend(self._started.values())
+        self._started, self.thread_id = {}, None
         if self.refusal is None:
             self.is_inherited = True
             self.refusal = "this operation was started before a fork, and belongs to the parent"
 
-    def open_loop(self) -> ClientLoop:
-        """Return the loop, started if necessary; the caller holds `lock`. Raises ClientUnusable."""
+    def open_loop(self) -> ClientLoop | None:
+        """Return the loop, started if necessary; None if no more work is accepted."""
         if self.refusal is not None:
-            raise ClientUnusable(self.refusal)
-        if self._loop is None:
-            loop = ClientLoop()
-            if self._loop is None:
-                self._start(loop)
-                return loop
-            loop.close()  # a signal handler or a logging handler has started one meanwhile
-        return self._loop
+            return None
+        return (self._started.get(None) or self._start()).loop
 
-    def _start(self, loop: ClientLoop) -> None:
-        self._loop = loop
-        self._serving.acquire()
-        serve = partial(self._serve, loop)
+    def _start(self) -> _Started:
+        """Start a loop on a thread. Raises RuntimeError or OSError; the next call tries again."""
+        loop = ClientLoop()
+        unclaimed = {loop: True}  # the thread that removes the loop closes it
+
+        def serve() -> None:
+            if unclaimed.pop(loop, False):
+                self._serve(own)
+
+        thread = None
+        if not threads_are_greenlets():
+            thread = threading.Thread(target=serve, name="cute-client", daemon=True)
+        own = _Started(loop, thread)
         try:
-            if threads_are_greenlets():
+            if thread is None:
                 start_thread(serve)
             else:
-                self._thread = threading.Thread(target=serve, name="cute-client", daemon=True)
-                self._thread.start()
-        except RuntimeError:  # no thread is available now: the next call tries again
-            self._loop = self._thread = None
-            self._serving.release()
-            loop.close()
+                run_shielded(thread.start)
+        except BaseException:
+            if unclaimed.pop(loop, False):
+                loop.close()
             raise
-        finally:
-            self.is_started = self._loop is not None
+        return self._started.setdefault(None, own)
 
-    def submit(self, work: Coroutine[Any, Any, T], delivery: Callable[[], Deliver]) -> _Call[T]:
-        """Schedule `work`, or close it if there is no loop to take it."""
-        with self.lock:
-            try:
-                self.open_loop()
-            except BaseException:
-                work.close()
-                raise
-            return self.resume(work, delivery)
+    def run(self, call: _Call[T]) -> T:
+        """Schedule `call` and return its result. An interrupt cancels it."""
+        try:
+            self.resume(call)
+            return call.wait()
+        except BaseException:
+            if call in self._calls and self.started:
+                _call_soon(self.started.loop, self._cancel, call)
+            raise
 
-    def resume(self, work: Coroutine[Any, Any, T], delivery: Callable[[], Deliver]) -> _Call[T]:
-        """Schedule `work`, which may have begun on another thread. Raises ClientUnusable."""
-        with self.lock:
+    def resume(self, call: _Call[Any]) -> None:
+        """Schedule work, which may have begun on another thread, or refuse it."""
+        try:
             loop = self.open_loop()
-            call: _Call[T] = _Call(loop, delivery())
-            self._calls.add(call)
-            loop.call_soon_threadsafe(self._begin, loop, call, work)
-        return call
+        except BaseException:
+            call.work.close()
+            raise
+        # Added before the check: `_serve` resolves what it finds after the refusal is set.
+        self._calls[call] = True
+        if loop is None or self.refusal is not None:
+            self._refuse(call)
+        else:
+            _call_soon(loop, self._begin, loop, call)
 
-    def _begin(self, loop: ClientLoop, call: _Call[T], work: Coroutine[Any, Any, T]) -> None:
-        if call not in self._calls:  # it has failed with the loop
-            work.close()
-            return
-        call.task = loop.create_task(work)
-        call.task.add_done_callback(partial(self._finish, call))
+    def _begin(self, loop: ClientLoop, call: _Call[Any]) -> None:
+        if self._ending is not None:
+            self._refuse(call)
+        elif call in self._calls:
+            call.task = loop.create_task(call.work)
+            call.task.add_done_callback(partial(self._finish, call))
+
+    def _cancel(self, call: _Call[Any]) -> None:
+        if call.task is not None:
+            call.task.cancel()
+        elif self._calls.pop(call, False):  # the interrupt came before it was scheduled
+            call.work.close()
+            call.resolve(None, asyncio.CancelledError())
 
     def _finish(self, call: _Call[T], task: asyncio.Task[T]) -> None:
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         self._resolve(call, task.result() if error is None else None, error)
 
     def _resolve(self, call: _Call[T], result: T | None, error: BaseException | None) -> None:
-        if call in self._calls:
-            self._calls.remove(call)
-            call.deliver(partial(call.resolve, result, error))
+        if self._calls.pop(call, False):
+            call.resolve(result, error)
+
+    def _refuse(self, call: _Call[Any]) -> None:
+        if self._calls.pop(call, False):
+            call.is_refused = True
+            call.resolve(None, ClientUnusable(str(self.refusal)))
+
+    def _end_calls(self, error: Callable[[], BaseException]) -> None:
+        """Fail the calls that have begun with `error`, and refuse the others."""
+        for call in [*self._calls]:
+            if call.task is None:
+                self._refuse(call)
+            else:
+                self._resolve(call, None, error())
 
     def stop(self) -> None:
         """Take no more work, and have the thread clean up and end."""
-        with self.lock:
-            if self.refusal is None:
-                self.refusal = "the client is closed"
-                if self._loop is not None:
-                    self._loop.call_soon_threadsafe(self._begin_end, self._loop)
+        if self.refusal is None:
+            self.refusal = "the client is closed"
+        if self.started and self._ending is None:
+            _call_soon(self.started.loop, self._begin_end, self.started.loop)
 
     def join(self) -> None:
-        # A `__del__` may get here while Python shuts down, when the thread runs no more: since
-        # 3.13 a join then waits forever.
-        if not self.is_started or self.is_current() or sys.is_finalizing():
+        # A `__del__` may get here while Python shuts down, when the thread runs no more.
+        if self.started is None or self.is_current() or sys.is_finalizing():
             return
-        if threads_are_greenlets():
-            wait_until_released(self._serving)
-        elif self._thread is not None:
-            self._thread.join()
+        self._ended.wait()
+        if self._thread is not None and not threads_are_greenlets():
+            run_shielded(self._thread.join)
 
-    def _serve(self, loop: ClientLoop) -> None:
+    def _serve(self, own: _Started) -> None:
+        loop = own.loop
+        if self._started.setdefault(None, own) is not own:
+            loop.close()
+            return
         self.thread_id = thread_id()
+        if self.refusal is not None:  # `stop` may have found no loop
+            loop.call_soon(self._begin_end, loop)
         try:
             try:
                 loop.run_forever()
@@ -312,20 +367,17 @@ class _Runner:
             loop.run_until_complete(loop.shutdown_asyncgens())
         finally:
             try:
-                for call in [*self._calls]:
-                    self._resolve(call, None, asyncio.CancelledError())
+                self._end_calls(asyncio.CancelledError)
                 loop.close()
             finally:
                 self.thread_id = None
-                self._serving.release()
+                self._ended.set()
 
     def _fail(self, loop: ClientLoop, error: BaseException) -> None:
         """Fail waiting and later calls, then clean up, which resolves producers' futures."""
         reason = f"the client's thread has failed: {error!r}"
-        with self.lock:
-            self.refusal = f"{reason}; create a new client"
-        for call in [*self._calls]:
-            self._resolve(call, None, OutcomeUnknown(reason))
+        self.refusal = f"{reason}; create a new client"
+        self._end_calls(partial(OutcomeUnknown, reason))
         _log.error("%s", reason, exc_info=error)
         loop.renew_selector()
         self._begin_end(loop)
@@ -357,6 +409,8 @@ def _other_tasks() -> set[asyncio.Task[Any]]:
 
 
 _runners: Final[weakref.WeakSet[_Runner]] = weakref.WeakSet()
+_parents_loops: Final[list[_Started]] = []
+"""The loops that a forked child has inherited, which it must never close."""
 
 
 @atexit.register
@@ -366,6 +420,7 @@ def _join_stopped() -> None:
     """
     for runner in [*_runners]:
         if runner.refusal is not None:
+            runner.stop()
             runner.join()
 
 

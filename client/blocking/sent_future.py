@@ -4,70 +4,82 @@ from __future__ import annotations
 
 import concurrent.futures
 import logging
-import os
-import sys
-from typing import Any, Final, TypeVar
+import threading
+from collections.abc import Callable
+from concurrent.futures._base import FINISHED, LOGGER, PENDING
+from functools import partial
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from ..errors import CuteError
-from ..native import Deliver, deliver_directly, deliver_here, original
+from ..native import Deliver, deliver_here, thread_id
 
 _log = logging.getLogger("cute_logger.client.producer.sent_future")  # the released name
 
 T = TypeVar("T")
 
 _OPEN: Final = object()
-_lock = original("threading", "Lock")()
-"""A lock held briefly where setting an outcome can race with the future's first reader."""
+
+
+class _Listener(NamedTuple):
+    deliver: Deliver
+    notify: Callable[[], object]
+    is_callback: bool
 
 
 class SentFuture(concurrent.futures.Future[T]):
     """The future of sent records. It cannot be cancelled: they are already queued or in flight.
 
-    A `Future`'s lock and two lists take longer to make than a record takes to send. So they are
-    made only when a caller waits or adds a callback, which for most records is never.
+    It has no lock, unlike its base class. A listener is notified by the thread that removes it.
     """
 
     _outcome: Any = _OPEN
-    _deliver: Deliver | None = None
-    """The function that runs callbacks for the thread that first waited on this future or added a
-    callback; None until the deferred `Future.__init__` has run.
-    """
+    _listeners: dict[object, _Listener] | None = None
+    """None until a caller waits or adds a callback, which for most records is never."""
     _log_traceback = True
     """True until the outcome is inspected, like the attribute of asyncio's futures."""
 
     def __init__(self) -> None:
         pass
 
-    def __getattr__(self, name: str) -> Any:
-        """Run the deferred `Future.__init__` on first access to an attribute that it sets."""
-        with _lock:
-            is_new, is_done = self._deliver is None, self._outcome is not _OPEN
-            if is_new:
-                super().__init__()
-                self._deliver = deliver_directly if is_done else deliver_here()
-        if is_new and is_done:
-            self._notify()
-        return self.__getattribute__(name)
-
     def set_result(self, result: Any) -> None:
-        with _lock:
-            self._outcome = result
-            deliver = self._deliver
-        if deliver is not None:
+        self._outcome = result
+        if not (listeners := self._listeners):
+            return
+        # Waiting threads first: a callback may be slow.
+        for key, listener in sorted(listeners.copy().items(), key=lambda each: each[1].is_callback):
             try:
-                deliver(self._notify)
+                if listeners.pop(key, None):
+                    listener.deliver(listener.notify)
             except (SystemExit, KeyboardInterrupt):  # they would end the client's thread
                 _log.exception("a future's callback tried to exit; only the main thread can")
 
     def set_exception(self, exception: BaseException | None) -> None:
         self.set_result(exception)
 
-    def _notify(self) -> None:
-        """Wake the waiting threads, and call the callbacks."""
-        if isinstance(self._outcome, CuteError):
-            super().set_exception(self._outcome)
-        else:
-            super().set_result(self._outcome)
+    def _listen(self, key: object, notify: Callable[[], object], is_callback: bool = False) -> None:
+        """Call `notify` once there is an outcome: on this thread if there is one already."""
+        if not self.done():
+            listener = _Listener(deliver_here(), notify, is_callback)
+            vars(self).setdefault("_listeners", {})[key] = listener
+            if not (self.done() and self._forget(key)):
+                return
+        notify()
+
+    def _forget(self, key: object) -> bool:
+        """Remove a listener; return False if another thread has."""
+        listener = (self._listeners or {}).pop(key, None)
+        if listener is not None:
+            listener.deliver(lambda: None)  # under gevent it keeps the hub alive until it is used
+        return listener is not None
+
+    def add_done_callback(self, fn: Callable[[Self], object]) -> None:
+        self._listen(object(), partial(self._call, fn), is_callback=True)
+
+    def _call(self, callback: Callable[[Self], object]) -> None:
+        try:
+            callback(self)
+        except Exception:
+            LOGGER.exception("exception calling callback for %r", self)
 
     def done(self) -> bool:
         return self._outcome is not _OPEN
@@ -84,12 +96,62 @@ class SentFuture(concurrent.futures.Future[T]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         if self._outcome is _OPEN:
-            super().exception(timeout)
+            waiter = threading.Lock()
+            waiter.acquire()
+            try:
+                self._listen(waiter, waiter.release)
+                waiter.acquire(timeout=-1 if timeout is None else max(0, timeout))
+            finally:
+                self._forget(waiter)
+            if self._outcome is _OPEN:
+                raise TimeoutError
         self._log_traceback = False
         return self._outcome if isinstance(self._outcome, CuteError) else None
 
+    def __getattr__(self, name: str) -> Any:
+        """Provide the attributes that `concurrent.futures.wait`, `as_completed` and `repr` use."""
+        match name:
+            case "_condition" | "_waiters":
+                return _Snapshot(self)
+            case "_state":
+                return FINISHED if _Snapshot(self).is_done else PENDING
+            case "_result":
+                return self._outcome
+            case "_exception":
+                return self._outcome if isinstance(self._outcome, CuteError) else None
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
-if sys.platform != "win32":
-    os.register_at_fork(
-        before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
-    )
+
+class _Snapshot:
+    """A future's lock and list of waiters, for `concurrent.futures`.
+
+    That module locks a future so that its state stays the same until a waiter is added. Here the
+    state is frozen only for the thread that asks, and its waiter is notified if it is outdated.
+    """
+
+    def __init__(self, future: SentFuture[Any]) -> None:
+        self._future = future
+        self._frozen: dict[int, bool] = vars(future).setdefault("_frozen", {})
+
+    @property
+    def is_done(self) -> bool:
+        return self._frozen.get(thread_id(), self._future.done())
+
+    def acquire(self) -> None:
+        self._frozen[thread_id()] = self._future.done()
+
+    def release(self, *_: object) -> None:
+        self._frozen.pop(thread_id(), None)
+
+    __enter__, __exit__ = acquire, release
+
+    def append(self, waiter: Any) -> None:
+        if not self.is_done:
+            self._future._listen(waiter, partial(self._notify, waiter))
+
+    def remove(self, waiter: object) -> None:
+        self._future._forget(waiter)
+
+    def _notify(self, waiter: Any) -> None:
+        is_failed = self._future._exception is not None
+        (waiter.add_exception if is_failed else waiter.add_result)(self._future)

@@ -9,15 +9,16 @@ from functools import cache
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ..lazy import importing
+from ..lazy import import_lock
 
+_importing: Final = import_lock()
 _files: Final = WeakKeyDictionary[ssl.SSLContext, tuple[str, int]]()
 """Each context's CA file, with its modification time in ns since the epoch."""
 
 
 def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
     """Return a context that trusts only the CA in a PEM file. Raises TypeError, ValueError."""
-    with importing:
+    with _importing:
         from ...common.plain_text import NoPlainText, plain_file  # most clients need none
 
     if not isinstance(ca, str | os.PathLike):

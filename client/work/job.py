@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from os import getpid
 from time import monotonic
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from ...common.dead_letters import ERROR_CHARS_MAX
-from ..errors import LeaseLost
+from ..blocking.guarded_exit import guarded_exit
+from ..errors import ClientUnusable, LeaseLost
 from ..record import Record
 from ..uptime import uptime_s
 from .exchange import Report
@@ -37,6 +39,7 @@ class Job:
     __slots__ = (
         "_cancelled",
         "_end",
+        "_exit_guard",
         "_pid",
         "_stream",
         "_taker",
@@ -80,6 +83,7 @@ class Job:
         """True once the cluster knows the job's outcome."""
         self.taken_at = monotonic()
         self._end = end
+        self._exit_guard: object = None
         self._pid = getpid()
         self._cancelled = cancelled
         self._taker: asyncio.Task[Any] | None = None
@@ -105,6 +109,7 @@ class Job:
         self.is_begun = True
         return self
 
+    @guarded_exit
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -117,14 +122,25 @@ class Job:
             pass  # the child of a fork is ending; the job belongs to its parent
         elif isinstance(error, Exception):
             self._end(self, self._failure(error))
-            return True
         elif is_from_stop_signal(error):
             self._end(self, self.said("returned"))
         elif is_cancellation(error) and self._cancelled is not None:
             self._cancelled(self, error)
         else:
             self._end(self, self._failure(error))
-        return False
+        self._exit_guard = None
+        return isinstance(error, Exception) and self._pid == getpid()
+
+    @property
+    def _is_entered(self) -> bool:
+        return self.is_begun
+
+    def _exit_was_skipped(self, _: object) -> None:
+        """Return a job whose outcome an interrupt has cost; its lease would be renewed for ever."""
+        self._exit_guard = None
+        if self.is_begun and self._pid == getpid():
+            with suppress(ClientUnusable):
+                self._end(self, self.said("returned"))
 
     def _failure(self, error: BaseException) -> Report:
         """Log the failure of this attempt, and return its report."""

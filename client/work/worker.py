@@ -110,8 +110,10 @@ class Worker:
         self._loop: asyncio.AbstractEventLoop
         self._has_left = False
         """True once the worker's `with` block has exited; later job outcomes are not reported."""
-        self._is_scheduled = False
-        """True while a call of `_update` is scheduled."""
+        self._updates = 0
+        """Number of calls of `_update` that have begun."""
+        self._scheduled_after = -1
+        """The last value of `_updates` at which another call is known to have been scheduled."""
         self._wanted = asyncio.Event()
         self._arrived = asyncio.Event()
         self._has_reports = asyncio.Event()
@@ -207,16 +209,26 @@ class Worker:
         if self._gaps:
             with suppress(IndexError):  # another thread has raised it
                 raise self._gaps.popleft()
-        with suppress(IndexError):
-            while True:
-                job = self._ready.popleft()
-                if uptime_s() < job.ends_at:
-                    if 2 * len(self._ready) <= self._ahead:
+        return self._take_ready()
+
+    def _take_ready(self) -> Job | None:
+        try:
+            # Not `job = popleft()`: a signal handler may raise after any call, and would lose it.
+            for job in iter(self._ready.popleft, None):
+                try:
+                    is_leased = uptime_s() < job.ends_at
+                    if is_leased and 2 * len(self._ready) <= self._ahead:
                         self._schedule_update()
+                except BaseException:
+                    self._ready.appendleft(job)
+                    raise
+                if is_leased:
                     self._last = job
                     return job
                 # This process slept, or lost the cluster: another worker may have it.
                 self._end(job, job.said("returned"))
+        except IndexError:
+            pass
         return None
 
     def _is_unstarted(self, job: Job) -> bool:
@@ -254,20 +266,21 @@ class Worker:
 
     def _schedule_update(self) -> None:
         """Schedule `_update` on the event loop."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
+        if self._scheduled_after != (updates := self._updates):
             try:
                 self._loop.call_soon_threadsafe(self._update)
             except RuntimeError as error:
-                self._is_scheduled = False
+                if not self._loop.is_closed():
+                    raise
                 raise ClientUnusable(
                     "the client is closed: its last jobs will be redelivered"
                 ) from error
+            self._scheduled_after = updates
 
     # ---- the event loop
 
     def _update(self) -> None:
-        self._is_scheduled = False
+        self._updates += 1
         self._suspects.wake()
         if self._ended:
             self._has_reports.set()
