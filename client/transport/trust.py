@@ -19,13 +19,14 @@ _files: Final = WeakKeyDictionary[ssl.SSLContext, tuple[str, int]]()
 def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
     """Return a context that trusts only the CA in a PEM file. Raises TypeError, ValueError."""
     with _importing:
-        from ...common.plain_text import NoPlainText, plain_file  # most clients need none
+        from ...common.plain_text import NoPlainText  # most clients need none
+        from ...common.tls.pem import pem_file
 
     if not isinstance(ca, str | os.PathLike):
         raise TypeError(f"ca: expected the path of a PEM file, got {type(ca).__name__}")
     try:
         named = os.path.expanduser(os.fspath(ca).rstrip("\r\n"))
-        with plain_file(named) as path:
+        with pem_file(named) as path:
             trust = ssl.create_default_context(cafile=path)
         if os.path.isfile(named):  # a pipe cannot be read again
             _files[trust] = os.path.abspath(named), os.stat(named).st_mtime_ns
@@ -46,12 +47,12 @@ def trust_now(own: ssl.SSLContext | None) -> ssl.SSLContext:
         return system_trust()
     path, seen = _files.get(own, ("", 0))
     if path:
-        from ...common.plain_text import plain_file
+        from ...common.tls.pem import pem_file
 
         with suppress(OSError, ValueError):  # it is being replaced: the next connection looks again
             changed = os.stat(path).st_mtime_ns
             if changed != seen:
-                with plain_file(path) as plain:
+                with pem_file(path) as plain:
                     own.load_verify_locations(plain)
                 _files[own] = path, changed
     return own

@@ -17,7 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..plain_text import PEM_BYTES_MAX, NoPlainText, plain_file, read_plain
+from ..plain_text import NoPlainText
+from .pem import pem_file, read_pem
 
 logger = logging.getLogger("cute_logger.replication.tls.certificates")  # the released name
 
@@ -230,7 +231,7 @@ class Certificates:
             )
 
         try:
-            with plain_file(cert) as cert_file, plain_file(key) as key_file:
+            with pem_file(cert) as cert_file, pem_file(key) as key_file:
                 context.load_cert_chain(cert_file, key_file, passphrase)
         except ssl.SSLError as error:
             if (number := self._number_with_key()) > 1:
@@ -243,6 +244,8 @@ class Certificates:
             has_certificate = b"-----BEGIN CERTIFICATE-----" in _read("tls_cert", cert)
             setting, path = ("tls_key", key) if has_certificate else ("tls_cert", cert)
             raise BadCertificate(f"{setting}: {path} is not in PEM format") from error
+        except NoPlainText as error:
+            raise BadCertificate(f"tls_key: {key} cannot be read: {error}") from error
         return context
 
     def _number_with_key(self) -> int:
@@ -251,7 +254,7 @@ class Certificates:
 
         chain = _PEM_CERTIFICATE.findall(_read("tls_cert", self._files.cert))
         for number, certificate in enumerate(chain, 1):
-            with suppress(OSError), NamedTemporaryFile() as one, plain_file(self._files.key) as key:
+            with suppress(OSError), NamedTemporaryFile() as one, pem_file(self._files.key) as key:
                 one.write(certificate)
                 one.flush()
                 ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(one.name, key, b"")
@@ -260,7 +263,7 @@ class Certificates:
 
     def _trust(self, context: ssl.SSLContext) -> None:
         try:
-            with plain_file(self._files.ca) as path:
+            with pem_file(self._files.ca) as path:
                 context.load_verify_locations(path)
         except ssl.SSLError as error:
             text = f"tls_ca: {self._files.ca} has no certificate in PEM format"
@@ -287,7 +290,7 @@ def reason_of(error: ssl.SSLError) -> str:
 
 def _read(setting: str, path: str) -> bytes:
     try:
-        return read_plain(path, PEM_BYTES_MAX)
+        return read_pem(path)
     except OSError as error:
         raise BadCertificate(f"{setting}: {path} cannot be read: {error.strerror}") from error
     except NoPlainText as error:

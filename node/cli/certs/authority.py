@@ -30,8 +30,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cute_logger.common.plain_text import read_plain
 from cute_logger.common.tls.certificates import NODE_URI
+from cute_logger.common.tls.pem import read_pem
 from cute_logger.storage.filesystem import share_owner
 
 CA_DAYS: Final = 3650
@@ -121,7 +121,7 @@ def opened(folder: Path) -> tuple[Authority, bool]:
     if not certificate.exists() and not key.exists():
         return Authority.new(), True
     try:
-        return Authority.read(read_plain(str(certificate)), read_plain(str(key))), False
+        return Authority.read(read_pem(str(certificate)), read_pem(str(key))), False
     except ValueError as error:
         raise ValueError(f"{certificate}, {key}: {error}") from error
 
