@@ -26,15 +26,13 @@ from .transfer.rows import rows_of, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
-_FILE_NAME = re.compile(
-    r"""/ | \.\w{1,5}$                              # a folder, or a short extension
-    | ^\S*(?: \.[^\W\d][\w-]*~?                     # one word: any extension,
-            | [*\\]\S* | \[\S+\]\S* | \?\S+ | [\W\d_]\?  # or a pattern, but not "why?"
-          )$""",
-    re.VERBOSE,
+_DATA_FILE = re.compile(
+    r"""[^\s.]\.(?:[ct]sv|(?:nd)?json|jsonl(?:ines)?|txt|log|xml|ya?ml|xlsx?|parquet|avro
+                 |gz|zst|bz2|xz|lz4|zip)(?:\.\d+|\*)?$""",
+    re.VERBOSE | re.IGNORECASE,
 )
-_DATA_FILE = re.compile(r"\w\.(?:[ct]sv|(?:nd)?jsonl?|txt|log|gz|zst|parquet|avro|xml)$", re.I)
-"""A word that is a file name even among other words, as in an unquoted `sales report.csv`."""
+"""The end of a data file's name, or of a pattern for such files."""
+_PATH = re.compile(r"\S*/\S*")
 
 
 @dataclass(slots=True)
@@ -183,8 +181,8 @@ async def produce(
     as_json: bool,
 ) -> None:
     """Append each line of FILE (or stdin) to STREAM. A line can contain any byte except newline.
-    Other arguments are the TEXT of one record, unless they look like a file name or a pattern.
-    Scripts should pass text with --value.
+    Other arguments are the TEXT of one record, but a single one that is a path, or ends like a data
+    file (events.ndjson, *.csv), must exist. Scripts should pass text with --value.
 
     Input can be gzipped or UTF-16, and can have a byte-order mark or Windows line ends. These are
     decoded or removed, with a note on stderr; --raw keeps every byte.
@@ -264,8 +262,8 @@ def text_of(file: str, words: Sequence[str], *, is_rows: bool = False) -> str | 
             " STREAM"
         )
     text = " ".join(given)
-    is_file = is_rows or all(map(_FILE_NAME.search, given)) or any(map(_DATA_FILE.search, given))
-    if is_file and not _is_json_document(text):
+    is_file = not words and "://" not in file and (_DATA_FILE.search(file) or _PATH.fullmatch(file))
+    if (is_file or is_rows) and not _is_json_document(text):
         raise click.UsageError(
             f"no such file: {text!r}; to send it as a record: cute produce STREAM --value"
             f" {shlex.quote(text)}"

@@ -55,9 +55,8 @@ async def test_no_match_on_keys_compares_only_the_text(log):
 
 
 async def test_produce_refuses_the_name_of_a_missing_file(log, run):
-    names = ["events.ndjson", "a.parquet", "a.snappy_1", "part-*", "day-?", "x[0-9]", "b?c", "in/x"]
-    several = [["a.jsonlines", "b*"], ["sales", "report.csv"], ["events", "--rows"]]
-    for words in [*([name] for name in names), ["my events.ndjson"], *several]:
+    names = ["events.ndjson", "a.parquet", "*.csv", "app.log.1", "in/x", "my events.ndjson"]
+    for words in [*([name] for name in names), ["events", "--rows"]]:
         done = await run("produce", "s", *words)
         assert (done.code != 0, "no such file" in done.stderr) == (True, True), words
     assert await log.read("s") == []

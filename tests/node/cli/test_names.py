@@ -92,3 +92,19 @@ def test_arguments_that_are_not_files_become_a_record(
     for wrong in (("order.txt",), ("orders.txt", "more.txt"), ("more", "orders.txt")):
         with pytest.raises(click.UsageError, match="cute produce"):
             text_of(wrong[0], wrong[1:])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        *("order.created", "order.paid", "com.example.OrderPlaced", "v1.2.3", "ann@example.com"),
+        *("[ERROR]", "part-*", "*", "5?", "a\\b", "https://example.com/a.csv", ".log"),
+        *("rotated app.log", "sales report.csv", "a.b c.d", "GET /a /b"),
+    ],
+)
+def test_text_that_resembles_a_file_name_is_a_record(
+    words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    first, *rest = words.split()
+    assert text_of(first, rest) == words
