@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import re
 import sys
 from collections.abc import Sequence
 from typing import NamedTuple, NoReturn
@@ -67,6 +68,15 @@ COMMANDS = {
     "up": Command(".up_command:up", "Run a local cluster."),
 }
 
+TASKS = {
+    "Write and read records": ("produce", "read", "tail", "get", "search", "count"),
+    "Manage streams and access": ("stream", "index", "group", "token", "certs"),
+    "Run a cluster": ("up", "node", "cluster"),
+    "Back up and export": ("backup", "export", "import", "history"),
+    "Diagnose and recover": ("doctor", "support-bundle", "log", "recover"),
+    "Test and measure": ("bench", "drill", "sim"),
+}
+"""The sections of `cute --help`. A command that none names is listed last."""
 
 OTHER_NAMES = {
     "consume": "tail",
@@ -130,6 +140,7 @@ class LazyGroup(click.Group):
         gc.freeze()
         gc.enable()
         assert isinstance(command, click.Command)
+        _list_examples(command)
         return command
 
     def resolve_command(
@@ -163,14 +174,33 @@ class LazyGroup(click.Group):
             raise StdoutClosed from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, command.summary) for name, command in COMMANDS.items()])
+        others = [name for name in COMMANDS if not any(name in each for each in TASKS.values())]
+        width = max(map(len, COMMANDS))
+        for task, names in {**TASKS, "Other commands": others}.items():
+            rows = [
+                (each.ljust(width), COMMANDS[each].summary) for each in names if each in COMMANDS
+            ]
+            if rows:
+                with formatter.section(task):
+                    formatter.write_dl(rows)
+
+
+def _list_examples(command: click.Command) -> None:
+    """Give each example in the help of `command` and its subcommands an unwrapped line of its own.
+
+    In an epilog, several spaces separate the examples.
+    """
+    if found := re.fullmatch(r"(Examples?:) (.*)", command.epilog or ""):
+        command.epilog = "\n  ".join([f"\b\n{found[1]}", *re.split(r" {2,}", found[2])])
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            _list_examples(inner)
 
 
 @click.group(
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="Example: cute up, and in another terminal: cute stream create orders\n\nAliases: "
+    epilog="\b\nExample, in two terminals:\n  cute up\n  cute stream create orders\n\nAliases: "
     + ", ".join(f"{name} ({meant})" for name, meant in OTHER_NAMES.items()),
 )
 @click.option(

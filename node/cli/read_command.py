@@ -122,7 +122,9 @@ _key_option = click.option(
 @filter_options
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only the newest N records.")
-@click.option("is_reverse", "--reverse", is_flag=True, help="Print the newest records first.")
+@click.option(
+    "is_reverse", "--reverse", "--desc", is_flag=True, help="Print the newest records first."
+)
 @surrounding_options
 @skip_gaps_option
 @consistency_option

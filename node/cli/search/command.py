@@ -82,7 +82,9 @@ from .words import described, values_of
     is_flag=True,
     help="Search all partitions of a topic, not only the first; matches are merged by timestamp.",
 )
-@click.option("is_descending", "--desc", is_flag=True, help="Newest first, or largest first.")
+@click.option(
+    "is_descending", "--desc", "--reverse", is_flag=True, help="Newest first, or largest first."
+)
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @surrounding_options
 @consistency_option

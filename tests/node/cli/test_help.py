@@ -2,13 +2,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 
 import click
 import pytest
 
-from cute_logger.node.cli.main import COMMANDS, LazyGroup
+from cute_logger.node.cli.main import COMMANDS, Command, LazyGroup
 from cute_logger.node.cli.main import cute as group
 from support.scripted_node import ScriptedNode
 
@@ -38,6 +39,32 @@ def test_every_help_shows_an_example(words: tuple[str, ...]) -> None:
     assert command is not None
     text = command.get_help(context)
     assert f"cute {' '.join(words)}" in text.split("xample", 1)[1]
+    examples = text[text.rindex("Example") :].split("\n\n")[0].replace("\\\n", "")
+    for line in examples.splitlines()[1:]:
+        assert re.fullmatch(r" +(\S.* \| )?cute \S.*", line), "a wrapped example"
+    assert not re.search(r"\S {2,}cute |Examples?: cute", examples), "several examples in a line"
+
+
+def test_help_groups_commands_by_task_and_lists_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(COMMANDS, "history", Command("", "A command with a task."))
+    monkeypatch.setitem(COMMANDS, "novel", Command("", "A command without one."))
+    sections = {
+        section.partition(":")[0]: re.findall(r"^  ([a-z]\S+) ", section, re.MULTILINE)
+        for section in group.get_help(click.Context(group)).split("\n\n")[3:-2]
+    }
+    assert sections["Back up and export"] == ["backup", "export", "import", "history"]
+    assert sections["Other commands"] == ["novel"]
+    assert sorted(name for names in sections.values() for name in names) == sorted(COMMANDS)
+
+
+@pytest.mark.parametrize("name", ["read", "search"])
+def test_desc_and_reverse_are_one_option(name: str) -> None:
+    command = group.get_command(click.Context(group), name)
+    desc, reverse, neither = (
+        command.make_context(name, ["s", *flags]).params
+        for flags in (["--desc"], ["--reverse"], [])
+    )
+    assert desc == reverse != neither
 
 
 def test_help_lists_every_command_without_loading_aiohttp_or_rich() -> None:
