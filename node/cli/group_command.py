@@ -212,7 +212,7 @@ async def _remove(
 
 def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
     before = time.time() * 1000 - idle_ms
-    return all(
+    return bool(group.streams) and all(  # one without positions is listed for its consumers
         (each.committed_at or 0) < before and not (each.lease and each.lease.expires_in_ms)
         for each in group.streams
     )
@@ -271,10 +271,13 @@ def _counts_text(jobs: JobCounts) -> str:
     return ", ".join(counts) or "nothing under way"
 
 
-def _print_positions(groups: list[GroupInfo]) -> None:
-    rows = [
+def _rows_of(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
+    """Return a row for each position, or one for a Kafka group that has committed nothing."""
+    if not group.streams:
+        return [(group.name, None, None, None, None, f"consumers: {len(group.members):,}", None)]
+    return [
         (
-            each.name,
+            group.name,
             position.stream,
             position.offset,
             position.high_watermark,
@@ -282,9 +285,12 @@ def _print_positions(groups: list[GroupInfo]) -> None:
             _holder_text(position),
             position.lease.expires_in_ms if position.lease is not None else None,
         )
-        for each in groups
-        for position in each.streams
+        for position in group.streams
     ]
+
+
+def _print_positions(groups: list[GroupInfo]) -> None:
+    rows = [row for each in groups for row in _rows_of(each)]
     columns = ("GROUP", "STREAM", "OFFSET", "HIGH WATERMARK", "LAG", "MEMBER", "EXPIRES IN MS")
     print_table(columns, rows)
     if any(position.stream.startswith("@") for each in groups for position in each.streams):

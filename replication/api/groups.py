@@ -83,7 +83,8 @@ class Groups:
         """Yield all groups by name, in chunks so as not to block the loop. Raises NotReady."""
         self._reads.check_synced()
         await self.on_patterns.refresh()
-        found: dict[str, list[tuple[str, Position]]] = {}
+        kafka_groups = self._machine.group_metadata.by_group  # also those without a commit
+        found: dict[str, list[tuple[str, Position]]] = {name: [] for name in kafka_groups}
         rows = rows_of(self._machine.groups.position_table.dump())
         while some := list(islice(rows, AT_A_TIME)):
             for group, stream, position in some:
@@ -98,7 +99,7 @@ class Groups:
         """Return a group with its position in every stream. Raises UnknownGroup."""
         self._reads.check_synced()
         positions = self._machine.groups.positions(name)
-        if not positions:
+        if not positions and not self._machine.group_metadata.has_members(name):
             raise unknown_group(name)
         return self._described(name, positions)
 

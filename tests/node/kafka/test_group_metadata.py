@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import struct
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -10,10 +11,12 @@ from typing import Any
 
 import pytest
 
+from cute_logger.client import AsyncClient
 from cute_logger.node.kafka.groups.coordinator import Coordinator
 from cute_logger.node.kafka.handlers import membership
 from support.command import cute_here
 from support.kafka import KafkaEnd, kafka, of, one, raise_level
+from support.waiting import until
 
 ILLEGAL_GENERATION, UNKNOWN_MEMBER, REBALANCE_IN_PROGRESS = 22, 25, 27
 NON_EMPTY_GROUP, FENCED_INSTANCE, SUBSCRIBED = 68, 82, 86
@@ -100,6 +103,27 @@ async def test_members_continue_after_a_leader_change(node: Any, connect: Any) -
         assert await reader.sync() == reader.who["member"].encode()
     assert await first.commit(generation=1) == ILLEGAL_GENERATION
     assert await first.commit(member="", generation=-1) == UNKNOWN_MEMBER
+
+
+async def test_group_is_listed_before_its_first_commit(node: Any, connect: Any) -> None:
+    async def group(*words: str) -> str:
+        done = await cute_here("group", *words, "--server", node.config.http_url)
+        assert done.code == 0, done.stderr
+        return done.stdout.decode() + done.stderr
+
+    await node.create("orders")
+    await gather(reader := await connect(node))
+    assert re.search(r"^billing\s.*consumers: 1\s", await group("ls"), re.MULTILINE)
+    assert reader.who["member"] in await group("info", "billing")
+    assert "0 groups deleted" in await group("rm", "*", "--idle", "1ms", "--yes")
+    await reader.leave()
+    await until(
+        lambda: not any(each.members for each in node.replica.group_metadata.all().values())
+    )
+    assert "billing" not in await group("ls")
+    async with AsyncClient(node.config.http_url) as log:
+        await log.lease("audit", "orders", member="reader-1")
+    assert re.search(r"^audit\s.*reader-1", await group("ls"), re.MULTILINE)
 
 
 async def test_group_show_lists_the_members(node: Any, connect: Any) -> None:
