@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
-from .native import original, start_thread
+from ..native import original, start_thread
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -37,6 +37,15 @@ class ClientLoop(asyncio.SelectorEventLoop):
             self._csock = kind(fileno=self._csock.detach())
             self._ssock.setblocking(False)
             self._csock.setblocking(False)
+
+    def _write_to_self(self) -> None:
+        """Wake the loop. asyncio's method would also swallow a signal handler's TimeoutError."""
+        try:
+            if (wake := self._csock) is not None:
+                wake.send(b"\0")
+        except OSError as error:  # the socket is full, or the loop is closed
+            if error.errno is None or isinstance(error, TimeoutError):
+                raise
 
     def renew_selector(self) -> None:
         """Move the open sockets to a new selector, in case the old one is broken."""
