@@ -6,19 +6,14 @@ All text that `cute` and nodes read goes through `plain`: records' lines, settin
 from __future__ import annotations
 
 import codecs
-import os
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
 PIECE_BYTES: Final = 256 * 1024
 """The most bytes read or decompressed at a time, regardless of the compression ratio."""
-
-PEM_BYTES_MAX: Final = 16 << 20
-"""The size limit of a certificate file: some systems keep thousands in one."""
 
 GZIP: Final = b"\x1f\x8b\x08"
 _GZIP_WINDOW: Final = 16 + zlib.MAX_WBITS
@@ -77,26 +72,6 @@ def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = No
             if len(text) > bytes_max:
                 raise NoPlainText(f"it is longer than {bytes_max} bytes")
     return text
-
-
-@contextmanager
-def plain_file(path: str) -> Iterator[str]:
-    """Yield a path to the file's contents as plain UTF-8, using a temporary copy if necessary.
-
-    Raises OSError, NoPlainText.
-    """
-    forms: list[str] = []
-    text = read_plain(path, PEM_BYTES_MAX, forms)
-    plain_path = os.path.expanduser(path)
-    if not forms and os.path.isfile(plain_path):  # a pipe cannot be read twice
-        yield plain_path
-        return
-    from tempfile import NamedTemporaryFile  # here, to keep it out of every command's start
-
-    with NamedTemporaryFile() as copy:  # mode 0600: the text may be a private key
-        copy.write(text)
-        copy.flush()
-        yield copy.name
 
 
 def _beginning(chunks: Iterator[bytes]) -> bytes:

@@ -264,12 +264,10 @@ def _flags(option: click.Option) -> str:
 def _paragraphs(text: str) -> Iterator[str]:
     """Yield a help text as Markdown; click leaves the lines after `\\b` unwrapped."""
     for paragraph in re.split(r"\n\s*\n", inspect.cleandoc(text)):
-        if paragraph.startswith("\b\n"):
+        if examples := re.match(r"\x08\nExamples?:\n", paragraph):
+            yield textwrap.indent(textwrap.dedent(paragraph[examples.end() :]), "    ")
+        elif paragraph.startswith("\b\n"):
             yield textwrap.indent(paragraph[2:], "    ")
-        elif examples := re.match(r"Examples?: +", paragraph):
-            yield "\n".join(
-                f"    {each}" for each in re.split(r"\s{2,}", paragraph[examples.end() :])
-            )
         elif paragraph:
             yield " ".join(paragraph.split())
 

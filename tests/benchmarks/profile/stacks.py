@@ -16,7 +16,7 @@ LAYERS = (
     ("load", r"cute/node/cli/bench/"),
     ("HTTP (aiohttp)", r"/aiohttp/"),
     ("client: encode and decode records", r"cute/client/(record|answers/|protocol/(wire|batches))"),
-    ("client: batches and futures", r"cute/client/(producer/|loop_thread)"),
+    ("client: batches and futures", r"cute/client/(producer/|blocking/(loop_thread|sent_future))"),
     ("client: frames", r"cute/client/(protocol/frames|transport/framed|tail/)"),
     ("client: calls", r"cute/client/"),
     ("frames", r"cute/node/frames/"),
