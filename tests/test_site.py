@@ -10,6 +10,9 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from tools import site
+from tools.reference.pages import PAGES
+
+VERSION = re.compile(r"(?<![\d.])0\.\d\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE)
 
 
 @pytest.mark.timeout(900)  # seconds where nothing else runs
@@ -19,6 +22,17 @@ def test_links_hold_and_each_page_of_the_menu_is_in_llms_txt() -> None:
     assert len(pages) > 20
     assert all((site.SITE / page).exists() for page in pages)
     assert not [*dead_links()]  # Zensical looks at those to pages alone
+
+
+def test_only_the_upgrade_guide_names_a_release_or_a_feature_level() -> None:
+    found = (
+        site.ROOT / "README.md",
+        *site.ROOT.glob("docs/**/*.md"),
+        *site.ROOT.glob("deploy/*.md"),
+    )
+    pages = {*found} - {*PAGES, site.ROOT / "docs/upgrading.md"}
+    assert len(pages) > 40
+    assert not [(page, each) for page in pages for each in VERSION.findall(page.read_text())]
 
 
 def dead_links() -> Iterator[tuple[Path, str]]:

@@ -27,7 +27,7 @@ from cute_logger.testing import CuteCluster
 from support.extent import extent, sampled
 from support.waiting import until_blocking
 
-PAGE = Path(__file__).parents[2] / "docs" / "django-and-flask.md"
+PAGE = Path(__file__).parents[2] / "docs" / "recipes.md"
 FILES = {
     name: text
     for text, name in re.findall(r"^```python\n(# (\S+)\n.*?)^```$", PAGE.read_text(), re.M | re.S)

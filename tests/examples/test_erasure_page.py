@@ -20,8 +20,9 @@ from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.clocks import Clock
 from support.waiting import until_blocking
 
-PAGE = (Path(__file__).parents[2] / "docs" / "erasure.md").read_text()
-VAULT, PROGRAM = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+PAGE = (Path(__file__).parents[2] / "docs" / "retention.md").read_text()
+SECTION = PAGE.split("\n## Erasing a person's data\n")[1]
+VAULT, PROGRAM = re.findall(r"^```python\n(.*?)^```$", SECTION, re.MULTILINE | re.DOTALL)
 SKIPPING = """
 import os, time
 real, path = time.monotonic, os.environ["SKIPPED_HOURS"]

@@ -1,4 +1,4 @@
-"""The guide to event sourcing, followed from its first page to its last, prints what it shows."""
+"""The guide to event sourcing, followed from start to end, prints what it shows."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ from pathlib import Path
 
 from cute_logger.testing import CuteCluster
 
-DOCS = Path(__file__).parents[2] / "docs"
-PAGES = ("event-sourcing.md", "event-sourcing-followers.md", "event-sourcing-rules.md")
+PAGE = Path(__file__).parents[2] / "docs" / "event-sourcing.md"
 FILE = re.compile(r"^```python\n(# (\S+)\n.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^ {4}\$ (.*)\n((?: {4}(?!\$).*\n)*)", re.MULTILINE)
 """A command, and the lines below it, in which `…` stands for anything."""
 
 
 def test_event_sourcing_guide_runs_as_documented(cute_cluster: CuteCluster, tmp_path: Path) -> None:
-    guide = "".join((DOCS / page).read_text() for page in PAGES)
-    guide = guide.replace("localhost:8101", cute_cluster.urls[0].removeprefix("http://"))
+    guide = PAGE.read_text().replace("localhost:8101", cute_cluster.urls[0].removeprefix("http://"))
     files, commands = FILE.findall(guide), COMMAND.findall(guide)
     assert (len(files), len(commands)) == (guide.count("```python"), guide.count("    $ "))
     for text, name in files:

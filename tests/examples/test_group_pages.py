@@ -14,9 +14,10 @@ import pytest
 from cute_logger.testing import CuteCluster
 
 DOCS = Path(__file__).parents[2] / "docs"
+CONSUMERS = (DOCS / "consumers.md").read_text().split("\n## Global order\n")[0]
 WORKERS = (DOCS / "workers.md").read_text().split("\n## Dead letters\n")[0]
-"""The sections from there on are run by `test_guides.py`."""
-PAGES = (DOCS / "consumers.md").read_text() + WORKERS
+PAGES = CONSUMERS + WORKERS
+"""The later sections of both pages are run by `test_guides.py`."""
 PROGRAMS = re.findall(r"^```python\n([^`]*? group=.*?)^```$", PAGES, re.MULTILINE | re.DOTALL)
 MADE = {
     "billing": ("invoices", [b"for a pear", b"for two apples"]),

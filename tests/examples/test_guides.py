@@ -120,14 +120,14 @@ def shape(answer: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "docs/http.md", "docs/retention.md", "docs/workers.md#Over HTTP"]
+    "page", ["README.md", "docs/http.md", "docs/retention.md", "docs/reference/http.md#Jobs"]
 )
 def test_shell_sessions_print_the_documented_output(cluster: CuteCluster, page: str) -> None:
     type_session(cluster, page)
 
 
 def test_append_recreates_an_idle_stream_with_its_settings(cluster: CuteCluster) -> None:
-    (program,) = programs("docs/retention.md")
+    (program,) = programs("docs/retention.md#Idle streams")
     python(cluster, program)
     stream = cluster.client().stream("chat-4712")
     assert (stream.high_watermark, stream.config["delete.idle.ms"]) == (1, 3_600_000)
@@ -137,9 +137,9 @@ def test_every_program_creates_the_streams_that_it_uses() -> None:
     """Kafka clients are left out: a topic is created on first use."""
     calls = "produce|producer|consume|work|tail|tail_pages|read_iter|read_pages|partition|TxAppend"
     pages = ["README.md", *(f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md"))]
-    pages.remove("docs/django-and-flask.md")  # one application, whose create_streams does that
+    django = programs("docs/recipes.md#Django and Flask")  # its create_streams does that
     for page in pages:
-        for program in programs(page):
+        for program in set(programs(page)).difference(django):
             used = re.findall(rf'(?:(?<!producer\.)\b(?:{calls})\(|dead_letters=)"(.+?)"', program)
             created = re.findall(r'create_stream\("(.+?)"', program)
             assert {*used} <= {*created}, (page, program)
@@ -184,7 +184,7 @@ def test_a_job_that_fails_becomes_a_dead_letter_and_is_resent(cluster: CuteClust
 
 
 def test_cron_on_two_machines_queues_one_job(cluster: CuteCluster) -> None:
-    create, produce = (each for each, _ in commands("docs/workers.md#Scheduled jobs"))
+    create, produce = (each for each, _ in commands("docs/recipes.md#Scheduled jobs"))
     today = produce.replace("$(date +%F)", "2027-01-01")  # midnight may pass between the two
     run(cluster, ["sh", "-e", "-c", create + today + today])
     jobs = cluster.client().read("reports", consistency="linearizable")
@@ -192,7 +192,7 @@ def test_cron_on_two_machines_queues_one_job(cluster: CuteCluster) -> None:
 
 
 def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteCluster) -> None:
-    program, _ = programs("docs/workers.md#Scheduled jobs")
+    program, _ = programs("docs/recipes.md#Scheduled jobs")
     output, log = Path("output"), cluster.client()
     with started(cluster, program, output), started(cluster, program, output):
         wait_for_offset(cluster, "reporters", "nightly", 1)
@@ -206,7 +206,7 @@ def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteC
 
 
 def test_nightly_batch_processes_new_records_and_exits(cluster: CuteCluster) -> None:
-    _, program = programs("docs/workers.md#Scheduled jobs")
+    _, program = programs("docs/recipes.md#Scheduled jobs")
     assert python(cluster, program) == ""
     for order in ("two apples", "a pear"):
         cluster.client().produce("orders", order)
@@ -214,14 +214,15 @@ def test_nightly_batch_processes_new_records_and_exits(cluster: CuteCluster) -> 
 
 
 def test_the_index_and_query_examples_run_as_shown(cluster: CuteCluster) -> None:
-    (program,) = programs("docs/indexes.md")
+    (program,) = programs("docs/search.md#Queries")
     assert python(cluster, program) == "ann joined\nbob joined\neve full\n"
-    type_session(cluster, "docs/indexes.md")
+    type_session(cluster, "docs/search.md#Indexes")
+    type_session(cluster, "docs/search.md#Queries")
 
 
 def test_the_text_search_examples_run_as_shown(cluster: CuteCluster) -> None:
-    type_session(cluster, "docs/text-search.md")
-    (program,) = programs("docs/text-search.md")
+    type_session(cluster, "docs/search.md#Text")
+    (program,) = programs("docs/search.md#Text")
     assert python(cluster, program) == "1 Müller\n"
 
 
@@ -232,10 +233,10 @@ def test_the_examples_of_reading_logs_run_as_shown(cluster: CuteCluster) -> None
 
 
 def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> None:
-    read, copy, consume = programs("docs/global-order.md")
+    read, copy, consume = programs("docs/consumers.md#Global order")
     streams = ("orders-eu", "stock", "orders-us")
     assert python(cluster, read) == "".join(f"{stream} 0 b'a pear'\n" for stream in streams)
-    for command, _ in commands("docs/global-order.md"):
+    for command, _ in commands("docs/consumers.md#Global order"):
         assert run(cluster, ["sh", "-c", command]).count("a pear") == 3
 
     log = cluster.client()

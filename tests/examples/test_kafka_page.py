@@ -19,7 +19,7 @@ from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.testing import CuteCluster
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "kafka.md").read_text()
+PAGE, MOVING = (DOCS / "kafka.md").read_text().split("\n## Moving from Kafka\n")
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 DEADLINE_S = 60
 
@@ -106,8 +106,8 @@ def test_the_reference_has_every_request() -> None:
 
 
 def test_moving_guide_moves_a_group_to_the_end(cute_cluster: CuteCluster) -> None:
-    page, log = (DOCS / "moving-from-kafka.md").read_text(), cute_cluster.client()
-    (program,) = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    log = cute_cluster.client()
+    (program,) = re.findall(r"^```python\n(.*?)^```$", MOVING, re.MULTILINE | re.DOTALL)
     log.create_stream("orders", partitions=2)
     log.produce("orders", ["a", "b"])
     log.produce("orders@1", "c")
