@@ -1,4 +1,4 @@
-"""A small, dependable log that survives the loss of machines: `from cute_logger import Client`."""
+"""A replicated log that is simple to operate: `from cute_logger import Client`."""
 
 from __future__ import annotations
 
