@@ -1,4 +1,4 @@
-"""Pictures for the guides: every view of the page, of a cluster that is at work, for docs/page.md;
+"""Pictures for the guides: every view of the page, of a cluster that is at work, for the manual;
 and the page of a drill for docs/failover-tests.md.
 
     python -m benchmarks.screenshots [--minutes 5]
