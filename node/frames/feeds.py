@@ -19,6 +19,8 @@ from typing import Final, Protocol
 
 from msgspec import UNSET
 
+from ...common import frames
+from ...common.frames import FollowHead
 from ...common.units import KiB, MiB
 from ...replication.errors import ReplicationError
 from ...replication.model.types import StreamInfo
@@ -28,8 +30,7 @@ from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX, ReadQuery
 from ..requests.reads.freshness import reach_index, started, with_stream
 from ..requests.reads.pages import Page, first_offset, read_page
-from . import codec as frames
-from .codec import FollowHead
+from . import codec
 from .responses import page_payload, problem_frame
 
 logger = logging.getLogger(__name__)
@@ -313,7 +314,7 @@ class _Feed:
             _EVERYTHING,
             self._offset,
             bytes_max=PAGE_BYTES,
-            wait_ms=int(frames.BEAT_S * 1000),
+            wait_ms=int(codec.BEAT_S * 1000),
             as_batches=True,
         )
         context.responses.give_back(page.held_bytes)

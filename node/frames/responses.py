@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
+from ...common import frames
 from ...replication.model.types import Receipt
 from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, Problem, describe
 from ..requests.reads.pages import Page
-from . import codec as frames
+from . import codec
 
 
 def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_token: bool) -> bytes:
@@ -22,7 +24,7 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
         requests_max,
         status.clients_cluster_id if status else None,
         needs_token,
-        int(1000 * frames.BEAT_S),
+        int(1000 * codec.BEAT_S),
     )
     return frames.frame(frames.HELLO, 0, greeting)
 
@@ -34,7 +36,8 @@ def receipt_frames(context: Context, receipts: Iterable[tuple[int, Receipt]]) ->
     for request_id, receipt in receipts:
         if receipt.stream != stream:
             stream, partitions = receipt.stream, _partitions(context, receipt.stream)
-        response = frames.ReceiptResponse(receipt, node, leader, term, index, partitions)
+        fields: Any = receipt  # a struct is encoded as a map
+        response = frames.ReceiptResponse(fields, node, leader, term, index, partitions)
         made.append(frames.frame(frames.RECEIPT, request_id, response))
     return made
 
@@ -70,7 +73,7 @@ def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes
         result.id,
         _partitions(context, stream),
     )
-    return frames.page_of(head, (batch.data for batch in page.batches))
+    return codec.page_of(head, (batch.data for batch in page.batches))
 
 
 def _seen(context: Context) -> tuple[str, str | None, int, int]:

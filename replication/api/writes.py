@@ -12,7 +12,7 @@ from ...storage.batches.codec import CODEC_KAFKA
 from ...storage.batches.record import Record, encode_records
 from .. import levels
 from ..config import Limits
-from ..engine.batcher import COMMAND_OVERHEAD_BYTES, OnOutcome, Pending, Vector
+from ..engine.batcher import OnOutcome, Pending, Vector
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition, Guard, UnlessDuplicate, Verdict
 from ..errors import (
@@ -49,7 +49,7 @@ from ..state.dedupe import body_digest
 from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
-from ..state.settings import APPEND_BYTES, DELETE_IDLE
+from ..state.settings import DELETE_IDLE
 from .batch_reads import resolve
 from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
 from .reads import Reads
@@ -62,9 +62,9 @@ _TAKEN_WHEN_CRITICAL = (
     *(EndTransaction, RefuseParts, DeleteToken),
     AppendBatch,  # only to system streams: `_excess_of` refuses clients' appends
 )
-_body = attrgetter("body")
+_if = attrgetter("conditions")
 
-OnOutcomes: TypeAlias = Callable[[int, Sequence[Receipt | ReplicationError]], None]
+OnOutcomes: TypeAlias = Callable[[int, Sequence[Receipt | Exception]], None]
 
 
 class Writes:
@@ -77,7 +77,6 @@ class Writes:
 
     def __init__(self, limits: Limits, reads: Reads) -> None:
         self._waiting_bytes_max = limits.uncommitted_bytes
-        self._vector_bytes_max = min(limits.entry_bytes, APPEND_BYTES)
         self._reads = reads
         self._engine: Engine
         self.wall_ms: Callable[[], int]
@@ -86,6 +85,7 @@ class Writes:
         self._deadlines: dict[Pending, float] = {}
         """Deadline of each command in flight, by `clock.now`."""
         self._is_watching = False
+        self._checking: set[asyncio.Task[None]] = set()
 
     def attach(self, engine: Engine) -> None:
         """Submit commands to this engine from now on."""
@@ -106,79 +106,67 @@ class Writes:
 
         Also raises BatchTooLarge, DiskFull and apply's refusals (certainly not written).
         """
-        command = self._checked(append)
-        receipt = await self.call_if(command, len(append.body), _conditions_of(append), timeout_s)
-        return cast("Receipt", receipt)
-
-    def submit_append(self, append: Append, on_outcome: OnOutcome, *, timeout_s: float) -> None:
-        """Like `append`, but report the outcome to a callback instead of awaiting it.
-
-        An immediate refusal is raised. Else `on_outcome` is called once, with the receipt or the
-        ReplicationError; at most `LATE_S` after the timeout. It gets None if conditions cannot be
-        checked without waiting: nothing was written, and the caller must use `append`.
-        """
-        command, guard = self._checked(append), None
-        if append.conditions:
-            machine, searches = self._engine.machine, self._reads.searches
-            conditions = _conditions_of(append)
-            guard = guard_at_once(machine, searches, command, conditions, knows_all=self.knows_all)
-            if guard is None:
-                on_outcome(None)
-                return
-
-        def resolved(outcome: Any) -> None:
-            del self._deadlines[pending]
-            on_outcome(None if outcome is Verdict.RECHECK else outcome)
-
-        pending = self.submit(command, len(append.body), resolved, guard)
-        self._end_after(timeout_s, pending)
+        future = asyncio.get_running_loop().create_future()
+        self.submit_appends([append], lambda _, got: resolve(future, got[0]), timeout_s=timeout_s)
+        if isinstance(outcome := await future, Exception):
+            raise outcome
+        return cast("Receipt", outcome)
 
     def submit_appends(
-        self, appends: Sequence[Append], on_outcomes: OnOutcomes, *, timeout_s: float
+        self, appends: Sequence[Append], on_outcomes: OnOutcomes, *, timeout_s: float, at: int = 0
     ) -> None:
-        """Like `submit_append` for each of `appends`, none of which has `conditions`.
+        """Queue a vector of appends in order, and report their outcomes; nothing is raised.
 
-        Nothing is raised: `on_outcomes(at, outcomes)` gets the receipts and errors of the appends
-        from number `at` on. Unless one is about to be refused, they travel as one `Vector`.
+        `on_outcomes(at, outcomes)` gets the receipts and errors of the appends from number `at` on,
+        possibly before this returns, and at most `LATE_S` after the timeout. A vector that is not
+        admitted as a whole is split into vectors of one.
         """
-        now_ms = self.wall_ms()
-        commands = [batch_of(each, now_ms, each.idempotency_key) for each in appends]
-        body_bytes = sum(map(len, map(_body, commands)))
-        if not self._admits_together(commands, body_bytes):
-            for at, append in enumerate(appends):
-                try:
-                    self.submit_append(append, partial(_one, on_outcomes, at), timeout_s=timeout_s)
-                except ReplicationError as refusal:
-                    on_outcomes(at, [refusal])
-            return
+        deadline, guard = clock.now() + timeout_s, None
 
-        def resolved(outcome: list[Any] | ReplicationError) -> None:
+        def resolved(outcome: Any) -> None:
             del self._deadlines[vector]
-            on_outcomes(0, outcome if isinstance(outcome, list) else [outcome] * len(commands))
+            if outcome is Verdict.RECHECK:
+                self._append_checked(appends[0], deadline, partial(on_outcomes, at))
+            else:
+                on_outcomes(at, outcome if isinstance(outcome, list) else [outcome] * len(appends))
 
-        vector = Vector(commands, body_bytes, resolved)
-        self._engine.submit(vector)
-        self._end_after(timeout_s, vector)
+        try:
+            commands = self._commands_of(appends)
+            if len(appends) == 1 and (conditions := _conditions_of(appends[0])):
+                state = self._engine.machine, self._reads.searches
+                guard = guard_at_once(*state, commands[0], conditions, knows_all=self.knows_all)
+                if guard is None:
+                    self._append_checked(appends[0], deadline, partial(on_outcomes, at))
+                    return
+            whole, batcher = Vector(commands, resolved, guard), self._engine.batcher
+            if len(appends) == 1 or (batcher.takes_whole(whole) and not any(map(_if, appends))):
+                vector = self._admit(whole, has_body=True)
+                self._end_at(deadline, vector)
+                return
+        except Exception as error:
+            if len(appends) == 1:
+                on_outcomes(at, [error])
+                return
+        for number, append in enumerate(appends, at):
+            self.submit_appends([append], on_outcomes, timeout_s=timeout_s, at=number)
 
-    def _admits_together(self, commands: list[AppendBatch], body_bytes: int) -> bool:
-        """Return whether `submit_append` would queue every one of `commands` without a guard."""
-        engine = self._engine
-        machine, batcher = engine.machine, engine.batcher
-        size = body_bytes + COMMAND_OVERHEAD_BYTES * len(commands)
-        if self._is_closed or not engine.core.is_leader or size > self._vector_bytes_max:
-            return False
-        if batcher.held_bytes + size > min(self._waiting_bytes_max, engine.background.room_bytes):
-            return False
-        for command in commands:
-            stream = machine.streams.get(command.stream)
-            if stream is None or command.record_bytes_max > stream.record_bytes_max:
-                return False
-            if command.codec == CODEC_KAFKA:
-                return False
-            if command.if_offset is not None and passed_offset(machine, command) is not None:
-                return False
-        # A guard that holds back one stream must not hold back others through the vector.
-        return not batcher.has_guards or len({each.stream for each in commands}) == 1
+    def _append_checked(
+        self, append: Append, deadline: float, on_outcome: Callable[[list[Any]], None]
+    ) -> None:
+        """Submit an append from a task, because the check of its conditions has to wait."""
+
+        async def run() -> None:
+            try:
+                (command,), left_s = self._commands_of([append]), deadline - clock.now()
+                got = await self.call_if(command, len(append.body), _conditions_of(append), left_s)
+            except Exception as error:
+                on_outcome([error])
+            else:
+                on_outcome([got])
+
+        task = asyncio.get_running_loop().create_task(run())
+        self._checking.add(task)
+        task.add_done_callback(self._checking.discard)
 
     def wake(self) -> None:
         """Schedule the engine's next iteration, for commands that an earlier callback submits."""
@@ -187,13 +175,13 @@ class Writes:
     def check_append(self, append: Append) -> None:
         """Raise the error that the append would get now, for a caller that buffers it."""
         self.check_intake()
-        command, stream = self._checked(append), self._reads.find(append.stream)
-        refusal = self._excess_of(command) or stream.refusal_of(command, stream.next_offset)
+        (command,), stream = self._commands_of([append]), self._reads.find(append.stream)
+        refusal = self._excess_of([command]) or stream.refusal_of(command, stream.next_offset)
         if refusal is not None:
             raise refusal
 
-    def _end_after(self, timeout_s: float, pending: Pending) -> None:
-        self._deadlines[pending] = clock.now() + timeout_s
+    def _end_at(self, deadline: float, pending: Pending) -> None:
+        self._deadlines[pending] = deadline
         if not self._is_watching:
             self._watch()
 
@@ -209,13 +197,17 @@ class Writes:
         if self._is_watching:
             asyncio.get_running_loop().call_later(LATE_S, self._watch)
 
-    def _checked(self, append: Append) -> AppendBatch:
-        if len(append.body) > (limit := self._engine.machine.append_bytes_max):
-            detail = f"a batch of {len(append.body)} bytes exceeds the limit of {limit}"
-            raise BatchTooLarge(detail, limit_bytes=limit)
-        if append.codec == CODEC_KAFKA:
-            check_kafka_level(self._engine.machine)
-        return batch_of(append, self.wall_ms(), append.idempotency_key)
+    def _commands_of(self, appends: Sequence[Append]) -> list[AppendBatch]:
+        """Return the commands for `appends`. Raises BatchTooLarge, NotReady."""
+        machine, now_ms, commands = self._engine.machine, self.wall_ms(), []
+        for append in appends:
+            if len(append.body) > (limit := machine.append_bytes_max):
+                detail = f"a batch of {len(append.body)} bytes exceeds the limit of {limit}"
+                raise BatchTooLarge(detail, limit_bytes=limit)
+            if append.codec == CODEC_KAFKA:
+                check_kafka_level(machine)
+            commands.append(batch_of(append, now_ms, append.idempotency_key))
+        return commands
 
     async def create_stream(
         self, name: str, config: StreamConfig, *, partitions: int | None = None, timeout_s: float
@@ -299,7 +291,7 @@ class Writes:
         """
         future = asyncio.get_running_loop().create_future()
         pending = self.submit(command, body_bytes, partial(resolve, future), guard)
-        self._end_after(timeout_s, pending)
+        self._end_at(clock.now() + timeout_s, pending)
         try:
             outcome = await future
         finally:
@@ -379,38 +371,45 @@ class Writes:
         on_outcome: OnOutcome,
         guard: Guard | UnlessDuplicate | None = None,
     ) -> Pending:
-        """Admit a command or raise its refusal; `on_outcome` gets the outcome later, once.
+        """Admit a command or raise its refusal; `on_outcome` gets the outcome later, once."""
+        return self._admit(Pending(command, body_bytes, on_outcome, guard), has_body=body_bytes > 0)
 
-        A refusal for disk space, record size or a stale `if_offset` may reach `on_outcome` too:
-        only later is it certain that the command is not a duplicate.
+    def _admit(self, pending: Pending, *, has_body: bool) -> Pending:
+        """Queue a command or a vector, or raise the first refusal of any command in it.
+
+        A single command that may be a duplicate is queued with a guard instead, which refuses it
+        once it is certain not to be one.
         """
-        engine = self._engine
+        engine, commands = self._engine, pending.commands
+        command, is_single = commands[0], len(commands) == 1
+        ahead_bytes = 0 if is_single else pending.size
+        otherwise = Verdict.HOLDS if pending.guard is None else Verdict.RECHECK
         if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
             check_readable(command)
             self._check_last_room(command)
         try:
-            self.check_intake()
+            self.check_intake(ahead_bytes)
         except Throttled as refusal:
             # A duplicate is served from the state and adds no load: do not throttle it.
-            if isinstance(engine.machine.duplicate_of(command), FirstReceipt):
-                guard = self._unless_duplicate(command, partial(_same, refusal))
+            if is_single and isinstance(engine.machine.duplicate_of(command), FirstReceipt):
+                pending.guard = self._unless_duplicate(command, partial(_same, refusal))
             elif not isinstance(command, RefuseParts):  # the next leader must know of throttling
                 raise
         else:
-            adds_records = body_bytes > 0 and isinstance(command, AppendBatch | Transact)
-            excess = self._excess_of(command) if adds_records else None
-            if isinstance(excess, DiskFull) and not may_be_duplicate(command):
-                raise excess
-            otherwise = Verdict.HOLDS if guard is None else Verdict.RECHECK
-            is_plain = isinstance(command, AppendBatch) and command.if_offset is None
-            if excess is not None:
-                guard = self._unless_duplicate(
-                    command, lambda: self._excess_of(command) or otherwise
+            adds_records = has_body and isinstance(command, AppendBatch | Transact)
+            if adds_records and (excess := self._excess_of(commands, ahead_bytes)):
+                is_final = isinstance(excess, DiskFull) and not may_be_duplicate(command)
+                if is_final or not is_single:
+                    raise excess
+                pending.guard = self._unless_duplicate(
+                    command, lambda: self._excess_of(commands) or otherwise
                 )
-            elif not is_plain and passed_offset(engine.machine, command) is not None:
+            elif stale := _stale_offset(engine.machine, commands):
+                if not is_single:
+                    raise stale
                 passed = partial(passed_offset, engine.machine, command)
-                guard = self._unless_duplicate(command, Confirmed(engine, passed, otherwise).check)
-        pending = Pending(command, body_bytes, on_outcome, guard)
+                confirmed = Confirmed(engine, passed, otherwise)
+                pending.guard = self._unless_duplicate(command, confirmed.check)
         engine.submit(pending)
         return pending
 
@@ -427,17 +426,17 @@ class Writes:
             detail = "the leader's disk is almost full: only commands that free space are accepted"
         raise DiskFull(detail, free_bytes=capacity.free_bytes)
 
-    def _excess_of(self, command: Command) -> Refused | None:
+    def _excess_of(self, commands: Sequence[Command], ahead_bytes: int = 0) -> Refused | None:
         """Return the error for records that exceed the free disk space or their stream's limit."""
         engine = self._engine
-        if engine.batcher.held_bytes > engine.background.room_bytes:
+        if engine.batcher.held_bytes + ahead_bytes > engine.background.room_bytes:
             return DiskFull(
                 "not enough disk space on a majority of the voters",
                 free_bytes=engine.background.capacity.free_bytes,
             )
-        return too_large(engine.machine.streams, command)
+        return next(filter(None, map(partial(too_large, engine.machine.streams), commands)), None)
 
-    def check_intake(self) -> None:
+    def check_intake(self, ahead_bytes: int = 0) -> None:
         """Raise the error that keeps this node from accepting a command, if there is one."""
         if self._is_closed:
             raise ShuttingDown("this node is shutting down")
@@ -447,7 +446,7 @@ class Writes:
                 raise NoLeader(why_fenced(core.members.fenced_by))
             leader = core.leader_id()
             raise NotLeader(leader) if leader is not None else NoLeader("the cluster has no leader")
-        waiting_bytes = self._engine.batcher.held_bytes
+        waiting_bytes = self._engine.batcher.held_bytes + ahead_bytes
         if waiting_bytes > self._waiting_bytes_max:
             raise Throttled("too many appends are waiting to commit", waiting_bytes=waiting_bytes)
 
@@ -480,8 +479,13 @@ def _conditions_of(append: Append) -> list[AppendCondition]:
     return [AppendCondition(append.stream, each, None) for each in append.conditions]
 
 
-def _one(on_outcomes: OnOutcomes, at: int, outcome: Receipt | ReplicationError) -> None:
-    on_outcomes(at, [outcome])
+def _stale_offset(machine: StateMachine, commands: Sequence[Command]) -> Refused | None:
+    """Return the refusal of the first command whose stream is already past its `if_offset`."""
+    for command in commands:
+        is_plain = type(command) is AppendBatch and command.if_offset is None
+        if not is_plain and (refusal := passed_offset(machine, command)):
+            return refusal
+    return None
 
 
 def _same(refusal: Refused) -> Refused:

@@ -14,7 +14,8 @@ import pytest
 
 from cute_logger.client.protocol.batches import pack_rows
 from cute_logger.client.protocol.frames import AppendHead, append_frame, packed_head
-from cute_logger.node.frames.codec import FRAME, RECEIPT, FrameReader
+from cute_logger.common.frames import FRAME, RECEIPT
+from cute_logger.node.frames.codec import FrameReader
 from cute_logger.node.requests.queries import ReadQuery
 from cute_logger.node.requests.reads import pages
 from cute_logger.replication.model.types import Append

@@ -2,7 +2,7 @@
 
 batch = parse_kafka_batch(data)                     BadKafkaBatch, whose `code` is Kafka's
 append = kafka_append("orders", batch, config)
-replica.writes.submit_append(append, settle, timeout_s=…)    or `await replica.writes.append(…)`
+receipt = await replica.writes.append(append, timeout_s=…)
 
 result = await replica.reads.read("orders", offset, bytes_max=…, wait_ms=…)
 for each in result.batches:

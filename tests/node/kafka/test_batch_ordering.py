@@ -60,17 +60,19 @@ class ThrottlingGuard(UnlessDuplicate):
 async def test_batch_does_not_overtake_a_throttled_one(
     node: Any, producer_id: int, monkeypatch, is_at_once
 ) -> None:
-    writes, submit = node.replica.writes, node.replica.writes.submit
+    writes, admit = node.replica.writes, node.replica.writes._admit
 
-    def crowded(command: Any, size: int, settle: Any, guard: Any = None) -> Any:
-        if not isinstance(command, AppendBatch):
-            return submit(command, size, settle, guard)
-        writes.submit = submit
-        if is_at_once:
-            raise Throttled("no room")
-        return submit(command, size, settle, ThrottlingGuard())
+    def crowded(pending: Any, *, has_body: bool) -> Any:
+        if len(pending.commands) > 1:
+            raise Throttled("no room for all")
+        if isinstance(pending.commands[0], AppendBatch):
+            writes._admit = admit
+            if is_at_once:
+                raise Throttled("no room")
+            pending.guard = ThrottlingGuard()
+        return admit(pending, has_body=has_body)
 
-    monkeypatch.setattr(writes, "submit", crowded)
+    monkeypatch.setattr(writes, "_admit", crowded)
     async with kafka(node.config.http) as end:
         assert await errors(end, producer_id, 0, 1, 2) == [AGAIN] * 3
         assert await errors(end, producer_id, 0, 1, 2) == [0] * 3

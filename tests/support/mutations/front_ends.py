@@ -78,8 +78,8 @@ BUGS = {
     ),
     "a Kafka producer's sequence is dropped": Bug(
         "node.kafka.handlers.produce:_append",
-        "submit_append(append,",
-        "submit_append(__import__('msgspec').structs.replace(append, producer=None),",
+        "appends.add(append,",
+        "appends.add(__import__('msgspec').structs.replace(append, producer=None),",
         "kafka",
         "kill-leader",
     ),

@@ -89,7 +89,9 @@ def test_a_burst_shares_one_entry_while_it_lasts(
     async def work(leader: Process) -> None:
         for _ in range(5):
             for _ in range(each_iteration):
-                leader.writes.submit_append(append_of(b"x"), receipts.append, timeout_s=10)
+                leader.writes.submit_appends(
+                    [append_of(b"x")], lambda _, got: receipts.extend(got), timeout_s=10
+                )
             await asyncio.sleep(0)
         await append_to(leader)
 
