@@ -23,9 +23,10 @@ from ...storage.batches.batch import BATCH_BYTES_MAX
 from ..requests.admission.access import STRANGER
 from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, TABLE, Problem, describe
+from ..requests.writes.vectors import Outcome
 from .bodies import BATCHES, JSON, MSGPACK
 from .browsers import allow_origin
-from .request import Request
+from .request import AppendCall, Request
 
 PROBLEM: Final = "application/problem+json"
 WRITE_TIMEOUT_S: Final = 60.0
@@ -46,6 +47,8 @@ _CONSTANT: Final = CIMultiDict(
 _REQUEST_ID, _CLUSTER, _NODE, _LEADER, _TERM, _INDEX = (
     istr(f"Cute-{name}") for name in ("Request-Id", "Cluster", "Node", "Leader", "Term", "Index")
 )
+_SENT: Final = web.Response()
+"""The stand-in for a receipt that `send_receipts` has written."""
 
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
@@ -139,13 +142,47 @@ def send(request: Request, response: web.Response) -> None:
 
     Raises ConnectionResetError if the client has disconnected.
     """
+    body = response.body or b""
+    assert isinstance(body, bytes)
+    _add_headers(request, response.headers)
+    _write(request, response.status, response.headers, body)
+    request.response = response
+
+
+def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
+    """Send the receipts of a vector, or pass errors to the handlers; then let those return.
+
+    Consecutive receipts share all headers but their request id and length.
+    """
+    previous, shared = None, CIMultiDict[str]()
+    for (request, sent), outcome in zip(calls, outcomes, strict=True):
+        if sent.done():
+            continue
+        if isinstance(outcome, Exception):
+            sent.set_exception(outcome.with_traceback(None))  # its frames refer to `calls`
+            continue
+        try:
+            kind, encode = (MSGPACK, _to_msgpack) if prefers_msgpack(request) else (JSON, _to_json)
+            like = kind, request.names, request.parameters, request.allowed_origin
+            if like != previous:
+                shared = CIMultiDict({hdrs.CONTENT_TYPE: kind})
+                _add_headers(request, shared)
+                previous = like
+            headers = shared.copy()
+            headers[_REQUEST_ID] = request.id
+            _write(request, 200, headers, encode(outcome))
+        except Exception as error:
+            sent.set_exception(error.with_traceback(None))
+        else:
+            request.response = _SENT
+            sent.set_result(_SENT)
+
+
+def _write(request: Request, status: int, headers: CIMultiDict[str], body: bytes) -> None:
     transport = request.connection.transport
     if transport is None or transport.is_closing():
         raise ConnectionResetError("the client disconnected")
-    status, headers, body = response.status, response.headers, response.body or b""
-    assert isinstance(body, bytes)
     request.caller.charge(len(body))
-    _add_headers(request, headers)
     if status not in _WITHOUT_BODY:
         headers[hdrs.CONTENT_LENGTH] = str(len(body))
     is_old = request.version == HttpVersion10
@@ -154,7 +191,6 @@ def send(request: Request, response: web.Response) -> None:
     elif is_old:
         headers[hdrs.CONNECTION] = "keep-alive"
     head = _serialize_headers(_status_line(0 if is_old else 1, status), headers)
-    request.response = response
     transport.write(head if request.method == "HEAD" else head + body)
 
 

@@ -62,17 +62,6 @@ class Gatherer(Generic[T]):
             writes.submit_appends(appends, respond, timeout_s=self._timeout_s)
 
 
-def resolve_all(futures: list[asyncio.Future[Receipt]], outcomes: Sequence[Outcome]) -> None:
-    """Respond to calls that are futures."""
-    for future, outcome in zip(futures, outcomes, strict=True):
-        if future.done():
-            pass
-        elif isinstance(outcome, Exception):
-            future.set_exception(outcome.with_traceback(None))  # its frames refer to `futures`
-        else:
-            future.set_result(outcome)
-
-
 def call_all(callbacks: list[Callable[[Outcome], None]], outcomes: Sequence[Outcome]) -> None:
     """Respond to calls that are callbacks."""
     for callback, outcome in zip(callbacks, outcomes, strict=True):
