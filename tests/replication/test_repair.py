@@ -17,6 +17,7 @@ from cute_logger.replication.streams.repair import repairs as repair
 from cute_logger.replication.streams.repair import scrub
 from cute_logger.replication.transport.fetcher import RESPONSE_S
 from cute_logger.storage.batches.batch import parse_batch
+from cute_logger.storage.log.verify import VerifyCursor
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
@@ -265,6 +266,29 @@ async def test_no_scrub_runs_where_it_is_switched_off(make_cluster: MakeCluster)
     assert [node.status.vitals().measures.scrubbed_bytes for node in cluster.running.values()] == [
         0
     ] * 3
+
+
+async def test_scrub_gets_past_a_stream_that_grows_faster_than_it_reads(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = dataclasses.replace(ON_READ, scrub_pause_s=0.05)
+    cluster = await filled(make_cluster, limits)
+    leader = await cluster.leader()
+    await leader.writes.create_stream("busy", {}, timeout_s=60)  # the newest is scrubbed first
+    await leader.writes.append(append_of(b"x", stream="busy"), timeout_s=60)
+    await all_written(cluster)
+    files, busy_id = leader._engine.recovered.stream_files, leader.reads.find("busy").id
+    verify = files.verify
+
+    def endless(stream_id: int, at: VerifyCursor, bytes_max: int) -> object:
+        if stream_id == busy_id:
+            return VerifyCursor(at.offset + 1), bytes_max
+        return verify(stream_id, at, bytes_max)
+
+    monkeypatch.setattr(files, "verify", endless)
+    flip(stores(cluster, leader.id)[0], 200)
+    leader._engine._limits.scrub_bytes_per_s = 64 << 20
+    await until(lambda: leader.status.vitals().measures.repaired_bytes > 0, "the repair")
 
 
 async def test_the_scrub_keeps_its_pace(

@@ -4,6 +4,9 @@ It runs one small job at a time on the streams thread, so other disk work waits 
 most. When it finds damage, it waits a while for the repair and then continues from there. If the
 repair does not arrive, it skips to the next segment: a peer that cannot supply one batch is
 unlikely to supply the next.
+
+A round covers the records that the streams had shortly before it began. Newer ones would be read
+from the page cache, which says nothing about the disk, and a busy stream would never end.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from cute_logger.storage.errors import Damaged, DamagedBatch
 from cute_logger.storage.filesystem import FileSystem
@@ -31,13 +34,20 @@ STEP_BYTES_MIN = 16 << 10
 JOB_STEPS = 32
 """Maximum number of steps in one job; with small streams, a job costs more than a step."""
 FIRST_S = 10.0
-"""Time from the node's start to the first scrub round."""
+"""Time from the node's start to the first round, and from fixing a round's extent to its start."""
 LATE_S_MAX = 1.0
 """Maximum time by which the scrub may fall behind its rate limit and still make up for it."""
 REPAIR_S = 10.0
 
 _Found: TypeAlias = tuple[VerifyCursor, int] | DamagedBatch | None
 """The result of a step: the next cursor and the bytes verified, damage, or the stream's end."""
+
+
+class _Extent(NamedTuple):
+    """A stream, and the offset below which a round verifies it."""
+
+    stream_id: int
+    end_offset: int
 
 
 class Damages(Protocol):
@@ -69,8 +79,9 @@ class Scrub:
         self._is_at_checkpoint = False
         self._is_reading = False
         self._next_at: float | None = None
-        self._streams: list[int] = []
-        """Ids of the streams left in this round, the current one last."""
+        self._streams: list[_Extent] = []
+        """The streams left in this round, the current one last."""
+        self._planned: list[_Extent] | None = None
         self._cursor = VerifyCursor()
         self._waits_for: DamagedBatch | None = None
         self._waits_until = 0.0
@@ -83,12 +94,15 @@ class Scrub:
             self._next_at = now + min(FIRST_S, self._limits.scrub_pause_s)
         if not (self._streams or self._is_at_checkpoint):  # the pause may have become shorter
             self._next_at = min(self._next_at, now + self._limits.scrub_pause_s)
+            if self._planned is None and now + FIRST_S >= self._next_at:
+                streams = self._machine.with_staging_streams()
+                self._planned = [_Extent(each.id, each.next_offset) for each in streams]
         if now < self._next_at or self._is_waiting(now):
             return
         self._next_at = max(self._next_at, now - LATE_S_MAX)
         self._is_reading = True
         if not self._streams and not self._is_at_checkpoint:
-            self._streams = [stream.id for stream in self._machine.with_staging_streams()]
+            self._streams, self._planned = self._planned or [], None
             self._cursor = VerifyCursor()
             self._is_at_checkpoint = True
             self._checkpoint.begin()
@@ -122,33 +136,35 @@ class Scrub:
         damage = self._waits_for
         if damage is None:
             return False
-        if self._damages.is_damaged(self._streams[-1], damage.offset):
+        if self._damages.is_damaged(self._streams[-1].stream_id, damage.offset):
             return now < self._waits_until
         self._waits_for = None
         return False
 
     def _steps(
-        self, stream_ids: list[int], at: VerifyCursor, skips: DamagedBatch | None
+        self, streams: list[_Extent], at: VerifyCursor, skips: DamagedBatch | None
     ) -> list[_Found]:
         """Verify about `PIECE_BYTES` of these streams, the last one first."""
         results, size = list[_Found](), 0
-        while stream_ids and len(results) < JOB_STEPS and size < PIECE_BYTES // 2:
-            found = self._step(stream_ids[-1], at, None if results else skips)
+        while streams and len(results) < JOB_STEPS and size < PIECE_BYTES // 2:
+            found = self._step(streams[-1], at, None if results else skips)
             results.append(found)
             if isinstance(found, DamagedBatch):
                 break
             if found is None:
-                stream_ids.pop()
+                streams.pop()
                 at = VerifyCursor()
             else:
                 at, size = found[0], size + found[1]
         return results
 
-    def _step(self, stream_id: int, at: VerifyCursor, skips: DamagedBatch | None) -> _Found:
+    def _step(self, stream: _Extent, at: VerifyCursor, skips: DamagedBatch | None) -> _Found:
         if skips is not None:
-            return self._stream_files.skip_segment(stream_id, skips.offset), 0
+            return self._stream_files.skip_segment(stream.stream_id, skips.offset), 0
+        if at.offset >= stream.end_offset:
+            return None
         try:
-            return self._stream_files.verify(stream_id, at, PIECE_BYTES)
+            return self._stream_files.verify(stream.stream_id, at, PIECE_BYTES)
         except DamagedBatch as damage:
             return damage
 
@@ -164,7 +180,7 @@ class Scrub:
             self._waits_for = found
             self._waits_until = self._next_at + REPAIR_S
             self._cursor = VerifyCursor(found.offset)
-            self._damages.report(self._streams[-1], found)
+            self._damages.report(self._streams[-1].stream_id, found)
         elif found is not None:
             self._cursor, size = found
             self._measures.scrubbed_bytes += size
