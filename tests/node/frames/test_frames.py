@@ -433,6 +433,18 @@ async def test_appends_that_arrive_together_time_out_separately(cluster) -> None
     assert {each.problem()["side_effect"] for each in first} <= {"maybe", "none"}
 
 
+async def test_conditional_append_keeps_its_place_among_those_that_arrive_with_it(node) -> None:
+    await node.create("orders")
+    unchanged = {"if": '{"unchanged": {"key": "k", "since": -1}}'}
+    async with door(node.config.http) as end:
+        await end.frame()
+        end.send(
+            append(1, batch(b"a")), append(2, batch(b"b"), **unchanged), append(3, batch(b"c"))
+        )
+        responses = await end.frames(3)
+    assert [responses[n].body()["receipt"]["first_offset"] for n in (1, 2, 3)] == [0, 1, 2]
+
+
 @pytest.mark.parametrize("odd", ["nothing", "unknown stream", "large record", "passed offset"])
 async def test_appends_that_arrive_together_succeed_or_fail_separately(node, odd) -> None:
     await node.create("orders", **{"max.message.bytes": 100})

@@ -216,6 +216,33 @@ async def test_appends_that_arrive_together_have_their_own_outcomes(node: Any, e
             each.close()
 
 
+async def test_receipts_of_one_vector_have_their_own_headers(node: Any, end: End) -> None:
+    await node.replica.writes.create_stream("wide", {}, partitions=3, timeout_s=DEADLINE_S)
+    cases = [
+        (RECORDS, "Connection: close", {"Connection": "close"}),
+        (RECORDS, "X: y", {}),
+        (RECORDS, "Accept: application/msgpack", {"Content-Type": "application/msgpack"}),
+        ("/v1/streams/wide/records", "X: y", {"Cute-Partitions": "3"}),
+        (RECORDS, "X: y", {}),
+    ]
+    ends = [End(*await asyncio.open_connection(*node.config.http)) for _ in cases]
+    for each in ends:
+        each.write(LIVE)
+        await each.json()
+    for number, (each, (path, line, _)) in enumerate(zip(ends, cases, strict=True)):
+        own = f"{line}\r\nCute-Request-Id: r{number}\r\nHost:"
+        each.write(post("x", path).replace(b"Host:", own.encode()))
+    indexes = set()
+    for number, (each, (_, _, special)) in enumerate(zip(ends, cases, strict=True)):
+        _, headers = await each.head()
+        usual = {"Connection": None, "Content-Type": "application/json", "Cute-Partitions": None}
+        assert {name: headers.get(name) for name in usual} == usual | special
+        assert headers["Cute-Request-Id"] == f"r{number}"
+        indexes.add(int(headers["Cute-Index"]))
+        each.close()
+    assert indexes == {node.replica.status.applied_index}
+
+
 async def test_requests_leave_nothing_to_the_garbage_collector(node: Any, end: End) -> None:
     """The collector runs seldom, and bodies may be large."""
     await node.create("small", **{"max.message.bytes": 1000})
