@@ -62,7 +62,6 @@ _TAKEN_WHEN_CRITICAL = (
     *(EndTransaction, RefuseParts, DeleteToken),
     AppendBatch,  # only to system streams: `_excess_of` refuses clients' appends
 )
-_if = attrgetter("conditions")
 
 OnOutcomes: TypeAlias = Callable[[int, Sequence[Receipt | Exception]], None]
 
@@ -121,7 +120,7 @@ class Writes:
         possibly before this returns, and at most `LATE_S` after the timeout. A vector that is not
         admitted as a whole is split into vectors of one.
         """
-        deadline, guard = clock.now() + timeout_s, None
+        deadline, is_single = clock.now() + timeout_s, len(appends) == 1
 
         def resolved(outcome: Any) -> None:
             del self._deadlines[vector]
@@ -131,24 +130,35 @@ class Writes:
                 on_outcomes(at, outcome if isinstance(outcome, list) else [outcome] * len(appends))
 
         try:
-            commands = self._commands_of(appends)
-            if len(appends) == 1 and (conditions := _conditions_of(appends[0])):
-                state = self._engine.machine, self._reads.searches
-                guard = guard_at_once(*state, commands[0], conditions, knows_all=self.knows_all)
-                if guard is None:
-                    self._append_checked(appends[0], deadline, partial(on_outcomes, at))
-                    return
-            whole, batcher = Vector(commands, resolved, guard), self._engine.batcher
-            if len(appends) == 1 or (batcher.takes_whole(whole) and not any(map(_if, appends))):
-                vector = self._admit(whole, has_body=True)
-                self._end_at(deadline, vector)
-                return
+            admitted = self._admit_vector(appends, resolved)
         except Exception as error:
-            if len(appends) == 1:
-                on_outcomes(at, [error])
+            if is_single or not isinstance(error, ReplicationError):
+                on_outcomes(at, [error] * len(appends))
                 return
-        for number, append in enumerate(appends, at):
-            self.submit_appends([append], on_outcomes, timeout_s=timeout_s, at=number)
+            admitted = None
+        if admitted is not None:
+            self._end_at(deadline, vector := admitted)
+        elif is_single:
+            self._append_checked(appends[0], deadline, partial(on_outcomes, at))
+        else:
+            for number, append in enumerate(appends, at):
+                self.submit_appends([append], on_outcomes, timeout_s=timeout_s, at=number)
+
+    def _admit_vector(self, appends: Sequence[Append], on_outcome: OnOutcome) -> Pending | None:
+        """Queue a vector or raise a refusal; None if it must be split, or its conditions wait."""
+        if len(appends) > 1 and any(map(attrgetter("conditions"), appends)):
+            return None
+        commands, guard = self._commands_of(appends), None
+        if appends[0].conditions:
+            state = self._engine.machine, self._reads.searches
+            conditions = _conditions_of(appends[0])
+            guard = guard_at_once(*state, commands[0], conditions, knows_all=self.knows_all)
+            if guard is None:
+                return None
+        vector = Vector(commands, on_outcome, guard)
+        if len(appends) > 1 and not self._engine.batcher.takes_whole(vector):
+            return None
+        return self._admit(vector, has_body=True)
 
     def _append_checked(
         self, append: Append, deadline: float, on_outcome: Callable[[list[Any]], None]
