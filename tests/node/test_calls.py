@@ -28,8 +28,8 @@ DEADLINE_S = 30
 """On a busy machine the engine turns more often until a record is on disk, but not each time."""
 RECORDS_PATH = "/v1/streams/orders/records"
 BY_HTTP_MAX = [
-    (RECORDS_PATH, 1, 102),
-    (RECORDS_PATH, 50, 138),
+    (RECORDS_PATH, 1, 95),
+    (RECORDS_PATH, 50, 122),
     ("/v1/streams/orders/keys/k", 1, 84),
 ]
 """Path, concurrent requests and calls: in `node/` and aiohttp; for many requests, in all layers."""
