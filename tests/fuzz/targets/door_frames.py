@@ -1,22 +1,13 @@
-"""What comes as frames: `node/frames/codec.py`, and the heads of its appends."""
+"""What comes as frames: `common/frames.py`, and the heads of its appends."""
 
 from __future__ import annotations
 
 import contextlib
 
-from msgspec.structs import astuple
-
 from cute_logger.client.protocol.frames import frames_in
+from cute_logger.common.frames import APPEND, FRAME, AppendHead, Frame, MalformedFrame
 from cute_logger.node.frames.append_call import _sent
-from cute_logger.node.frames.codec import (
-    APPEND,
-    FRAME,
-    AppendHead,
-    Frame,
-    FrameReader,
-    MalformedFrame,
-    credit_of,
-)
+from cute_logger.node.frames.codec import FrameReader, credit_of
 from cute_logger.node.frames.connection import _follow_head
 from cute_logger.node.requests.problems import Problem
 from fuzz.choices import Choices, edited, packed, type_of
@@ -38,7 +29,7 @@ def target(data: bytes) -> None:
     assert _read(_pieces(sent, choices)) == whole
     frames, is_broken = whole
     if not is_broken:
-        assert [astuple(frame) for frame in frames_in(sent)[0]] == frames
+        assert frames_in(sent)[0] == frames
     for frame in frames:
         _offer_rows(frame)
     _skip(sent, choices)
