@@ -12,11 +12,10 @@ import time
 
 import pytest
 
-from cute_logger.client.protocol import frames
 from cute_logger.client.transport.connecting import connected
 from cute_logger.client.transport.framed import FramedConnection
 from cute_logger.client.transport.http import HttpConnection
-from cute_logger.node.frames import codec
+from cute_logger.common import frames
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="needs POLLRDHUP")
 
@@ -44,7 +43,7 @@ async def test_closed_framed_connection_is_not_reused() -> None:
         connection = await connected(FramedConnection, *server.getsockname(), None)
         peer, _ = server.accept()
         hello = frames.Hello(1, "n1", "n1")
-        peer.sendall(codec.frame(frames.HELLO, 0, hello))
+        peer.sendall(frames.frame(frames.HELLO, 0, hello))
         await connection.hello
         assert connection.is_usable(time.monotonic() + 1)
         close_unnoticed(peer, connection)

@@ -19,7 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from cute_logger.node.frames.codec import APPEND, FRAME, PREAMBLE
+from cute_logger.common.frames import APPEND, FRAME, PREAMBLE
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.replication.raft.messages import (
     FRAME_BYTES_MAX,

@@ -29,7 +29,7 @@ from .work_context import WorkContext
 logger = logging.getLogger("cute_logger.replication.disk.checkpoints")  # the released name
 
 WRITE_BYTES = 256 * 1024
-WRITE_DELAY_S = 0.02
+WRITE_DELAY_S = 0.1
 """Applied batches are written once they reach `WRITE_BYTES`, or after this delay.
 
 Until then they are served from memory, and the write-ahead log has them.

@@ -16,7 +16,7 @@ import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient, Forbidden, Throttled, TxAppend, Unauthenticated
-from cute_logger.node.frames import codec
+from cute_logger.common import frames as codec
 from cute_logger.node.http.routes import PAGES, ROUTES
 from cute_logger.node.requests.admission.access import Access, Caller
 from cute_logger.node.requests.problems import Problem
