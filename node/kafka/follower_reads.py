@@ -3,12 +3,16 @@
 The leader sends such a consumer to a follower or learner in that rack. A follower serves it only
 while read barriers show that it keeps up, and otherwise sends it back with NOT_LEADER. It does the
 same for every other error, so only the leader ever makes a consumer reset its offset.
+
+franz-go, kafkajs and librdkafka before 2.1 stay at a follower after NOT_LEADER, for minutes. They
+are *released*: the response has no error, and names the leader as the preferred replica.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 from ...replication.model.cluster_status import NodeStatus
@@ -24,6 +28,8 @@ REDIRECTS_MAX: Final = 3
 """Number of times in a row that a consumer is sent away at the same offset."""
 KEPT_S = 30.0
 """Time for which the leader then serves it: it cannot reach the follower, or ignores the advice."""
+CUT_OFF_MS = 3_000
+"""Time without a leader after which a follower is taken to be cut off; an election takes less."""
 _PARTITIONS_MAX: Final = 10_000
 
 
@@ -45,6 +51,19 @@ class RackConsumer:
         self.was_released = False
         """Whether the last response sent it back to the leader without an error."""
         self._redirects: dict[str, Redirected] = {}
+        self._refused: dict[int, None] = {}
+        """Hashes of the positions that were refused once; a request may have long topic names."""
+
+    def ignores_refusal(self, position: Hashable) -> bool:
+        """Count a refusal; return True for every second one at the same position."""
+        key = hash(position)
+        if key in self._refused:
+            del self._refused[key]
+            return True
+        if len(self._refused) >= _PARTITIONS_MAX:
+            del self._refused[next(iter(self._refused))]
+        self._refused[key] = None
+        return False
 
     def redirect(self, stream: str, offset: int) -> int | None:
         """Count a redirect; return how many preceded it at this offset, or None to serve here."""
@@ -68,6 +87,13 @@ class FollowerReads:
         self._context = context
         self._confirmed_at = -math.inf
         """Loop time at which the newest successful read barrier began."""
+        self._confirmed_by: str | None = None
+
+    def leader(self) -> str | None:
+        """Return the node to release consumers to; if cut off or removed, the last known leader."""
+        status = self._context.live_replica().status
+        is_cut_off = status.lag_ms >= CUT_OFF_MS or not status.is_member
+        return status.leader_id or (self._confirmed_by if is_cut_off else None)
 
     def is_meant(self, rack: str) -> bool:
         """Return whether this node, as a follower, is one for the consumers of `rack`."""
@@ -83,6 +109,7 @@ class FollowerReads:
         if is_strict or now - self._confirmed_at > CONFIRMED_S:
             await self._context.live_replica().reads.barrier(timeout_s=LAG_S)
             self._confirmed_at = max(self._confirmed_at, now)
+            self._confirmed_by = self._context.live_replica().status.leader_id
 
 
 def can_serve(node: NodeStatus, rack: str) -> bool:

@@ -168,6 +168,41 @@ async def test_kafka_python_stays_at_a_follower_until_it_is_sent_back(cluster: l
         assert [(await fetch(end, rack))["error"] for _ in range(4)] == [0, NOT_LEADER] * 2
 
 
+async def test_drained_follower_names_the_leader_without_an_error(cluster: list[Any]) -> None:
+    """franz-go, kafkajs and librdkafka 2.0 leave a follower only for a preferred replica."""
+    leader, follower, rack = await prepared(cluster)
+    async with kafka(follower.config.http) as end:
+        assert (await fetch(end, rack))["records"]
+        waiting = asyncio.create_task(fetch(end, rack, 2, wait_ms=60_000))
+        await leader.call("PUT", f"/v1/cluster/members/{rack}/drain", status=200)
+        found = await waiting
+    assert (found["error"], found["replica"]) == (0, leader.server.broker.id)
+    assert not found["records"]
+
+
+async def test_consumer_that_ignores_not_leader_is_released_to_the_leader(
+    cluster: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, follower, rack = await prepared(cluster)
+    expected = [(NOT_LEADER, -1), (0, leader.server.broker.id)]
+
+    async def twice(rack: str, offset: int) -> list[tuple[int, int]]:
+        async with kafka(follower.config.http) as end:
+            found = [await fetch(end, rack, offset) for _ in range(2)]
+        return [(each["error"], each["replica"]) for each in found]
+
+    assert await twice(rack, 3) == expected, "its offset is out of range"
+    assert await twice("elsewhere", 0) == expected, "this node was its leader"
+    assert (await fetch_at(follower, rack))["records"]
+    cut_off(cluster, follower, monkeypatch)
+    assert await twice(rack, 0) == expected, "the follower lags"
+    await follower.until(lambda: follower.replica.status.leader_id is None)
+    monkeypatch.setattr(follower_reads, "CUT_OFF_MS", 10**9)
+    assert await twice(rack, 0) == [(NOT_LEADER, -1)] * 2, "this may be an election"
+    monkeypatch.setattr(follower_reads, "CUT_OFF_MS", 0)
+    assert await twice(rack, 0) == expected, "the follower is cut off"
+
+
 async def check_replicas(leader: Any, patch: pytest.MonkeyPatch) -> None:
     """Check what clients are told of three voters and the learner n4."""
 
