@@ -21,6 +21,7 @@ from ..groups.consumer_group import ASSIGNING, AWAY, JOIN, LEAVE, Consumer, Cons
 from ..groups.reconciliation import Owned
 from ..partitions import number_of
 from ..protocol.errors import (
+    COORDINATOR_LOAD_IN_PROGRESS,
     GROUP_FULL,
     GROUP_ID_NOT_FOUND,
     INCONSISTENT_GROUP_PROTOCOL,
@@ -42,7 +43,12 @@ _WAITING_MS: Final = 1000
 """Heartbeat interval of a member that waits for partitions; also librdkafka's request timeout."""
 LEVEL_CHECKS: Final = 30
 _LEVEL_CHECK_S: Final = 0.1
-_LOGGED: Final = (UNSUPPORTED_VERSION, INCONSISTENT_GROUP_PROTOCOL, GROUP_FULL)
+_LOGGED: Final = (
+    UNSUPPORTED_VERSION,
+    INCONSISTENT_GROUP_PROTOCOL,
+    COORDINATOR_LOAD_IN_PROGRESS,
+    GROUP_FULL,
+)
 """Errors whose message the node logs too, since librdkafka shows only the code."""
 
 

@@ -11,8 +11,9 @@ from cute_logger.replication.model.group_metadata import MemberRow
 from ..calls import Call, address_of
 from ..groups.coordinator import AnyGroup
 from ..groups.group import JOINING, Group
-from ..groups.member import Member
+from ..groups.member import CONSUMER, Member
 from ..protocol.errors import (
+    COORDINATOR_LOAD_IN_PROGRESS,
     INVALID_SESSION_TIMEOUT,
     MEMBER_ID_REQUIRED,
     NONE,
@@ -43,7 +44,10 @@ def _or_refused(handler: _Handler) -> _Handler:
         try:
             return await handler(call)
         except Exception as error:
-            return {"error": group_refusal_of(error).number, "member": call.fields["member"]}
+            refused = group_refusal_of(error)
+            if refused.number == COORDINATOR_LOAD_IN_PROGRESS:  # the response has no message
+                call.broker.warn_once(f"refused a Kafka consumer: {refused.detail}")
+            return {"error": refused.number, "member": call.fields["member"]}
 
     return handle
 
@@ -52,7 +56,8 @@ def _group_of(call: Call, *, is_joining: bool = False) -> Group:
     """Return the request's group, after checking the caller's rights. Raises Refusal, Problem."""
     name = call.fields["group"]
     call.check("write", group=name)
-    return call.broker.coordinator.for_classic(name, is_joining=is_joining)
+    kind = call.fields["protocol_type"] if is_joining else CONSUMER
+    return call.broker.coordinator.for_classic(name, is_joining=is_joining, protocol_type=kind)
 
 
 @_or_refused

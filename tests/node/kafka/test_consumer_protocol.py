@@ -21,6 +21,7 @@ from support.consumer_protocol import Member
 from support.kafka import kafka, of, one, raise_level
 
 ILLEGAL_GENERATION, INCONSISTENT_PROTOCOL, UNKNOWN_MEMBER, TOPIC_FORBIDDEN = 22, 23, 25, 29
+LOAD_IN_PROGRESS = 14
 UNSUPPORTED_VERSION, INVALID_REQUEST, NON_EMPTY_GROUP, NOT_FOUND = 35, 42, 68, 69
 GROUP_FULL, FENCED_INSTANCE, SUBSCRIBED = 81, 82, 86
 FENCED_EPOCH, UNRELEASED_INSTANCE, UNSUPPORTED_ASSIGNOR, STALE_EPOCH = 110, 111, 112, 113
@@ -67,10 +68,10 @@ async def describe(member: Member) -> dict[str, Any]:
     return response["groups"][0]
 
 
-async def join_classic(member: Member) -> dict[str, Any]:
+async def join_classic(member: Member, protocol_type: str = "consumer") -> dict[str, Any]:
     protocols = [{"name": "range", "metadata": [b""]}]
     timeouts = {"session_ms": 60_000, "rebalance_ms": 60_000}
-    who = {"group": "billing", "member": "", "protocol_type": "consumer"}
+    who = {"group": "billing", "member": "", "protocol_type": protocol_type}
     return await member.ask("JoinGroup", 3, **who, **timeouts, protocols=protocols)
 
 
@@ -370,11 +371,12 @@ async def test_token_limits_subscriptions_and_descriptions(
 async def test_empty_group_changes_protocol_and_keeps_its_offsets(node: Any, pair: Any) -> None:
     first, second = pair
     assert await first.commit("orders", 0, 7) == 0
-    assert (await join_classic(second))["error"] == INCONSISTENT_PROTOCOL
+    assert (await join_classic(second))["error"] == LOAD_IN_PROGRESS
+    assert (await join_classic(second, "connect"))["error"] == INCONSISTENT_PROTOCOL
     await first.heartbeat(epoch=-1)
     classic = await join_classic(second)
     assert (classic["error"], (await describe(first))["error"]) == (0, NOT_FOUND)
-    assert await second.heartbeat() == INCONSISTENT_PROTOCOL
+    assert await second.heartbeat() == LOAD_IN_PROGRESS
     assert "group.protocol=classic" in second.response["message"]
     await second.ask("LeaveGroup", 0, group="billing", member=classic["member"])
     assert await settle(second) == [[0, 1]]
@@ -478,3 +480,27 @@ async def test_real_clients_consume_and_describe(start_node: Any) -> None:
         await log.produce("orders", b"pear")
     await asyncio.to_thread(run)
     assert [each.offset for each in node.replica.groups.info("billing").streams] == [1]
+
+
+async def test_real_client_takes_over_in_a_rolling_change_of_protocol(
+    start_node: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = await start_node(kafka_heartbeat_interval=1000)
+    await node.create("orders")
+    settings = {"bootstrap.servers": ":".join(map(str, node.config.http)), "group.id": "billing"}
+    consumers = []
+    try:
+        for protocol in ("classic", "consumer", "classic"):
+            chosen = {"group.protocol": protocol, "auto.offset.reset": "earliest"}
+            caplog.clear()
+            consumers.append(confluent_kafka.Consumer(settings | chosen))
+            consumers[-1].subscribe(["orders"])
+            if len(consumers) > 1:
+                await node.until(lambda: "wait until all of them have left" in caplog.text)
+                await asyncio.to_thread(consumers.pop(0).close)
+            await node.append("orders", protocol)
+            message = await asyncio.to_thread(consumers[0].poll, 60)
+            assert (message.error(), message.value()) == (None, protocol.encode())
+    finally:
+        for each in consumers:
+            await asyncio.to_thread(each.close)
