@@ -1,16 +1,17 @@
 """The rule by which the setting `delete.idle.ms` deletes a stream.
 
 The leader proposes the deletion, and apply checks the rule again. So whatever is committed in
-between, such as an append, keeps the stream.
+between, such as an append, keeps the stream. The leader's own conditions are stricter: see
+`engine/idle_deletions.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from .. import levels
-from ..model.partitions import partitions_of
+from ..model.partitions import partitions_of, whole_of
 from .groups import GroupTable
 from .kafka.group_metadata import GroupMetadataTable
 from .kafka.open_transactions import OpenTransactionTable
@@ -28,25 +29,35 @@ class State(Protocol):
     open_transactions: OpenTransactionTable
 
 
-def due_deletions(machine: State, now_ms: int) -> Iterator[str]:
-    """Yield the names of the streams that are idle at log time `now_ms`."""
+def candidates(machine: State) -> Iterator[Stream]:
+    """Yield the first partition of each stream that has the setting, if that partition is empty."""
     for name, stream in machine.streams.items():
         is_candidate = (
             stream.log_start_offset == stream.next_offset and DELETE_IDLE in stream.config
         )
-        if is_candidate and "@" not in name and is_idle(machine, name, now_ms):
-            yield name
+        if is_candidate and "@" not in name and stream.number(DELETE_IDLE) >= 0:
+            yield stream
 
 
-def next_deletion(machine: State) -> float:
-    """Return a log time before which no stream becomes idle by time alone; it may be past."""
-    times = (
-        stream.idle_since + idle_ms
-        for stream in machine.streams.values()
-        if stream.log_start_offset == stream.next_offset
-        and (idle_ms := stream.number(DELETE_IDLE)) >= 0
-    )
-    return min(times, default=float("inf"))
+def due_deletions(machine: State, now_ms: int) -> Iterator[str]:
+    """Yield the names of the streams whose deletion apply would accept at log time `now_ms`."""
+    return (each.name for each in candidates(machine) if is_idle(machine, each.name, now_ms))
+
+
+def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> set[str]:
+    """Return the names of those `streams` that have a running consumer or an open transaction."""
+    names, groups = {each.name for each in streams}, machine.groups
+    if not names:
+        return names
+    transactions = machine.open_transactions.by_producer.values()
+    used = {whole_of(name) for each in transactions for name in each.streams()}
+    for name in groups.position_table.streams():
+        if whole_of(name) in names and any(
+            _is_running(machine, group, name, now_ms)
+            for group in groups.position_table.groups_in(name)
+        ):
+            used.add(whole_of(name))
+    return used & names
 
 
 def is_idle(machine: State, name: str, now_ms: int) -> bool:
@@ -79,10 +90,19 @@ def _is_read(machine: State, stream: Stream, now_ms: int) -> bool:
         position = groups.find(group, stream.name)
         assert position is not None
         if (
-            (position.lease is not None and groups.left_ms(position.lease, groups.since_ms(now_ms)))
+            _is_running(machine, group, stream.name, now_ms)
             or (position.offset is not None and position.offset < stream.next_offset)
             or groups.jobs.find(group, stream.name) is not None
-            or machine.group_metadata.has_members(group)
         ):
             return True
     return False
+
+
+def _is_running(machine: State, group: str, stream: str, now_ms: int) -> bool:
+    """Return whether a group with a position in the stream holds its lease, or has members."""
+    groups = machine.groups
+    position = groups.find(group, stream)
+    assert position is not None
+    if position.lease is not None and groups.left_ms(position.lease, groups.since_ms(now_ms)):
+        return True
+    return machine.group_metadata.has_members(group)

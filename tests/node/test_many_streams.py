@@ -15,6 +15,7 @@ from cute_logger.replication import levels
 from cute_logger.replication.api import status
 from cute_logger.replication.api.limits import uses
 from cute_logger.replication.model.patterns import Patterns, patterns_of
+from cute_logger.replication.state.commands import DeleteStream
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order import selections
@@ -229,3 +230,15 @@ async def test_stream_rm_keeps_streams_that_were_created_after_its_listing(
     streams = node.replica._engine.machine.streams
     assert ({name for name in streams if name[0] != "_"}, status) == ({"chat-1", "chat-3"}, 1)
     assert "chat-1 was not deleted: it was recreated" in capsys.readouterr().err
+
+
+async def test_worker_keeps_its_empty_stream_of_dead_letters(node, log):
+    engine = node.replica._engine
+    await log.produce("mails", "first", create=True)
+    for name in ("dead", "unused"):
+        await log.create_stream(name, {"delete.idle.ms": 600_000})
+    async with log.work("mails", group="g", attempts=3, dead_letters="dead") as jobs:
+        await anext(jobs)
+        due_ms = engine.machine.streams["unused"].idle_since + 601_000
+        commands = engine.background.idle_deletions.due(due_ms)
+    assert [each.name for each in commands if isinstance(each, DeleteStream)] == ["unused"]

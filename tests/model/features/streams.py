@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -89,14 +90,27 @@ async def trim(run: Run) -> None:
 
 @operation()
 async def delete_when_idle(run: Run) -> None:
-    """Append while `delete.idle.ms` deletes the empty stream: the records stay, or are refused."""
+    """Append while `delete.idle.ms` deletes the empty stream: the records stay, or are refused.
+
+    A group's commit restarts the idle time.
+    """
     topic = f"brief-{len(run.model.history)}"
     await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 2]))
-    partition = run.random.choice(run.model.topic(topic))
+    partition, set_at = run.random.choice(run.model.topic(topic)), time.monotonic()
     await run.log.alter_stream(topic, {"delete.idle.ms": 200})
+    kept_until = 0.0
+    await asyncio.sleep(0.1)
+    with suppress(UnknownStream):
+        asked_at = time.monotonic()
+        await run.log.commit_offset("billing", partition.name, 0)
+        if time.monotonic() < set_at + 0.15:  # the commit preceded any decision to delete
+            kept_until = asked_at + 0.15
     await asyncio.sleep(run.random.random() * 0.35)
     with suppress(UnknownStream):
         await run.append(partition, run.some(partition))
+    require(
+        bool(partition.end) or time.monotonic() >= kept_until, f"{topic} went right after a use"
+    )
     if partition.end:
         await asyncio.sleep(0.4)
         expect("trim", await run.log.trim(partition.name, partition.end), partition.end)
