@@ -6,21 +6,29 @@ Retention and compaction do not reach these copies, so an erased record would st
     checkpoint.fetching, *.piece  a snapshot whose fetch was interrupted and never resumed
     streams/<stream>/             a deleted stream whose removal such a fetch postponed
 
-`*.damaged` may be the only copy of a record, so it stays until the repair ends.
+`*.damaged` may be the only copy of a record, so it stays until the repair ends. Releases before
+0.4.0 promised to keep `replaced-…`, so a folder that no later release made is only reported.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import re
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Final
 
+import msgspec
+
+from ...storage.errors import StorageError
 from ...storage.folder.data_folder import ASIDE_SUFFIX
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..streams.disk.work_context import WorkContext
 from ..streams.snapshots.staging import Staging
+from .forced_recovery import EVENTS
 
 logger = logging.getLogger(__name__)
 
@@ -28,30 +36,79 @@ KEEP_S: Final = 86_400.0
 """Time from the node's start, or from its last fetch of a snapshot, until leftovers are removed."""
 RETRY_S: Final = 60.0
 """Interval between attempts to remove a leftover that could not be removed."""
+LIST_S = 5.0
+"""Interval between checks whether the operator has deleted a reported leftover."""
 _REPLACED: Final = re.compile(r"replaced-[0-9a-f]{32}")
+_KEPT: Final = "no recovery by 0.4.0 or later made it, so it stays until you delete it"
+
+
+class _Recovery(msgspec.Struct):
+    """The fields of a `Recovery` that say which folder it left, and whether that may be removed."""
+
+    kept_in: str
+    committed_index: int | None = None
+    """Absent before 0.4.0."""
 
 
 class Leftovers:
     def __init__(self, context: WorkContext) -> None:
         self._jobs = context.jobs
+        self._machine = context.machine
         self._files = context.files
         self._folder = context.folder
         self._stream_files = context.stream_files
         self._due_at = clock.now() + KEEP_S
         self.overdue: dict[str, str] = {}
-        """Leftovers that still exist after `KEEP_S`: the reason for each, by path."""
+        """Leftovers that stay, or still exist after `KEEP_S`: the reason for each, by path."""
+        self._is_listed = not any(map(_REPLACED.fullmatch, self._files.listdir(self._folder.path)))
+        self._list_at = math.inf
 
     def poll(self, now: float, *, is_fetching: bool) -> None:
         if is_fetching:
             self._due_at = now + KEEP_S
         elif now >= self._due_at:
             self._due_at = now + KEEP_S
-            self._jobs.run(WorkerThread.STREAMS, self._remove, self._removed)
+            self._run(self._remove)
+        elif not self._is_listed:
+            self._run(self._kept)
+        elif now >= self._list_at:
+            self._list_at = math.inf
+            self._jobs.run(WorkerThread.STREAMS, self._still_there, self._removed)
 
-    def _remove(self) -> dict[str, str]:
+    def _still_there(self) -> dict[str, str]:
+        found = self.overdue.items()
+        return {path: why for path, why in found if why != _KEPT or self._files.exists(path)}
+
+    def _run(self, job: Callable[[set[str]], dict[str, str]]) -> None:
+        """Run `job` on the streams thread, with the names of the copies that may be removed."""
+        self._is_listed, events = True, self._machine.streams.get(EVENTS)
+        where = (events.id, events.log_start_offset) if events is not None else None
+        self._jobs.run(WorkerThread.STREAMS, lambda: job(self._expiring(where)), self._removed)
+
+    def _expiring(self, where: tuple[int, int] | None) -> set[str]:
+        """Read the recoveries from a stream id and offset on; an unreadable one keeps its copy."""
+        names = set[str]()
+        if where is None:
+            return names
+        stream_id, offset = where
+        with suppress(StorageError, msgspec.DecodeError):
+            while batches := self._stream_files.read(stream_id, offset, 1):
+                offset = batches[-1].next_offset
+                for record in (each for batch in batches for each in batch.records()):
+                    done = msgspec.json.decode(record.value or b"", type=_Recovery)
+                    if done.committed_index is not None:
+                        names.add(done.kept_in)
+        return names
+
+    def _kept(self, expiring: set[str]) -> dict[str, str]:
+        """Return the copies of forced recoveries that only the operator removes. Blocks."""
+        names = filter(_REPLACED.fullmatch, self._files.listdir(self._folder.path))
+        return {f"{self._folder.path}/{name}": _KEPT for name in names if name not in expiring}
+
+    def _remove(self, expiring: set[str]) -> dict[str, str]:
         """Remove the leftovers, and return the copies that remain. Blocks."""
         files, folder, logs = self._files, self._folder, self._stream_files
-        remaining = {}
+        remaining = self._kept(expiring)
         try:
             Staging(files, folder).discard()
             for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):
@@ -63,7 +120,7 @@ class Leftovers:
             path = f"{folder.path}/{name}"
             if name.endswith(ASIDE_SUFFIX) and folder.is_repairing:
                 remaining[f"{folder.path}/*{ASIDE_SUFFIX}"] = "the repair has not finished"
-            elif _REPLACED.fullmatch(name):
+            elif _REPLACED.fullmatch(name) and name in expiring:
                 try:
                     files.remove_folder(path)
                 except OSError as error:  # such as a folder that belongs to another user
@@ -77,5 +134,7 @@ class Leftovers:
         for path, reason in self.overdue.items():
             if path not in known:
                 logger.warning("%s may still hold removed records: %s", path, reason)
-        if self.overdue:
+        if any(reason != _KEPT for reason in self.overdue.values()):
             self._due_at = min(self._due_at, clock.now() + RETRY_S)
+        if _KEPT in self.overdue.values():
+            self._list_at = clock.now() + LIST_S

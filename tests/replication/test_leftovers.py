@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from dataclasses import asdict
 from pathlib import Path
 
@@ -11,8 +12,8 @@ import pytest
 
 from cute_logger.client.models.cluster import cluster_from
 from cute_logger.node.cli.health.findings import Survey, diagnose
-from cute_logger.replication.engine import leftovers
-from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.engine import forced_recovery, leftovers
+from cute_logger.replication.engine.forced_recovery import Recovery, force
 from cute_logger.replication.replica import Replica
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import set_aside
@@ -54,6 +55,33 @@ async def test_copy_of_a_forced_recovery_is_removed_after_a_day(make_cluster: Ma
     await cluster.stop()
     await cluster.start()
     assert await cluster.values("n1") == [b"secret", b"next"]
+
+
+async def test_copy_from_before_0_4_0_stays_and_doctor_names_it(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_in_0_3_0(done: Recovery) -> dict[str, object]:
+        return {name: value for name, value in asdict(done).items() if name != "committed_index"}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(forced_recovery, "asdict", as_in_0_3_0)
+        cluster, old = await recovered(make_cluster)
+    monkeypatch.setattr(leftovers, "LIST_S", 0.05)
+    await cluster.start()
+    node = await cluster.leader()
+    (reason,) = await until(lambda: findings_of(node), "a finding")
+    assert str(old) in reason
+    cluster_id = node.status.cluster_id or ""
+    await cluster.stop()
+    new = old.with_name(force(str(old.parent), "n1", cluster.addresses, cluster_id).kept_in)
+    await cluster.start()
+    node = await cluster.leader()
+    node._engine.background.leftovers.poll(leftovers.clock.now() + 86_400, is_fetching=False)
+    await until(lambda: not new.exists(), "the removal of the newer copy")
+    assert await until(lambda: findings_of(node), "the finding") == [reason]
+    assert any(b"secret" in path.read_bytes() for path in (old / "wal").iterdir())
+    shutil.rmtree(old)
+    await until(lambda: not findings_of(node), "the end of the finding")
 
 
 @pytest.mark.usefixtures("soon")
