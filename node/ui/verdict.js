@@ -9,6 +9,8 @@ const DISK_SOON_MS = 72 * 3_600_000;
 export const isShort = (node) =>
   node.disk_is_short || (node.disk_full_in_ms ?? Infinity) < DISK_SOON_MS;
 
+const isLowOnInodes = (node) => node.disk_free_inodes < 2 * node.disk_reserve_inodes;
+
 export const isClockWrong = (node) => Math.abs(node.clock_offset_ms ?? 0) > CLOCK_MS;
 
 export const isHeard = (node, cluster) => node.id === cluster.node || node.connected;
@@ -123,7 +125,11 @@ function troublesOf(cluster) {
       const advice = "It gets a vote once it has caught up; until then any failure causes an outage.";
       say(`${node.id} has no vote yet.`, advice, { runbook: "peer-down" });
     }
-    if (isShort(node)) {
+    if (isLowOnInodes(node)) {
+      const title = `The disk of ${node.id} has ${plural(node.disk_free_inodes, "inode")} left.`;
+      say(title, "Delete unused streams, or other files on that disk.", { runbook: "disk-short" });
+    }
+    if (isShort(node) && !(node.disk_free_inodes < node.disk_reserve_inodes)) {
       const soon = node.disk_is_short ? "" : `, and will be full in ${about(node.disk_full_in_ms)}`;
       const rests = node.disk_is_short ? "" : "It has filled steadily for hours. ";
       const advice = `${rests}Trim streams, or add disk space.`;

@@ -117,6 +117,8 @@ def _node_alerts(
     short = {node.id: node.disk_free_bytes for node in status.nodes if node.disk_is_short}
     voters = [node for node in status.nodes if node.role == "voter"]
     roomy = sum(node.connected and node.id not in short for node in voters)
+    if (free := me.disk_free_inodes) is not None and free < (me.disk_reserve_inodes or 0):
+        yield Alert("the disk is low on inodes", "disk-short", {"free_inodes": free}, me.id)
     if me == leader and short and (2 * roomy <= len(voters) or me.id in short):
         yield Alert("appends are refused: low disk space", "disk-short", {"free_bytes": short})
     elif me.id in short:

@@ -68,6 +68,7 @@ class Reports:
         self._lag = lag
         self._heard: dict[str, Heard] = {}
         self._report_at = float("-inf")
+        self._reported_inodes: object = None
         self._led_at = clock.now()
         """Time at which this node last heard a leader, or started."""
 
@@ -91,6 +92,11 @@ class Reports:
         report = self._heard[node].report if self.is_heard(node) else None
         return report.health if report is not None and report.health is not None else Health()
 
+    def health_by_node(self) -> dict[str, Health]:
+        """Return the health of this node and of each other member."""
+        nodes = (self._core.node_id, *(each.id for each in self._core.members.newest.members))
+        return {node: self.health_of(node) for node in dict.fromkeys(nodes)}
+
     def round_trip_ms(self, peer: str) -> float | None:
         """Return the smoothed round-trip time to `peer`, both nodes' own work included."""
         round_trip_s = self._heard[peer].round_trip_s if self.is_heard(peer) else None
@@ -107,6 +113,7 @@ class Reports:
     def _health(self) -> Health:
         measures, capacity = self._measures, self._capacity
         fsync_s = measures.flushes.recent(0.99)
+        inodes = capacity.inodes.counts() if capacity.inodes is not None else None
         return Health(
             uptime_ms=int((clock.now() - measures.started_at) * 1000),
             disk_free_bytes=capacity.free_bytes,
@@ -118,6 +125,8 @@ class Reports:
             file_limit=measures.file_limit,
             settings=self.settings,
             open_files=measures.open_files,
+            disk_free_inodes=None if inodes is None else inodes.free,
+            disk_reserve_inodes=None if inodes is None else inodes.reserve,
         )
 
     # ---- the exchange of reports
@@ -167,6 +176,10 @@ class Reports:
 
     def poll(self, now: float) -> None:
         """Send the reports if they are due; called periodically."""
+        inodes = self._capacity.inodes
+        if inodes is not None and inodes.is_near() and inodes.counts() != self._reported_inodes:
+            self._reported_inodes = inodes.counts()
+            self.hurry()  # the leader admits new streams by these counts
         if now >= self._report_at:
             self._report_at = now + REPORT_S
             self._led_at = max(self._led_at, now - self._core.silence_s())

@@ -33,6 +33,8 @@ class Health(msgspec.Struct, frozen=True, array_like=True):
     file_limit: Number | None = None
     settings: dict[str, int] | None = None
     open_files: Number | None = None
+    disk_free_inodes: Number | None = None
+    disk_reserve_inodes: Number | None = None
 
     def status_fields(self) -> dict[str, Any]:
         """Return the fields under the names and in the units of `NodeStatus`."""
@@ -106,6 +108,12 @@ class NodeStatus:
     """True for a learner that gets a vote once it has caught up."""
     never_connected: bool = False
     """True for a member that has not connected to a leader of this cluster yet."""
+    disk_free_inodes: int | None = None
+    """Free inodes on the node's data disk, minus those that its empty streams will need; null if
+    the file system or the node reports none.
+    """
+    disk_reserve_inodes: int | None = None
+    """Number of free inodes below which `disk_is_short` holds, and new streams are refused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +150,7 @@ class ClusterStatus:
     removed_jobs: list[RemovedJobs] = field(default_factory=list)
     """Unfinished jobs that the responding node saw removed within the last hour."""
     old_copies: dict[str, str] = field(default_factory=dict)
-    """Copies of data that the responding node has kept for over a day: the reason, by path."""
+    """Copies of data that the responding node does not remove in time: the reason, by path."""
     archived_at: int | None = None
     """Time at which the archive was last reported up to date, ms since the epoch; null if never."""
     archive_gap_at: int | None = None
@@ -154,3 +162,9 @@ class ClusterStatus:
     log_problems: dict[str, str] = field(default_factory=dict)
     """Changed or rejected log lines and refused log requests at the responding node, by stream;
     until an hour after the last."""
+    certificate_ends: dict[str, int] = field(default_factory=dict)
+    """First expiry in the responding node's certificate chain, ms since the epoch, by the setting
+    that names the file: `tls_cert` or `tls_ca`."""
+    expiring_tokens: dict[str, int] = field(default_factory=dict)
+    """Expiry of the tokens in use at the responding node that have under 14 days left, ms since the
+    epoch, by name. Only an admin sees other tokens than its own."""

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 from ..filesystem import OS_FILES, Buffer, File, FileSystemWrapper
 from . import checkpoint
 from .data_folder import BALLAST_NAME
+from .spare_inodes import SpareInodes
 
 T = TypeVar("T")
 
@@ -31,24 +32,38 @@ RESERVE_SHARE: Final = 16
 """The ballast's full size is the disk reserve divided by this number, up to BYTES_MAX."""
 NEAR_BYTES: Final = 2 * 1024 * 1024 * 1024
 """The ballast grows to full size once free space is within this many bytes of the reserve."""
+OPTIONAL_FLOOR: Final = 3 / 4
+"""Share of the inode reserve that optional files leave free."""
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class BallastFiles(FileSystemWrapper):
-    """A `FileSystem` that shrinks a data folder's ballast file when the disk is full.
+    """A `FileSystem` that gives up a data folder's ballast and spare inodes when the disk is full.
 
     Thread-safe.
     """
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, optional: tuple[str, ...] = ()) -> None:
+        """Wrap the real disk; `optional` are suffixes of files whose writers tolerate ENOSPC."""
         super().__init__(OS_FILES)
         self.left_bytes: int | None = None
         """The ballast's size after the last disk-full error; None once the owner has reset it."""
+        self.spare_inodes = SpareInodes(folder)
+        self.has_new_names = False
+        """Whether a file or folder was created since the owner has reset this."""
         self._folder = folder
+        self._optional = optional
         self._path = f"{folder}/{BALLAST_NAME}"
         self._lock = threading.Lock()
 
     def open(self, path: str, *, create: bool = False) -> File:
-        return _BallastFile(self, self._with_name(partial(self._files.open, path, create=create)))
+        if not create:
+            return _BallastFile(self, self._files.open(path))
+        if path.endswith(self._optional):
+            inodes = self.spare_inodes.counts()
+            if inodes is not None and inodes.free < inodes.reserve * OPTIONAL_FLOOR:
+                raise OSError(errno.ENOSPC, "too few free inodes for an optional file", path)
+        return _BallastFile(self, self._with_name(partial(self._files.open, path, create=True)))
 
     def make_folder(self, path: str) -> None:
         self._with_name(partial(self._files.make_folder, path))
@@ -81,7 +96,7 @@ class BallastFiles(FileSystemWrapper):
 
     def make_room(self, error: OSError) -> None:
         """Shorten the ballast if `error` says that the disk is full; else raise `error`."""
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        if error.errno not in _FULL:
             raise error
         with self._lock:
             size = _size(self._path)
@@ -91,15 +106,25 @@ class BallastFiles(FileSystemWrapper):
             os.truncate(self._path, left)
 
     def _with_name(self, call: Callable[[], T]) -> T:
-        """Run a call that creates a directory entry; on a full disk, shrink the ballast and retry.
+        """Run a call that creates a directory entry; on a full disk, make room and retry.
 
-        One retry is enough, unless the disk is out of inodes.
+        One step of the ballast is enough for a name, so a further failure is for lack of an inode.
         """
-        try:
-            return call()
-        except OSError as error:
-            self.make_room(error)
-        return call()
+        is_retry = False
+        while True:
+            try:
+                return call()
+            except OSError as error:
+                if error.errno not in _FULL:
+                    raise
+                inodes = self.spare_inodes.counts()
+                if not is_retry and (inodes is None or inodes.free):
+                    self.make_room(error)
+                elif not self.spare_inodes.release():
+                    raise
+                is_retry = True
+            finally:
+                self.has_new_names = True
 
 
 class _BallastFile:

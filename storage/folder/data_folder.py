@@ -5,6 +5,7 @@
     node         the owner's identity, see node_mark.py
     checkpoint   see checkpoint.py
     ballast      reserved space for the node's own writes on a full disk, see ballast.py
+    inodes/      empty files that reserve inodes in the same way, see spare_inodes.py
     wal/         the write-ahead log's segments
     streams/     a folder per stream: its 10-digit number
     *.damaged    damaged data, set aside until everything is fetched again
@@ -45,10 +46,11 @@ LOCK_NAME = "lock"
 FORMAT_NAME = "format"
 NODE_NAME = "node"
 BALLAST_NAME = "ballast"
+SPARE_INODES_NAME = "inodes"
 _DATA_FOLDERS = ("wal", "streams")
 _DATA_NAMES = ("checkpoint", "checkpoint.fetching", "checkpoint.fetched", *_DATA_FOLDERS)
 ASIDE_SUFFIX = ".damaged"
-_HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, BALLAST_NAME, "lost+found"})
+_HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, BALLAST_NAME, SPARE_INODES_NAME, "lost+found"})
 """Names allowed in a folder that is not initialized yet; ext4 has `lost+found` in its root."""
 
 

@@ -19,6 +19,7 @@ from cute_logger.common.units import about_duration, about_size
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import LOCK_NAME
+from cute_logger.storage.folder.spare_inodes import SpareInodes
 
 from ...addresses import Address
 from ...config import ConfigError, NodeConfig
@@ -74,6 +75,9 @@ def _folder(config: NodeConfig) -> Iterator[tuple[int, str]]:
     short = free < config.disk_reserve
     reserve = about_size(config.disk_reserve)
     yield ATTENTION if short else OK, f"disk: {about_size(free)} free, {reserve} are kept free"
+    if (inodes := SpareInodes(str(there)).counts()) is not None:
+        weight = ATTENTION if inodes.free < inodes.reserve else OK
+        yield weight, f"disk: {inodes.free} inodes free, {inodes.reserve} are kept free"
     try:
         with tempfile.TemporaryFile(dir=there) as file:
             file.write(b"x" * 4096)

@@ -7,6 +7,8 @@ twice, because a stream's file will hold them too. There are four thresholds:
     full       below an eighth       a follower gets entries only if no majority has space
     critical   below a 32nd          a leader takes only commands that free space; compaction waits
     the floor  `FLOOR_BYTES`         a full node takes no entry that would cross it
+
+A lack of inodes has the same effects: see `inodes.py`.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from cute_logger.storage.folder.ballast import RESERVE_SHARE, BallastFiles
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from .forecast import Forecast
+from .inodes import CRITICAL, FULL, Inodes
 
 CHECK_S = 1.0
 COPIES = 2
@@ -40,6 +43,7 @@ class Capacity:
         jobs: Jobs,
         forecast: Forecast,
         deferred_bytes: Callable[[], int] = int,
+        inodes: Inodes | None = None,
     ) -> None:
         """Create the tracker of the disk that holds `path`.
 
@@ -47,6 +51,7 @@ class Capacity:
         which disk space is not allocated yet.
         """
         self._deferred_bytes = deferred_bytes
+        self.inodes = inodes
         self._ballast = files if isinstance(files, BallastFiles) else None
         self._files = files
         self._path = path
@@ -63,6 +68,8 @@ class Capacity:
 
     def poll(self) -> None:
         """Measure the disk if `CHECK_S` has passed, or if a write has found it full."""
+        if self.inodes is not None:
+            self.inodes.poll()
         if self._ballast is not None and (left := self._ballast.left_bytes) is not None:
             self._ballast.left_bytes = None
             self._free_bytes, self._ballast_bytes, self._check_at = 0, left, float("-inf")
@@ -111,14 +118,18 @@ class Capacity:
 
     def room_bytes(self) -> float:
         """Return the bytes that can be appended before the reserve is reached; may be negative."""
-        return (self._own_bytes() - self.reserve_bytes) / COPIES
+        room_bytes = (self._own_bytes() - self.reserve_bytes) / COPIES
+        return min(room_bytes, -1.0) if self._lacks_inodes() else room_bytes
+
+    def _lacks_inodes(self, share: float = 1) -> bool:
+        return self.inodes is not None and self.inodes.is_below(share)
 
     def is_short(self) -> bool:
-        """Return whether free space is below the reserve."""
+        """Return whether free space, or the number of free inodes, is below its reserve."""
         return self.room_bytes() < 0
 
     def is_full(self) -> bool:
-        return self._own_bytes() < self.reserve_bytes // FULL_SHARE
+        return self._own_bytes() < self.reserve_bytes // FULL_SHARE or self._lacks_inodes(FULL)
 
     def is_critical(self, size: int = 0) -> bool:
         """Return whether writing `size` bytes would leave free space critically low.
@@ -126,7 +137,12 @@ class Capacity:
         The remaining space is then needed for the commands that free space, such as trims.
         """
         is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
+        is_below = is_below or self._lacks_inodes(CRITICAL)
         return is_below or self.last_room_bytes() - size < FLOOR_BYTES // 2
+
+    def snapshot_room_bytes(self) -> float:
+        """Return the bytes that the fetch of a snapshot may write; it also creates files."""
+        return -1.0 if self._lacks_inodes(FULL) else self.last_room_bytes()
 
     def last_room_bytes(self) -> float:
         """Return the free bytes above `FLOOR_BYTES`, counting the ballast file as free."""

@@ -72,6 +72,8 @@ class StreamFiles:
         self._folder = folder
         self._files = StorePool(files, descriptor_shares().stores, sync_threads(files))
         self._logs: dict[int, Log] = {}
+        self._empty: set[int] = set()
+        """Ids of the logs whose next append may need a new file."""
         self.held = Holds(files, folder, self._logs)
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.detected_damage: list[tuple[int, DamagedBatch]] = []
@@ -85,6 +87,15 @@ class StreamFiles:
     def deferred_bytes(self) -> int:
         """Bytes of written batches for which disk space is not allocated yet."""
         return self._files.deferred_room_bytes
+
+    @property
+    def count(self) -> int:
+        return len(self._logs)
+
+    @property
+    def empty_count(self) -> int:
+        """Number of logs without records."""
+        return len(self._empty)
 
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
         """Open the logs up to their checkpointed lengths; a short file is opened for repair.
@@ -112,6 +123,8 @@ class StreamFiles:
         self._logs[stream_id] = Log.open(
             path, _CONFIG, files=self._files, vouched=state, on_damage=on_damage, idle=self._idle
         )
+        if not state.segments:
+            self._empty.add(stream_id)
 
     def log(self, stream_id: int) -> Log | None:
         """Return the stream's log, if it exists."""
@@ -154,6 +167,10 @@ class StreamFiles:
                     log.roll(begins=not batches)
                 log.append(batches)
             log.trim(unwritten.log_start_offset, keeps_newest=not unwritten.is_emptied)
+            if log.log_start_offset < log.log_end_offset:
+                self._empty.discard(stream_id)
+            else:
+                self._empty.add(stream_id)
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches from the one that holds `offset`.
@@ -312,6 +329,7 @@ class StreamFiles:
         if log is None:
             return
         log.close()
+        self._empty.discard(stream_id)
         folder = self._folder.stream_folder(stream_id)
         if kept := self.held.keep(stream_id):
             names = self._files.listdir(folder)

@@ -1,0 +1,142 @@
+"""Free inodes, tracked so that new streams and appends are refused before a file cannot be created.
+
+The inodes that existing streams still need for their folder and first segment count as used. The
+thresholds have the effects of those for bytes (`capacity.py`), and are shares of the inode reserve:
+
+    short      below the reserve     new streams are refused too
+    full       below a half          a snapshot is not fetched either
+    critical   below a quarter
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Final, NamedTuple
+
+from cute_logger.storage.folder.ballast import BallastFiles
+from cute_logger.storage.folder.spare_inodes import InodeCounts
+
+from ...errors import DiskFull
+from ...model.cluster_status import Health
+from ...model.partitions import partitions_of
+from ...runtime import clock
+from ...runtime.runtime import WorkerThread
+from .work_context import WorkContext
+
+CHECK_S = 1.0
+PER_STREAM: Final = 2
+"""Inodes without which a stream cannot take a record: its folder and one segment."""
+FULL: Final = 1 / 2
+CRITICAL: Final = 1 / 4
+NEAR: Final = 10_000
+"""Distance from the reserve within which every new file is measured and reported at once."""
+
+
+class _Measured(NamedTuple):
+    free: int
+    """Free inodes, minus one for each open log that has no segment."""
+    reserve: int
+    log_count: int
+
+
+class Inodes:
+    """The inodes of the data disk. Nothing is refused if its file system reports none."""
+
+    def __init__(self, context: WorkContext, reports: Callable[[], Mapping[str, Health]]) -> None:
+        """Create the tracker; `reports` returns the health of each member, this node included."""
+        self._context = context
+        self._files = context.files if isinstance(context.files, BallastFiles) else None
+        self._reports = reports
+        self._measured: _Measured | None = None
+        self._check_at = float("-inf")
+        self._is_measuring = False
+        self._claimed = 0
+        """Inodes for the streams that are proposed and not applied yet."""
+
+    def poll(self) -> None:
+        files = self._files
+        if files is None or self._is_measuring:
+            return
+        if clock.now() >= self._check_at or (files.has_new_names and self.is_near()):
+            self._is_measuring, files.has_new_names = True, False
+            self._context.jobs.run(WorkerThread.STREAMS, self._measure, self._note)
+
+    def _measure(self) -> _Measured | None:
+        assert self._files is not None
+        self._files.spare_inodes.refill()
+        counts, logs = self._files.spare_inodes.counts(), self._context.stream_files
+        if counts is None:
+            return None
+        return _Measured(counts.free - logs.empty_count, counts.reserve, logs.count)
+
+    def _note(self, done: Future[_Measured | None]) -> None:
+        self._is_measuring, self._check_at = False, clock.now() + CHECK_S
+        self._measured = done.result()
+
+    def counts(self) -> InodeCounts | None:
+        """Return the counts, allowing for the streams created since they were measured."""
+        if (measured := self._measured) is None:
+            return None
+        machine = self._context.machine
+        logs = len(machine.streams) + len(machine.staging_streams) + len(machine.backlog.deleted)
+        free = measured.free - PER_STREAM * max(0, logs - measured.log_count)
+        return InodeCounts(max(0, free), measured.reserve)
+
+    def is_below(self, share: float = 1) -> bool:
+        """Return whether fewer inodes are free than this share of the reserve."""
+        counts = self.counts()
+        return counts is not None and counts.free < counts.reserve * share
+
+    def is_near(self) -> bool:
+        counts = self.counts()
+        return counts is not None and counts.free < counts.reserve + NEAR
+
+    @contextmanager
+    def claiming(self, name: str, partitions: int | None) -> Iterator[None]:
+        """Hold the inodes for a stream's new partitions while they are proposed. Raises DiskFull.
+
+        System streams may use the reserve, so that a backup can still be recorded.
+        """
+        streams = self._context.machine.streams
+        new = (partitions or 1) - (len(partitions_of(streams, name)) if name in streams else 0)
+        needed = PER_STREAM * max(0, new)
+        if needed and self._context.core.is_leader and not name.startswith("_"):
+            self._check(self._claimed + needed)
+        self._claimed += needed
+        try:
+            yield
+        finally:
+            self._claimed -= needed
+
+    def _check(self, needed: int) -> None:
+        """Raise DiskFull if the leader or a majority lacks the inodes, or they would crash a node.
+
+        A follower that is already short is passed over: it stops taking entries when it is full.
+        """
+        core, reports = self._context.core, self._reports()
+        counts = {
+            node: InodeCounts(each.disk_free_inodes, each.disk_reserve_inodes)
+            for node, each in reports.items()
+            if each.disk_free_inodes is not None and each.disk_reserve_inodes is not None
+        }
+        lacking = {
+            node: each
+            for node, each in counts.items()
+            if each.free - needed + PER_STREAM < each.reserve
+        }
+        voters = core.members.newest.voters().keys()
+        if (
+            core.node_id in lacking
+            or 2 * len(voters - lacking.keys()) <= len(voters)
+            or any(each.reserve <= each.free < needed for each in lacking.values())
+        ):
+            found = "; ".join(
+                f"{node} has {each.free} free, and keeps {each.reserve} in reserve"
+                for node, each in lacking.items()
+            )
+            raise DiskFull(
+                f"not enough inodes for new streams ({found}): delete unused streams",
+                free_bytes=reports[core.node_id].disk_free_bytes,
+            )
