@@ -67,6 +67,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} has filled steadily for hours, and is full in {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/disk-short.md
 
+      - alert: CuteInodesLow
+        expr: cute_disk_free_inodes{job="cute"} < 2 * cute_disk_reserve_inodes{job="cute"}
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has {{ $value | humanize }} inodes left. Delete unused streams."
+          runbook: docs/runbooks/disk-short.md
+
       - alert: CuteOpenFiles
         expr: process_open_fds{job="cute"} / process_max_fds{job="cute"} > 0.8
         for: 1m
@@ -116,6 +124,14 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/certificates.md
+
+      - alert: CuteTokenExpires
+        expr: min(cute_token_seconds_left{job="cute"}) < 14 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A token in use has {{ $value | humanizeDuration }} left. `cute doctor` names it."
+          runbook: docs/runbooks/root-token.md
 
       - alert: CuteBackupOld
         expr: time() - max(cute_backup_timestamp_seconds{job="cute"}) > 2 * 86400

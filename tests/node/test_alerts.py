@@ -117,6 +117,15 @@ def test_disk_filling_for_hours_raises_an_alert(tmp_path: Path) -> None:
     check_raised(tmp_path, {"CuteDiskFullSoon"}, well, well | {name: 45 * 3600.0})
 
 
+def test_few_inodes_and_an_expiring_token_raise_alerts(tmp_path: Path) -> None:
+    labels = '{instance="n1", job="cute"}'
+    inodes, token = f"cute_disk_free_inodes{labels}", f"cute_token_seconds_left{labels}"
+    well = {f"cute_ready{labels}": 1.0, f"cute_disk_reserve_inodes{labels}": 1000.0}
+    well |= {inodes: 2500.0, token: 20 * 86_400.0}
+    low = well | {inodes: 1500.0, token: 3600.0}
+    check_raised(tmp_path, {"CuteInodesLow", "CuteTokenExpires"}, well, low)
+
+
 def test_open_files_near_the_limit_raise_an_alert(tmp_path: Path) -> None:
     labels = '{instance="n1", job="cute"}'
     well = {f"cute_ready{labels}": 1.0, f"process_max_fds{labels}": 1024.0}

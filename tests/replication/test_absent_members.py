@@ -17,6 +17,7 @@ from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.errors import MembershipConflict, NotReady
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.replica import Replica
+from support.doctor import ignoring_latency
 from support.replicas import Cluster, MakeCluster
 from support.waiting import until
 
@@ -24,10 +25,11 @@ from support.waiting import until
 def doctor(node: Replica) -> tuple[str, list[str]]:
     """Return the verdict, and the reasons of the findings and notes."""
     info = cluster_from(msgspec.to_builtins(asdict(node.status.cluster())))
-    # The machine that runs the tests may be slow, or allow few open files.
-    unknown = dict.fromkeys(("fsync_p99_ms", "round_trip_ms", "clock_offset_ms", "file_limit"))
+    # A busy machine may delay the clocks' readings, and may allow few open files.
+    unknown = dict.fromkeys(("clock_offset_ms", "file_limit"))
     info = replace(info, nodes=[replace(each, **unknown) for each in info.nodes])
-    report = report_of(Survey({"n1": info}, {}))
+    with ignoring_latency():
+        report = report_of(Survey({"n1": info}, {}))
     return report["verdict"], [each["reason"] for each in report["findings"] + report["notes"]]
 
 
@@ -72,6 +74,8 @@ async def test_member_that_never_connected_is_named_as_the_cause_of_a_low_featur
     await until(lambda: machine.feature_level == levels.NEWEST_LEVEL, "the level to rise")
 
     if remedy == "remove":  # it arrives after all
+        note = "with two voters, appends stop if either fails: add a third with `cute cluster add`"
+        assert doctor(leader) == ("fine", [note])
         await cluster.start("n3")
         add = f"cute cluster add n3 127.0.0.1:{address[1]}"
         expected = (

@@ -92,6 +92,8 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_links(survey, info),
         *_unusable_files(survey),
         *_certificates(survey),
+        *_issuers(survey),
+        *_tokens(survey),
         *_backups(info),
         *_verification(info),
         *_archive(info),
@@ -150,6 +152,8 @@ def notes(survey: Survey) -> Iterator[Finding]:
     """Yield the findings that do not affect the verdict."""
     if survey.views and spare_count(info := survey.best()) > 0:
         yield from _joining(info)
+    if survey.views:
+        yield from _two_voters(survey.best())
     for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
         for stream, problems in view.log_problems.items():
             reason = f"logs sent to {view.node} for the stream {stream} had {problems}"
@@ -157,6 +161,17 @@ def notes(survey: Survey) -> Iterator[Finding]:
     yield from group_gaps(survey.groups)
     if survey.views:
         yield from _verification_notes(survey.best())
+
+
+def _two_voters(info: ClusterInfo) -> Iterator[Finding]:
+    """Yield a note if both of two voters are there; otherwise a finding says what is missing."""
+    voters = voters_of(info)
+    is_growing = any(node.becomes_voter for node in info.nodes)
+    if len(voters) == 2 and all(node.connected for node in voters) and not is_growing:
+        reason = (
+            "with two voters, appends stop if either fails: add a third with `cute cluster add`"
+        )
+        yield Finding("two_voters", reason, "peer-down")
 
 
 def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
@@ -215,12 +230,19 @@ def _disks(info: ClusterInfo) -> Iterator[Finding]:
     refused = roomy < majority_of(info) or any(node.id == info.leader for node in short)
     for node in short:
         free = about_size(node.disk_free_bytes or 0)
+        if _has_fewer_inodes(node, reserves=1):
+            free = f"{node.disk_free_inodes} inodes"
         reason = f"the disk of {node.id} has {free} left, less than its reserve"
         if refused:
             reason = f"appends are refused: {reason}"
         yield _of(
             node, "appends_refused" if refused else "disk_short", reason, "disk-short", refused
         )
+
+
+def _has_fewer_inodes(node: NodeInfo, reserves: int) -> bool:
+    free, reserve = node.disk_free_inodes, node.disk_reserve_inodes
+    return free is not None and reserve is not None and free < reserves * reserve
 
 
 def _page(failure: str) -> str:
@@ -299,6 +321,39 @@ def _certificates(survey: Survey) -> Iterator[Finding]:
             yield Finding("certificate", reason, "certificates", node, url)
 
 
+def _issuers(survey: Survey) -> Iterator[Finding]:
+    """Yield findings about the rest of each node's chain, which only the node itself can see."""
+    for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
+        ends = survey.certificate_ends
+        shown = [ends.get(at) for at, each in survey.views.items() if each.node == view.node]
+        for setting, end_ms in view.certificate_ends.items():
+            is_reported = setting == "tls_cert" and end_ms / 1000 in shown
+            if end_ms - time.time() * 1000 < CERTIFICATE_SOON_MS and not is_reported:
+                which = (
+                    "the CA certificate" if setting == "tls_ca" else "a certificate of the chain"
+                )
+                reason = f"{which} in {setting} of {view.node} {_expiry(end_ms)}"
+                yield Finding("certificate_chain", reason, "certificates", view.node, url)
+
+
+def _tokens(survey: Survey) -> Iterator[Finding]:
+    ends = {
+        name: end for view in survey.views.values() for name, end in view.expiring_tokens.items()
+    }
+    for name in sorted(ends, key=ends.__getitem__):
+        reason = (
+            f"the token {name} is in use and {_expiry(ends[name])}: give its clients a new one,"
+            f" then run `cute token revoke {name}`"
+        )
+        yield Finding("token_expires", reason, "root-token")
+
+
+def _expiry(end_ms: int) -> str:
+    left_ms = end_ms - int(time.time() * 1000)
+    span = about_duration(abs(left_ms))
+    return f"expires in {span}" if left_ms > 0 else f"expired {span} ago"
+
+
 def _backups(info: ClusterInfo) -> Iterator[Finding]:
     now_ms = time.time() * 1000
     if info.newest_backup_at is not None:
@@ -351,7 +406,16 @@ def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:
     """Yield findings from the nodes' own reports, grouped by kind."""
     slow_network = partial(_slow_network, info)
     checks: tuple[Callable[[NodeInfo], _Found], ...]
-    checks = (_damage, _disk_soon, _clock, _behind, _slow_disk, slow_network, _few_files)
+    checks = (
+        _damage,
+        _disk_soon,
+        _few_inodes,
+        _clock,
+        _behind,
+        _slow_disk,
+        slow_network,
+        _few_files,
+    )
     for check in checks:
         for node in info.nodes:
             found = check(node)
@@ -383,6 +447,16 @@ def _disk_soon(node: NodeInfo) -> _Found:
     when = about_duration(node.disk_full_in_ms)
     reason = f"the disk of {node.id} will be full in {when}: usage has grown steadily for hours"
     return "disk_soon", reason, "disk-short"
+
+
+def _few_inodes(node: NodeInfo) -> _Found:
+    if _has_fewer_inodes(node, reserves=1) or not _has_fewer_inodes(node, reserves=2):
+        return None  # below the reserve, `_disks` reports it
+    reason = (
+        f"the disk of {node.id} has {node.disk_free_inodes} inodes left; new streams and appends"
+        f" are refused below {node.disk_reserve_inodes}"
+    )
+    return "few_inodes", reason, "disk-short"
 
 
 def _clock(node: NodeInfo) -> _Found:

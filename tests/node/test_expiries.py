@@ -1,0 +1,138 @@
+"""Tokens in use and certificates that expire soon appear in the metrics and in `cute doctor`."""
+
+from __future__ import annotations
+
+import datetime
+import ipaddress
+import json
+import re
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from cute_logger.client import AsyncClient
+from support.certificates import HOST, settings_of
+from support.command import cute_here
+
+DAY_S = 86_400
+ROOT = "r" * 40
+
+
+async def findings(node: Any, **variables: str) -> list[str]:
+    done = await cute_here("doctor", "--json", "--server", node.config.http_url, **variables)
+    found = json.loads(done.stdout)["findings"]
+    return [each["reason"] for each in found if "expire" in each["reason"]]
+
+
+async def test_token_is_reported_while_it_is_in_use_and_expires_soon(
+    start_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "root").write_text(ROOT)
+    node, secrets = await start_node(root_token_file=str(tmp_path / "root")), {}
+
+    async def use(name: str, status: int = 200) -> None:
+        headers = {"Authorization": f"Bearer {secrets[name]}"}
+        await node.call("GET", "/v1/streams", status=status, headers=headers)
+
+    async def days_left() -> list[int]:
+        headers = {"Authorization": f"Bearer {ROOT}"}
+        async with node.http.get(node.url("/metrics"), headers=headers) as response:
+            found = re.findall(r"^cute_token_seconds_left (\S+)", await response.text(), re.M)
+        return [round(float(each) / DAY_S) for each in found]
+
+    async with AsyncClient(node.config.http_url, token=ROOT) as log:
+        for name, days in (("billing", 3), ("lasting", 90), ("unused", 1)):
+            secrets[name] = await log.create_token(name, "read", expires_in_ms=days * DAY_S * 1000)
+        assert await days_left() == []
+        await use("lasting")
+        assert (await days_left(), await findings(node, CUTE_TOKEN=ROOT)) == ([90], [])
+        await use("billing")
+        assert await days_left() == [3]
+        (reason,) = await findings(node, CUTE_TOKEN=ROOT)
+        assert reason.startswith("the token billing is in use and expires in")
+        assert await findings(node, CUTE_TOKEN=secrets["lasting"]) == [], "only admins list tokens"
+
+        for days, status in ((2, 200), (4, 401)):
+            later_ms = int((time.time() + days * DAY_S) * 1000)
+            monkeypatch.setattr(node.replica.tokens, "now_ms", lambda at=later_ms: at)
+            assert node.context.access.expiries() == {}
+            await use("billing", status)
+            assert [*node.context.access.expiries()] == ["billing"]
+        await log.revoke_token("billing")
+        assert node.context.access.expiries() == {}
+
+
+class Issued:
+    """A certificate that lasts for `days`; a CA's unless it is for `n1`."""
+
+    def __init__(self, name: str, days: int, by: Issued | None = None, key: Any = None) -> None:
+        self.key = key or ec.generate_private_key(ec.SECP256R1())
+        self.name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+        by, now = by or self, datetime.datetime.now(datetime.UTC)
+        times = [now + datetime.timedelta(days=each) for each in (-9, days)]
+        public = self.key.public_key()
+        made = x509.CertificateBuilder(
+            by.name, self.name, public, x509.random_serial_number(), *times
+        )
+        hosts = [x509.IPAddress(ipaddress.ip_address(HOST))]
+        own = [
+            x509.SubjectAlternativeName([x509.UniformResourceIdentifier("cute:node:n1"), *hosts])
+        ]
+        of_ca = [
+            x509.BasicConstraints(True, None),
+            x509.KeyUsage(*[False] * 5, True, True, False, False),
+        ]
+        for each in (
+            *(own if name == "n1" else of_ca),
+            x509.SubjectKeyIdentifier.from_public_key(public),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(by.key.public_key()),
+        ):
+            made = made.add_extension(each, critical=isinstance(each, x509.BasicConstraints))
+        self.pem = made.sign(by.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+@pytest.mark.parametrize(
+    ("case", "cert_days", "ca_days"),
+    [
+        ("expiring root", 365, 10),
+        ("expiring intermediate", 10, 999),
+        ("expiring intermediate in the CA file", 365, 10),
+        ("new root that has not signed", 365, 10),
+        ("old root that has not signed", 365, 999),
+        ("root renewed with its key", 365, 999),
+        ("expired certificate that is not needed", 365, 999),
+    ],
+)
+async def test_first_expiry_of_the_chain_in_use_is_reported(
+    start_node: Any, tmp_path: Path, case: str, cert_days: int, ca_days: int
+) -> None:
+    old, new = Issued("root", 10), Issued("root", 999)
+    middle = Issued("middle", 10, new)
+    signer, chain, trusted = {
+        "expiring root": (old, [], [old]),
+        "expiring intermediate": (middle, [middle], [new]),
+        "expiring intermediate in the CA file": (middle, [], [new, middle]),
+        "new root that has not signed": (old, [], [old, new]),
+        "old root that has not signed": (new, [], [old, new]),
+        "root renewed with its key": (old, [], [old, Issued("root", 999, key=old.key)]),
+        "expired certificate that is not needed": (new, [Issued("cross", -1)], [new]),
+    }[case]
+    own, settings = Issued("n1", 365, signer), settings_of(tmp_path, "n1")
+    (tmp_path / "n1.pem").write_bytes(b"".join(each.pem for each in (own, *chain)))
+    (tmp_path / "ca.pem").write_bytes(b"".join(each.pem for each in trusted))
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    (tmp_path / "n1-key.pem").write_bytes(
+        own.key.private_bytes(*form, serialization.NoEncryption())
+    )
+    node = await start_node(**settings)
+    ends = node.context.certificates.current.ends
+    days = {setting: round((end - time.time()) / DAY_S) for setting, end in ends.items()}
+    assert days == {"tls_cert": cert_days, "tls_ca": ca_days}
+    found = await findings(node, CUTE_CA=settings["tls_ca"])
+    named = [setting for reason in found for setting in re.findall(r"in (tls_\w+) of n1", reason)]
+    assert named == [setting for setting, left in days.items() if left == 10]
