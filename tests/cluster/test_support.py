@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tarfile
 from pathlib import Path
@@ -32,8 +33,11 @@ async def test_support_bundle_has_diagnostics_but_no_records_or_secrets(
         files = {name: bundle.extractfile(name) for name in bundle.getnames()}
         contents = {name: file.read() for name, file in files.items() if file is not None}
     everything = b"\n".join(contents.values())
-    for wanted in (b'"verdict": "', b"node started", b"cute_term", b'"name": "orders"'):
+    for wanted in (b"node started", b"cute_term", b'"name": "orders"'):
         assert wanted in everything
+    (report,) = (json.loads(text) for text in contents.values() if b'"verdict": "' in text)
+    slow = [each for each in report["findings"] if each["code"] in ("slow_disk", "slow_network")]
+    assert (report["verdict"], report["findings"]) == ("attention" if slow else "fine", slow)
     assert sum(name.endswith("metrics.txt") for name in contents) == 3
     for hidden in (b"a record", b"a key", b"hidden"):
         assert hidden not in everything

@@ -87,10 +87,17 @@ async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> S
             await asyncio.sleep(0.1)
 
 
-def check_fine(output: str) -> None:
-    """Check that `cute doctor` found nothing, or only that this machine is slow."""
-    runbooks = set(re.findall(r"runbooks/([\w-]+)\.md", output))
-    assert "fine" in output or runbooks == {"slow"}, output
+async def check_fine(book: Runbook, blocks: int = 1) -> None:
+    """Run blocks that end with `cute doctor`: it finds nothing, or only a slow machine."""
+    output = await book.do(blocks, code=None)
+    verdicts = re.findall(r"^(fine|attention|down): ", output, re.MULTILINE)
+    assert (book.code, verdicts[-1:]) in ((0, ["fine"]), (1, ["attention"])), output
+    if book.code:
+        findings = re.findall(r"^- (.+)", output.rpartition("attention: ")[2], re.MULTILINE)
+        slow = [each for each in findings if re.match("the (p99 fsync|round trip)", each)]
+        notes = [each for each in findings if "proven restorable" in each]
+        assert slow, output
+        assert findings == slow + notes, output
 
 
 async def test_expiring_certificate_is_diagnosed(ward: Ward) -> None:
@@ -101,7 +108,7 @@ async def test_expiring_certificate_is_diagnosed(ward: Ward) -> None:
     book = Runbook("certificates", ward)
     await book.do()
     await finds(ward, 0, None)
-    check_fine(await book.do(code=None))
+    await check_fine(book)
     check_raised(ward.folder, {"CuteCertificateEnds"}, before, after, hours=2)
 
 
@@ -282,7 +289,7 @@ async def test_missing_or_stopped_backups_are_diagnosed(ward: Ward) -> None:
         await client.produce("unsaved", "a")
     before = await scrape(ward)
     book = Runbook("backups", ward, {"/mnt/backups": f"{ward.folder}/backups"})
-    check_fine(await book.do(2, code=None))
+    await check_fine(book, 2)
     now = await scrape(ward)
     for piece in (ward.folder / "backups").glob("*/segments/*/*"):
         flip(piece, 40)

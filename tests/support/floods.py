@@ -93,6 +93,12 @@ def _gzipped(body: bytes, content_type: str, path: str = _RECORDS) -> bytes:
     return request.replace(_RECORDS.encode(), path.encode(), 1)
 
 
+def _tiny_elements() -> bytes:
+    """Two appends of 600,000 elements: a valid array, and a truncated one."""
+    start = b"[" + b"0," * 600_000
+    return b"".join(_gzipped(start + end, "application/json") for end in (b"0]", b""))
+
+
 def _empty_log_records() -> bytes:
     """An OTLP request of some KB with four million log records."""
     body = protobuf_field(1, protobuf_field(2, protobuf_field(2, b"") * 4_000_000))
@@ -127,9 +133,7 @@ FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "unpacking": lambda: Flood(50, more=_bomb(), pause_s=0),
     "nesting": lambda: Flood(50, more=_post(b'{"records":' + b"[" * MIB), pause_s=0),
     "gzip": lambda: Flood(50, more=_gzipped(bytes(64 * MIB), "text/plain"), pause_s=0),
-    "tiny elements": lambda: Flood(
-        50, more=_gzipped(b"[" + b"0," * 600_000 + b"0]", "application/json"), pause_s=0
-    ),
+    "tiny elements": lambda: Flood(50, more=_tiny_elements(), pause_s=0),
     "empty log records": lambda: Flood(50, more=_empty_log_records(), pause_s=0),
     "unfinished frames": lambda: Flood(
         500, PREAMBLE + FRAME.pack(8 * MIB, 1, APPEND) + bytes(MIB // 2), b" "

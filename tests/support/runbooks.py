@@ -31,6 +31,8 @@ class Runbook:
         self._cluster = cluster
         self.command_count = 0
         """Number of command lines typed so far."""
+        self.code: int | None = None
+        """Exit code of the last shell."""
         self.here: dict[str, str] = {}
         for number, (name, port) in enumerate(cluster.raft.items(), 1):
             host = cluster.sites[name].host
@@ -88,5 +90,6 @@ class Runbook:
         finally:
             if process.returncode is None:
                 process.kill()
+        self.code = process.returncode
         assert code in (process.returncode, None), f"{script}\n{printed}"
         return printed
