@@ -113,6 +113,7 @@ async def delete_when_idle(run: Run) -> None:
     )
     if partition.end:
         await asyncio.sleep(0.4)
+        await run.log.commit_offset("billing", partition.name, partition.end)  # or it would keep it
         expect("trim", await run.log.trim(partition.name, partition.end), partition.end)
         partition.trim(partition.end)
 
