@@ -26,6 +26,7 @@ from functools import partial
 from ..storage.errors import StorageError
 from ..storage.filesystem import OS_FILES, FileSystem
 from ..storage.folder.ballast import BallastFiles
+from ..storage.segments.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
 from .api.alarms import CHECK_S, Alarms
 from .api.backups import Backups
 from .api.batch_reads import resolve
@@ -68,7 +69,8 @@ class Replica:
         self._config = config
         self._is_real = files is OS_FILES
         """False in a simulation, which must not depend on the real process."""
-        self._disk = BallastFiles(config.data) if self._is_real else files
+        indexes = INDEX_SUFFIX, TIME_INDEX_SUFFIX  # a segment works without them
+        self._disk = BallastFiles(config.data, indexes) if self._is_real else files
         self._runtime: AsyncioRuntime
         self._engine: Engine
         self._peers = Peers(

@@ -73,6 +73,12 @@ class NodeInfo:
     """True for a learner that gets a vote once it has caught up; reported from 0.4.0 on."""
     never_connected: bool = False
     """True for a member that has not connected to a leader yet; reported from 0.4.0 on."""
+    disk_free_inodes: int | None = None
+    """Free inodes on the node's data disk, minus those that its empty streams will need; None if
+    the file system or the node reports none.
+    """
+    disk_reserve_inodes: int | None = None
+    """Number of free inodes below which `disk_is_short` holds, and new streams are refused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +131,7 @@ class ClusterInfo:
     removed_jobs: list[RemovedJobs] = field(default_factory=list)
     """Unfinished jobs that the responding node saw removed within the last hour."""
     old_copies: dict[str, str] = field(default_factory=dict)
-    """Copies of data that the responding node has kept for over a day: the reason, by path."""
+    """Copies of data that the responding node does not remove in time: the reason, by path."""
     archived_at: int | None = None
     """Time at which the archive was last reported up to date, ms since the epoch; None if never."""
     archive_gap_at: int | None = None
@@ -137,6 +143,12 @@ class ClusterInfo:
     log_problems: dict[str, str] = field(default_factory=dict)
     """Changed or rejected log lines and refused log requests at the responding node, by stream;
     until an hour after the last."""
+    certificate_ends: dict[str, int] = field(default_factory=dict)
+    """First expiry in the responding node's certificate chain, ms since the epoch, by the setting
+    that names the file: `tls_cert` or `tls_ca`."""
+    expiring_tokens: dict[str, int] = field(default_factory=dict)
+    """Expiry of the tokens in use at the responding node that have under 14 days left, ms since the
+    epoch, by name. Only an admin sees other tokens than its own."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field

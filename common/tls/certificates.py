@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ..plain_text import NoPlainText
+from .expiry import end_of, issuer_ends, trust_end
 from .pem import pem_file, read_pem
 
 logger = logging.getLogger("cute_logger.replication.tls.certificates")  # the released name
@@ -64,7 +65,7 @@ class Contexts:
     to_http: ssl.SSLContext
     """Context that connects to other nodes as a client does, by host name."""
     ends: Mapping[str, float]
-    """Certificate expiry in seconds since the epoch, keyed by `tls_cert` and `tls_ca`."""
+    """First expiry in the chain, in seconds since the epoch, keyed by `tls_cert` and `tls_ca`."""
     fault: str = ""
     """A message if the certificate is expired or not yet valid, else empty."""
 
@@ -180,9 +181,16 @@ class Certificates:
                 f"tls_cert: {self._files.cert} is for {node_named_by(own) or 'no node'}, but this"
                 f" is {self._node}: expected one subjectAltName URI {NODE_URI}{self._node}"
             )
+
+        def accepts(client: ssl.SSLContext) -> bool:
+            client.verify_flags |= _AT_ANY_TIME
+            with suppress(ssl.SSLError):
+                return bool(_meet(to_clients, client, self._host))
+            return False
+
         ends = {
-            "tls_cert": _end_of(own),
-            "tls_ca": max(_end_of(ca) for ca in to_http.get_ca_certs()),
+            "tls_cert": min([end_of(own), *issuer_ends(self._files.cert, is_accepted=not fault)]),
+            "tls_ca": trust_end(to_http, accepts),
         }
         if fault and ends["tls_ca"] <= time.time():
             fault = f"tls_ca: {self._files.ca} has expired"
@@ -295,10 +303,6 @@ def _read(setting: str, path: str) -> bytes:
         raise BadCertificate(f"{setting}: {path} cannot be read: {error.strerror}") from error
     except NoPlainText as error:
         raise BadCertificate(f"{setting}: {path} cannot be read: {error}") from error
-
-
-def _end_of(certificate: Mapping[str, Any]) -> float:
-    return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
 def _meet(

@@ -32,9 +32,14 @@ def imminent_removals(machine: StateMachine) -> list[str]:
         return 2 * kept_from(stream, then_ms) > stream.log_start_offset + stream.next_offset
 
     streams = (each for each in machine.streams.values() if each.has_retention)
+    idle = (  # a new leader first waits for clients to return
+        name
+        for name in due_deletions(machine, then_ms)
+        if machine.streams[name].number(policy.DELETE_IDLE) <= SOON_MS
+    )
     rows: list[tuple[str, Iterable[str]]] = [
         ("retention removes most records of", (each.name for each in streams if loses_most(each))),
-        (f"{policy.DELETE_IDLE} deletes", due_deletions(machine, then_ms)),
+        (f"{policy.DELETE_IDLE} deletes", idle),
     ]
     return [
         f"{what} {listed(names)} within a minute of the start. To prevent that, start the nodes"

@@ -121,6 +121,10 @@ class Jobs:
         self._engine, self._machine, self._clocks = engine, engine.machine, engine.clocks
         self._dispatchers, self._awaited = {}, {}
 
+    def keep_dead_letters(self, stream: str, for_ms: int) -> None:
+        """Keep `delete.idle.ms` from deleting a stream that a worker may need within `for_ms`."""
+        self._engine.background.idle_deletions.note_use(stream, for_ms)
+
     # ---- on any node
 
     def open(self, group: str, stream: str, first: int, count: int) -> list[JobInfo]:

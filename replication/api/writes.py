@@ -230,7 +230,8 @@ class Writes:
         if partitions is not None:
             check_kafka_level(self._engine.machine)
         command = CreateStream(name, self._storable(config), self.wall_ms(), partitions)
-        return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
+        with self._engine.background.inodes.claiming(name, partitions):
+            return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
         """Increase a stream's total number of partitions to `partitions`.
@@ -238,7 +239,8 @@ class Writes:
         Raises UnknownStream, or InvalidRequest if the stream already has more.
         """
         check_kafka_level(self._engine.machine)
-        await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
+        with self._engine.background.inodes.claiming(name, partitions):
+            await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
 
     async def delete_stream(self, name: str, *, timeout_s: float) -> None:
         await self.call(DeleteStream(name, self.wall_ms()), timeout_s)
@@ -441,7 +443,7 @@ class Writes:
         engine = self._engine
         if engine.batcher.held_bytes + ahead_bytes > engine.background.room_bytes:
             return DiskFull(
-                "not enough disk space on a majority of the voters",
+                "not enough disk space on a majority of the voters, in bytes or in inodes",
                 free_bytes=engine.background.capacity.free_bytes,
             )
         return next(filter(None, map(partial(too_large, engine.machine.streams), commands)), None)

@@ -20,7 +20,6 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from itertools import islice
 
 from .. import levels
 from ..config import shared_settings
@@ -28,12 +27,12 @@ from ..raft.messages import Message, RepairData, RepairRead, SnapshotData, Snaps
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..state import retention
-from ..state.commands import DeleteStream, Tick
-from ..state.idle_streams import due_deletions, next_deletion
+from ..state.commands import Tick
 from ..streams.compaction.compactor import Compactor
 from ..streams.disk.capacity import COPIES, Capacity
 from ..streams.disk.checkpoints import Persistence
 from ..streams.disk.forecast import Forecast
+from ..streams.disk.inodes import Inodes
 from ..streams.disk.work_context import WorkContext
 from ..streams.indexes.files import IndexFiles
 from ..streams.indexes.indexer import Indexer
@@ -42,6 +41,7 @@ from ..streams.snapshots.exchange import SnapshotExchange
 from ..streams.snapshots.neighbours import Neighbours
 from .clocks import Clocks
 from .follower_lag import FollowerLag
+from .idle_deletions import IdleDeletions
 from .idle_scan import IdleScan
 from .leftovers import Leftovers
 from .reports import Reports
@@ -53,8 +53,6 @@ KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
 _TICK_SOON_S = 0.2
 """Interval between `Tick` entries while a timed-out Kafka transaction is still open."""
-DELETIONS_MAX = 200
-"""The most idle streams that are deleted in each `retention_period_s`."""
 RELIEVE_S = 3.0
 """Time that the leader waits before it transfers leadership because its disk space is low.
 
@@ -104,7 +102,8 @@ class Background:
             self._machine,
             lambda now_ms: retention.next_expiry(self._machine.streams.values(), now_ms),
         )
-        self._deletions = IdleScan(self._machine, lambda _: next_deletion(self._machine))
+        self.idle_deletions = IdleDeletions(self._machine, clocks)
+        self.inodes = Inodes(context, lambda: self.reports.health_by_node())
         self.capacity = Capacity(
             context.files,
             context.folder.path,
@@ -114,6 +113,7 @@ class Background:
                 lambda: retention.growth_ends(self._machine.streams.values(), clocks.log_ms())
             ),
             lambda: context.stream_files.deferred_bytes,
+            self.inodes,
         )
         self.persistence = Persistence(context)
         self.holds = context.stream_files.held
@@ -145,7 +145,7 @@ class Background:
             on_fetched=on_outdated,
             on_damaged=self.persistence.renew,
             on_damaged_read=self.repairs.report,
-            room_bytes=self.capacity.last_room_bytes,
+            room_bytes=self.capacity.snapshot_room_bytes,
         )
 
     def reconfigure(self) -> None:
@@ -170,7 +170,9 @@ class Background:
         self.reports.poll(now)
         self._watch_disk(now, log_hangs=log_hangs)
         # Only with an entry of its own term applied does a leader's state hold all earlier commits.
-        if core.is_leader and self._machine.applied_term == core.term():
+        is_leading = core.is_leader and self._machine.applied_term == core.term()
+        self.idle_deletions.poll(now, is_leading=is_leading)
+        if is_leading:
             self._propose_trims(now)
             self._keep_time(now)
             self._leave_if_drained(now)
@@ -234,11 +236,8 @@ class Background:
         for trim in self._trims.run(trims, now_ms) if by_age else trims:
             start = self._machine.streams[trim.name].log_start_offset
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
-        if by_age:
-            names = islice(due_deletions(self._machine, now_ms), DELETIONS_MAX)
-            for name in self._deletions.run(names, now_ms):
-                deletion = DeleteStream(name, clocks.wall_ms(), if_idle=True)
-                self._propose(deletion, 0, partial(_deleted, name))
+        for command in self.idle_deletions.due(now_ms) if by_age else ():
+            self._propose(command, 0, partial(_deleted, command.name))
 
     def _keep_time(self, now: float) -> None:
         """Propose a `Tick` periodically, so that log time survives a restart of all nodes.
@@ -293,7 +292,7 @@ class Background:
 
 
 def _deleted(stream: str, outcome: object) -> None:
-    if outcome is None:
+    if outcome is None:  # a saved use returns the stream's description
         logger.info("deleted stream %s: it was empty and idle", stream, extra={"stream": stream})
 
 

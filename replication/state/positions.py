@@ -6,7 +6,7 @@ and frequent queries (the count, the largest lag) need no scan.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from heapq import nsmallest
 from typing import TypeAlias
 
@@ -98,6 +98,8 @@ class PositionTable:
         self._uncommitted: dict[tuple[str, str], None] = {}
         """Group and stream of the positions that have only a lease, and no offset."""
         self.count = 0
+        self.on_change: Callable[[str], None] = lambda stream: None
+        """An observer of the streams whose positions change; it must not change the state."""
 
     def groups(self) -> Mapping[str, int]:
         """Return the number of positions by group."""
@@ -156,6 +158,7 @@ class PositionTable:
             self._counts[group] = self._counts.get(group, 0) + 1
         found.by_group[group] = position
         found.lowest.note(group, position.offset)
+        self.on_change(stream)
         if position.offset is None and position.negative_offset is None:
             self._uncommitted[group, stream] = None
         elif self._uncommitted:
@@ -165,6 +168,7 @@ class PositionTable:
         found = self._streams[stream]
         del found.by_group[group]
         found.lowest.note(group, None)
+        self.on_change(stream)
         if not found.by_group:
             del self._streams[stream]
         self._uncommitted.pop((group, stream), None)

@@ -13,7 +13,7 @@ from cute_logger.replication.model.limits import LimitUse
 
 from ...addresses import Address, is_loopback, parse_address
 from ...nearest import unknown
-from ...requests.admission.access import Caller
+from ...requests.admission.access import EXPIRES_SOON_MS, Caller
 from ...requests.problems import invalid
 from ...requests.queries import Query, WriteQuery
 from ...setting_values import NODE_ID
@@ -66,7 +66,14 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
     problems = request.context.log_tally.problems().items()
     logs = {stream: text for stream, text in problems if request.caller.may("read", stream=stream)}
     status = replace(status, limits=seen, removed_jobs=removed, certificate_fault=fault or None)
-    return respond(request, replace(status, log_problems=logs))
+    ends = certificates.current.ends if certificates is not None else {}
+    tokens = {
+        name: end
+        for name, end in request.context.access.expiries(EXPIRES_SOON_MS).items()
+        if request.caller.may("admin") or name == request.caller.name
+    }
+    status = replace(status, certificate_ends={name: int(end * 1000) for name, end in ends.items()})
+    return respond(request, replace(status, log_problems=logs, expiring_tokens=tokens))
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:

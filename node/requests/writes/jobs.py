@@ -115,6 +115,9 @@ class WorkerCall:
             # This node may have been replaced as the leader, and the stream created since.
             await self._replica.reads.barrier(timeout_s=min(self._timeout_s, CONFIRM_S))
             self._find_streams()
+        if self._dead_letters is not None:  # the worker is back before its jobs time out
+            for_ms = int(wait_s * 1000) + self._work.ttl_ms
+            self._replica.jobs.keep_dead_letters(self._dead_letters.stream, for_ms)
         deadline = asyncio.get_running_loop().time() + wait_s
         returned = [*self._work.returned]
         for each in failed:
