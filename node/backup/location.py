@@ -1,4 +1,4 @@
-"""Backup locations: a folder, or object storage that `fsspec` knows.
+"""Locations of backups and history: a folder, or object storage that `fsspec` knows.
 
 Files have names relative to the location, with "/" between their parts. A write is atomic and
 durable. Every method blocks, and may be called by several threads.
@@ -9,14 +9,16 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shutil
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from io import BytesIO
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import IO, Any, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
 from cute_logger.storage.errors import StorageError
@@ -37,6 +39,8 @@ SYNC_BYTES = 1 << 20
 IN_FLIGHT_MAX = 48
 """Concurrent requests for small files, so that the round trip does not limit a copy."""
 READ_AHEAD_BYTES = 48 << 20
+PART_BYTES = 8 << 20
+"""Bytes per request for a file that is not held in memory."""
 _COLD = ("GLACIER", "DEEP_ARCHIVE")
 """S3's storage classes whose objects cannot be read."""
 _MAKING_FOLDER = threading.Lock()
@@ -81,7 +85,23 @@ class BackupLocation(Hashable, Protocol):
         """Return a file's bytes. Raises FileNotFoundError, UnreadableFile."""
         ...
 
+    def parts(self, name: str) -> Iterator[bytes]:
+        """Yield a large file's bytes. Raises FileNotFoundError."""
+        ...
+
     def write(self, name: str, data: bytes) -> None: ...
+
+    def create(self, name: str, data: bytes) -> None:
+        """Write a new file. Of concurrent callers all but one get FileExistsError."""
+        ...
+
+    def upload(self, name: str, source: IO[bytes]) -> None:
+        """Write a large file. After an error it may exist with a part of its bytes."""
+        ...
+
+    def move(self, name: str, target: str) -> None:
+        """Rename a file; `target` appears whole. Raises FileNotFoundError."""
+        ...
 
     def remove(self, name: str) -> None: ...
 
@@ -181,24 +201,32 @@ class Folder:
                 raise
             raise UnreadableFile(error.strerror) from error
 
-    def write(self, name: str, data: bytes) -> None:
-        try:
-            self._write(name, data)
-        except FileNotFoundError:  # another process has removed the folder while it was empty
-            self._write(name, data)
+    def parts(self, name: str) -> Iterator[bytes]:
+        with open(self._root / name, "rb") as file:
+            while part := file.read(PART_BYTES):
+                yield part
 
-    def _write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes) -> None:
+        self.upload(name, BytesIO(data))
+
+    def create(self, name: str, data: bytes) -> None:
+        self._write(name, BytesIO(data), _rename_unless_exists)
+
+    def upload(self, name: str, source: IO[bytes]) -> None:
+        try:
+            self._write(name, source, OS_FILES.rename)
+        except FileNotFoundError:  # another process has removed the folder while it was empty
+            self._write(name, source, OS_FILES.rename)
+
+    def _write(self, name: str, source: IO[bytes], rename: Callable[[str, str], None]) -> None:
         path = str(self._root / name)
-        writer = f"{os.getpid()}-{threading.get_native_id()}"
-        folder, partial = os.path.dirname(path), f"{path}.{writer}{PARTIAL_SUFFIX}"
-        with _MAKING_FOLDER:
-            if not os.path.isdir(folder):
-                OS_FILES.make_folder(folder)
-                OS_FILES.sync_folder(os.path.dirname(os.path.abspath(folder)))
+        # Containers that share a folder have the same process ids.
+        folder, partial = _make_parent(path), f"{path}.{os.urandom(6).hex()}{PARTIAL_SUFFIX}"
+        source.seek(0)
         try:
             with open(partial, "wb") as file:
-                for start in range(0, len(data), SYNC_BYTES):
-                    file.write(memoryview(data)[start : start + SYNC_BYTES])
+                while part := source.read(SYNC_BYTES):
+                    file.write(part)
                     file.flush()
                     os.fsync(file.fileno())
             share_owner(partial)
@@ -206,7 +234,12 @@ class Folder:
             with suppress(OSError):
                 os.unlink(partial)  # a full disk needs the room
             raise OSError(error.errno, error.strerror, folder) from error
-        OS_FILES.rename(partial, path)
+        rename(partial, path)
+        OS_FILES.sync_folder(folder)
+
+    def move(self, name: str, target: str) -> None:
+        folder = _make_parent(str(self._root / target))
+        OS_FILES.rename(str(self._root / name), str(self._root / target))
         OS_FILES.sync_folder(folder)
 
     def remove(self, name: str) -> None:
@@ -222,6 +255,25 @@ class Folder:
         return (self._root / name).stat().st_mtime_ns // 1_000_000
 
 
+def _make_parent(path: str) -> str:
+    """Create the folder of a file unless it exists, and return it."""
+    folder = os.path.dirname(path)
+    with _MAKING_FOLDER:
+        if not os.path.isdir(folder):
+            OS_FILES.make_folder(folder)
+            OS_FILES.sync_folder(os.path.dirname(os.path.abspath(folder)))
+    return folder
+
+
+def _rename_unless_exists(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError as error:
+        raise OSError(error.errno, f"cannot make a hard link: {error.strerror}", target) from error
+    finally:
+        os.unlink(source)
+
+
 class ObjectStorage:
     """A location in object storage. It touches only files below its URL, where it has rights."""
 
@@ -233,10 +285,12 @@ class ObjectStorage:
 
     @contextmanager
     def _told(self) -> Iterator[None]:
-        """Raise any error of the storage library as UnreachableLocation, except a missing file."""
+        """Raise any error of the storage library as UnreachableLocation, except that a file is
+        missing or exists.
+        """
         try:
             yield
-        except (FileNotFoundError, UnreachableLocation):
+        except (FileNotFoundError, FileExistsError, UnreachableLocation):
             raise
         except Exception as error:
             reason = _NOISE.sub("", str(error))
@@ -287,15 +341,51 @@ class ObjectStorage:
             raise FileNotFoundError(name) from None
         return data
 
+    def parts(self, name: str) -> Iterator[bytes]:
+        if not self.exists(name) and name not in self.files(name.rpartition("/")[0]):
+            raise FileNotFoundError(name)
+        with self._told(), self._system.open(f"{self._root}/{name}", cache_type="none") as file:
+            while part := file.read(PART_BYTES):
+                yield part
+
     def write(self, name: str, data: bytes) -> None:
+        self._put(name, lambda path: self._system.pipe_file(path, data))
+
+    def create(self, name: str, data: bytes) -> None:
+        try:
+            self._put(name, lambda path: self._system.pipe_file(path, data, mode="create"))
+        except UnreachableLocation:
+            if self.exists(name):  # s3fs recognizes only Amazon's wording of that refusal
+                raise FileExistsError(name) from None
+            raise
+
+    def upload(self, name: str, source: IO[bytes]) -> None:
+        def put(path: str) -> None:
+            source.seek(0)
+            with self._system.open(path, "wb", block_size=PART_BYTES) as file:
+                shutil.copyfileobj(source, file, PART_BYTES)
+
+        self._put(name, put)
+
+    def _put(self, name: str, put: Callable[[str], object]) -> None:
         path = f"{self._root}/{name}"
         with self._told():
             try:
-                self._system.pipe_file(path, data)
+                put(path)
             except FileNotFoundError:
                 self._check_bucket()
                 self._system.makedirs(path.rpartition("/")[0], exist_ok=True)
-                self._system.pipe_file(path, data)
+                put(path)
+
+    def move(self, name: str, target: str) -> None:
+        try:
+            with self._told():
+                self._system.cp_file(f"{self._root}/{name}", f"{self._root}/{target}")
+        except UnreachableLocation:
+            if name in self.files(name.rpartition("/")[0]):  # see `read`
+                raise
+            raise FileNotFoundError(name) from None
+        self.remove(name)
 
     def remove(self, name: str) -> None:
         with self._told():

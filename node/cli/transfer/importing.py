@@ -93,13 +93,16 @@ class Importing:
 
     async def add(self, line: bytes) -> None:
         """Buffer a line's record until the batch is full or `send` is called. Raises NoRecord."""
-        record, said, source = record_in(line)
+        await self.add_record(*record_in(line), len(line))
+
+    async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
+        """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
         name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
             self._targets[name] = _Target(self._client, name, self._count_more, self._is_again)
         target = self._targets[name]
         self._held_bytes -= target.size
-        await target.add(record, said, len(line))
+        await target.add(record, said, size)
         self._held_bytes += target.size
         if self._held_bytes >= HELD_BYTES_MAX:
             await self.send()

@@ -9,7 +9,7 @@ headers if `headers` cannot represent them all.
 from __future__ import annotations
 
 import sys
-from contextlib import aclosing, nullcontext
+from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import count
 
@@ -20,8 +20,9 @@ from ..global_order.gaps import ReadPages, past_gaps, skip_gaps_option
 from ..global_order.log import read_order
 from ..lines import LINE_BYTES_MAX, lines_of, opened, report_file, retyped
 from ..output import print_json, progress
-from ..positions import LocalPath, Position
+from ..positions import LocalPath, Position, PositionType
 from ..read_command import FORMATS, partitions_of, print_all
+from .from_history import import_history, is_history
 from .importing import Importing, NoRecord
 from .other_forms import PLAIN_TEXT, Form, form_of
 from .rows import rows_of, rows_option
@@ -68,9 +69,26 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
     report_file(exported)
 
 
-@click.command("import", epilog="Example: cute import orders orders.jsonl")
+def _time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+    position = None if value is None else PositionType().convert(value, param, ctx)
+    if position is not None and position.timestamp is None:
+        raise click.BadParameter(f"expected a time such as 2026-01-31 or -30d, got {value}")
+    return None if position is None else position.timestamp
+
+
+def _source(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    if "://" in value:
+        return value
+    return str(LocalPath(exists=True, allow_dash=True).convert(value, param, ctx))
+
+
+@click.command(
+    "import",
+    epilog="Examples: cute import orders orders.jsonl        "
+    "cute import replay s3://bucket/history/stream=orders --from 2026-01-01 --to 2026-02-01",
+)
 @click.argument("stream")
-@click.argument("file", type=LocalPath(exists=True, dir_okay=False, allow_dash=True), default="-")
+@click.argument("file", type=click.Path(readable=False), callback=_source, default="-")
 @rows_option
 @click.option(
     "is_again",
@@ -78,11 +96,32 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
     is_flag=True,
     help="Append all records again if the beginning of an earlier import has been removed.",
 )
+@click.option("since", "--from", metavar="TIME", callback=_time_ms, help="History: the first time.")
+@click.option(
+    "until", "--to", metavar="TIME", callback=_time_ms, help="History: the end, exclusive."
+)
+@click.option(
+    "generations",
+    "--generation",
+    type=click.IntRange(1),
+    multiple=True,
+    help="History: the generation to import, if there are several. Can be repeated.",
+)
+@click.option("--skip-gaps", is_flag=True, help="History: continue if files are missing.")
 @server_option
 @json_option
 @on_loop
 async def import_(
-    stream: str, file: str, is_rows: bool, is_again: bool, server: str | None, as_json: bool
+    stream: str,
+    file: str,
+    is_rows: bool,
+    is_again: bool,
+    since: int | None,
+    until: int | None,
+    generations: tuple[int, ...],
+    skip_gaps: bool,
+    server: str | None,
+    as_json: bool,
 ) -> None:
     """Append the records in FILE (or stdin), in the format of `cute export`, to STREAM.
 
@@ -92,26 +131,30 @@ async def import_(
     retention has removed some of them since, the exit code is 1; an empty stream gets them again.
 
     A line that names a partition goes to the partition of STREAM with the same number.
+
+    FILE can also be a location of `cute history`, its folder stream=NAME, or one of its files.
     """
-    forms: list[str] = []
+    times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
+    if is_history(file) and is_rows:
+        raise click.UsageError("--rows applies to CSV and JSON, not to history")
+    if not is_history(file) and (generations or skip_gaps or (since, until) != (None, None)):
+        raise click.UsageError("--from, --to, --generation and --skip-gaps apply to history only")
+    if not times:
+        raise click.UsageError("--to must be later than --from")
     async with connected(server) as client:
-        with (
-            opened(file) as descriptor,
-            rows_of(descriptor) if is_rows else nullcontext(descriptor) as source,
-            progress("imported") as count_more,
-        ):
+        with ExitStack() as stack:
+            if not is_history(file):
+                source = stack.enter_context(opened(file))
+                source = stack.enter_context(rows_of(source)) if is_rows else source
+            count_more = stack.enter_context(progress("imported"))
             importing = Importing(client, stream, count_more, is_again=is_again)
-            numbers = count(1)
-            found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
-            async with aclosing(found) as lines:
-                with importing.accounted():
-                    async for some in lines:
-                        for line, number in zip(map(bytes.strip, some), numbers, strict=False):
-                            if line:
-                                await _add(importing, number, line, some, file, forms, is_rows)
-                        if not some:
-                            await importing.send()
-                    await importing.send()
+            with importing.accounted():
+                if is_history(file):
+                    await import_history(
+                        importing, file, stream, times, generations, skip_gaps=skip_gaps
+                    )
+                else:
+                    await _import_lines(importing, source, file, is_rows)
     removed = importing.removed
     if as_json:
         told = {"count": importing.count, "repeated": importing.repeated}
@@ -124,6 +167,20 @@ async def import_(
             " or retention has removed them. Use --again to append all records after the"
             " existing ones"
         )
+
+
+async def _import_lines(importing: Importing, source: int, file: str, is_rows: bool) -> None:
+    forms: list[str] = []
+    numbers = count(1)
+    found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
+    async with aclosing(found) as lines:
+        async for some in lines:
+            for line, number in zip(map(bytes.strip, some), numbers, strict=False):
+                if line:
+                    await _add(importing, number, line, some, file, forms, is_rows)
+            if not some:
+                await importing.send()
+        await importing.send()
 
 
 async def _add(

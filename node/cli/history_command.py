@@ -1,0 +1,223 @@
+"""`cute history`: copies of streams as Parquet files in a folder or object storage."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cute_logger.common.patterns import Patterns
+from cute_logger.common.units import about_size, counted
+
+from ..backup.location import location_at
+from ..history.catalog import COMMITS, HistoryError, catalogs_in
+from .backup.options import told
+from .connect import connected, json_option, on_loop, server_option
+from .output import Counter, Size, Timestamp, print_json, print_table, progress
+from .positions import span_ms
+
+if TYPE_CHECKING:
+    from ..history.source import Source
+
+
+def require_extra() -> None:
+    """Raise click.ClickException unless pyarrow is installed."""
+    if find_spec("pyarrow") is None:
+        raise click.ClickException(
+            "history needs pyarrow: pip install 'cute-logger-cluster[parquet]'"
+        )
+
+
+@click.group(epilog="Example: cute history copy 'logs*' s3://bucket/history")
+def history() -> None:
+    """Copy streams to Parquet files in a folder or object storage (s3://…).
+
+    DuckDB, Polars and Spark read the files; `cute import` replays them.
+    """
+
+
+@history.command(epilog="Example: cute history copy 'logs*' /mnt/history --trim-older-than 7d")
+@click.argument("pattern")
+@click.argument("location")
+@click.option(
+    "age_ms",
+    "--trim-older-than",
+    metavar="AGE",
+    callback=span_ms,
+    help="Afterwards, trim records of this age, such as 7d, once their copies are read back and"
+    " compared. Keeps what other groups need. Requires the role admin.",
+)
+@click.option(
+    "may_diverge",
+    "--new-generation",
+    is_flag=True,
+    help="If a stream was recreated or has lost records that were copied, continue as a new"
+    " generation, from the first record that differs.",
+)
+@click.option(
+    "--group",
+    metavar="NAME",
+    help="The group that shows the copy's lag. Default: history- and a hash of LOCATION.",
+)
+@server_option
+@json_option
+@on_loop
+async def copy(
+    pattern: str,
+    location: str,
+    age_ms: int | None,
+    may_diverge: bool,
+    group: str | None,
+    server: str | None,
+    as_json: bool,
+) -> None:
+    """Copy the records that LOCATION lacks of the streams that match PATTERN, and exit.
+
+    Each record is copied exactly once, even if runs are killed or overlap. The exit code is 1 if a
+    stream could not be copied or trimmed, or lost records since the last run; the other streams are
+    copied all the same.
+    """
+    require_extra()
+    from ..history.copying import group_of, sources_of
+
+    results = []
+    with told():
+        target = location_at(location)
+        group = group or group_of(target)
+        async with connected(server) as client:
+            sources = await sources_of(client, pattern, target, group)
+            with progress("copied") as count_more:
+                for source in sources:
+                    results.append(await _copy_one(source, age_ms, may_diverge, count_more))
+                    if not as_json:
+                        print(_copy_text(results[-1]), flush=True)
+    if as_json:
+        print_json({"location": target.url, "group": group, "streams": results})
+    errors = [f"{each['stream']}: {error}" for each in results for error in each["errors"]]
+    for part in pattern.split(","):
+        if not any(Patterns(part).match(source.name) for source in sources):
+            errors.append(f"no stream that you may read matches {part}")  # noqa: PERF401
+    if errors:
+        raise click.ClickException("\n".join(errors))
+
+
+async def _copy_one(
+    source: Source, age_ms: int | None, may_diverge: bool, count_more: Counter
+) -> dict[str, Any]:
+    """Copy and trim one partition; return the result as `--json` shows it."""
+    from cute_logger.client import UnknownStream
+
+    from ..history import copying, trimming
+
+    done, errors, trim, failed = copying.Copied(source.name), [], {}, "not copied"
+    try:
+        head = await copying.copy(source, done, count_more, may_diverge=may_diverge)
+        if age_ms is not None:
+            failed = "not trimmed"
+            records, kept = await trimming.trim(source, head, age_ms)
+            trim = {"trimmed": records, "kept": kept and kept._asdict()}
+    except copying.Diverged as error:
+        errors.append(f"{error}. Use another location, or continue with --new-generation")
+    except HistoryError as error:
+        errors.append(f"{failed}: {error}")
+    except UnknownStream:
+        errors.append(f"{failed}: it was deleted meanwhile")
+    # What was removed before the first copy is reported too, but is no failure of this run.
+    errors += [_gap_text(gap) for gap in done.gaps if gap[0]]
+    return asdict(done) | trim | {"errors": errors}
+
+
+def _gap_text(gap: tuple[int, int]) -> str:
+    return f"gap: offsets {gap[0]} to {gap[1] - 1} were removed before they were copied"
+
+
+def _copy_text(result: dict[str, Any]) -> str:
+    parts = [f"copied {counted(result['records'], 'record')}"]
+    if result["files"]:
+        parts[0] += f" to {counted(result['files'], 'file')} of {about_size(result['bytes'])}"
+    if result["generation"] > 1:
+        parts[0] += f" in generation {result['generation']}"
+    parts += map(_gap_text, result["gaps"])
+    if "trimmed" in result:
+        parts.append(f"trimmed {counted(result['trimmed'], 'record')}")
+    if kept := result.get("kept"):
+        parts.append(f"kept those from offset {kept['offset']}: {kept['reason']}")
+    return f"{result['stream']}: {'; '.join(parts)}"
+
+
+def _survey_options(command: Callable[..., None]) -> Callable[..., None]:
+    command = click.option(
+        "expiry_ms",
+        "--expire-after",
+        metavar="AGE",
+        callback=span_ms,
+        help="The age at which your lifecycle rule deletes files, such as 365d. Older files may be"
+        " missing; none is deleted.",
+    )(json_option(command))
+    return click.argument("location")(click.argument("pattern", default="*,_*")(command))
+
+
+@history.command(epilog="Example: cute history ls /mnt/history")
+@_survey_options
+def ls(location: str, pattern: str, expiry_ms: int | None, as_json: bool) -> None:
+    """List the ranges at LOCATION, with their gaps and missing files. Needs no cluster.
+
+    Each generation of a partition has one row; `end` is exclusive.
+    """
+    for problem in _survey(location, pattern, expiry_ms, as_json, None):
+        click.echo(f"cute: {problem}", err=True)
+
+
+@history.command(epilog="Example: cute history verify s3://bucket/history --expire-after 365d")
+@_survey_options
+def verify(location: str, pattern: str, expiry_ms: int | None, as_json: bool) -> None:
+    """Read every file at LOCATION, and compare it with its checksum. Needs no cluster.
+
+    The exit code is 1 if a file is damaged, missing or unknown. Gaps are listed, and do not fail.
+    """
+    with progress("verified") as count_more:
+        problems = _survey(location, pattern, expiry_ms, as_json, count_more)
+    if problems:
+        raise click.ClickException("\n".join(problems))
+
+
+def _survey(
+    url: str, pattern: str, expiry_ms: int | None, as_json: bool, count_more: Counter | None
+) -> list[str]:
+    """Print the generations at a location, and return its problems."""
+    require_extra()
+    from ..history.inventory import survey
+
+    expired_before = 0 if expiry_ms is None else int(time.time() * 1000) - expiry_ms
+    found, problems, patterns = [], [], Patterns(pattern)
+    with told():
+        location = location_at(url)
+        catalogs = [each for each in catalogs_in(location, COMMITS) if patterns.match(each.name)]
+        if not catalogs:
+            raise HistoryError(f"{location.url} has no history of streams that match {pattern}")
+        for catalog in catalogs:
+            try:
+                found += survey(catalog, expired_before, count_more)
+            except HistoryError as error:
+                problems.append(str(error))
+    problems += [problem for each in found for problem in each.problems]
+    if as_json:
+        print_json({"generations": [*map(asdict, found)], "problems": problems})
+        return problems
+    columns = "stream partition generation start end records files size from to gaps expired"
+    rows = [
+        (
+            *(each.stream, each.partition, each.generation, each.start, each.end),
+            *(each.records, each.files, Size(each.bytes)),
+            *(ms and Timestamp(ms) for ms in (each.min_timestamp, each.max_timestamp)),
+            ",".join(f"{start}-{end - 1}" for start, end in each.gaps) or None,
+            each.expired,
+        )
+        for each in found
+    ]
+    print_table(columns.split(), rows)
+    return problems

@@ -1,0 +1,88 @@
+"""`cute import` of history: a location, one stream's folder in it, or a single Parquet file."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Collection, Iterator
+
+import click
+import msgspec
+
+from cute_logger.client import Record
+
+from ...backup.location import location_at
+from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
+from ..backup.options import told
+from ..history_command import require_extra
+from .importing import Importing
+
+_STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
+
+
+def is_history(file: str) -> bool:
+    return "://" in file or file.endswith(".parquet") or os.path.isdir(file)
+
+
+async def import_history(
+    importing: Importing,
+    url: str,
+    stream: str,
+    times: range,
+    generations: Collection[int],
+    *,
+    skip_gaps: bool,
+) -> None:
+    """Append the records at `url` with a timestamp in `times`, each partition in its order.
+
+    `stream` is the source, unless `url` names one.
+    """
+    require_extra()
+    from ...history.source import content_of
+
+    with told():
+        found = _records_at(url, stream, times, generations, skip_gaps)
+        while some := await asyncio.to_thread(next, found, None):
+            source, records = some
+            for record in records:
+                if record.timestamp in times:
+                    said = msgspec.msgpack.encode(content_of(record))
+                    await importing.add_record(record, said, source, len(said))
+        await importing.send()
+
+
+def _records_at(
+    url: str, stream: str, times: range, generations: Collection[int], skip_gaps: bool
+) -> Iterator[tuple[str | None, list[Record]]]:
+    """Yield records with the name of their partition; check first that no file is missing."""
+    from ...history.inventory import select
+    from ...history.parquet import records_in
+
+    if os.path.isfile(url):
+        if generations:
+            raise click.UsageError("--generation applies to a location, not to a single file")
+        named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(url))
+        with open(url, "rb") as file:
+            for records in records_in([file]):
+                yield named and f"@{named[1]}", records
+        return
+    if named := _STREAM_FOLDER.fullmatch(url):
+        url, stream = named[1] or ".", named[2]
+    location = location_at(url)
+    catalogs = [*catalogs_in(location, COMMITS, stream)]
+    if not catalogs:
+        raise HistoryError(
+            f"{location.url} has no history of {stream}: expected LOCATION/stream=NAME,"
+            " with --from and --to for a part of it"
+        )
+    try:
+        chosen = [select(each, times, generations, skips_missing=skip_gaps) for each in catalogs]
+    except MissingFile as error:
+        raise HistoryError(f"{error}: use --from, or --skip-gaps for the rest") from error
+    for selection in (each for some in chosen for each in some):
+        name = selection.catalog.name
+        for start, end in selection.commit.gaps:
+            click.echo(f"cute: the history of {name} lacks offsets {start} to {end - 1}", err=True)
+        for records in selection.records():
+            yield name, records

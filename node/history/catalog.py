@@ -1,0 +1,225 @@
+"""The commits at a location: for each partition, a numbered chain of small JSON files.
+
+    stream=NAME/date=DAY/PARTITION-GENERATION-OFFSET.parquet   what readers see
+    _history/commits/NAME/PARTITION/THOUSANDS/NUMBER.json      created once, never changed
+    _history/commits/NAME/PARTITION/head.json                  a copy of a recent commit
+    _history/staged/NAME/PARTITION/NUMBER-TOKEN-POSITION       files that readers do not see yet
+
+A run stages its files, creates the next commit, and then publishes the files by moving them. Only
+one run can create a commit, so readers see no record twice. Any run can publish, and does so before
+it adds a commit, so a run may be killed at any step. Every method blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from tempfile import TemporaryFile
+from typing import IO
+
+import msgspec
+import xxhash
+
+from cute_logger.storage.errors import StorageError
+
+from ..backup.location import BackupLocation
+
+COMMITS = "_history/commits"
+STAGED = "_history/staged"
+FORMAT = 1
+
+
+class HistoryError(StorageError):
+    """A stream's history cannot be read or continued; the message says why."""
+
+
+class MissingFile(HistoryError):
+    """A committed file is not at the location; it may have expired."""
+
+
+class DataFile(msgspec.Struct, frozen=True):
+    name: str
+    records: int
+    size: int
+    checksum: str
+    min_timestamp: int
+    max_timestamp: int
+
+
+class LastRecord(msgspec.Struct, frozen=True):
+    """The last record that was copied, by which the stream is recognized."""
+
+    offset: int
+    index: int
+    digest: str
+
+
+class Commit(msgspec.Struct, frozen=True):
+    """The files with the records of the offsets `[start, end)`.
+
+    A commit starts at its predecessor's end, except that the first of a generation starts where the
+    stream differs from the previous generation.
+    """
+
+    format: int
+    number: int
+    token: str
+    """A random id."""
+    generation: int
+    stream_id: str | None
+    start: int
+    end: int
+    last: LastRecord | None = None
+    copied_at: int = 0
+    files: Sequence[DataFile] = ()
+    gaps: Sequence[tuple[int, int]] = ()
+    """Ranges of offsets, with exclusive ends, that were removed before they were copied."""
+
+
+@dataclass(frozen=True)
+class Catalog:
+    """The commits of one partition."""
+
+    location: BackupLocation
+    stream: str
+    partition: int
+
+    @property
+    def name(self) -> str:
+        """The partition's name in the cluster."""
+        return f"{self.stream}@{self.partition}" if self.partition else self.stream
+
+    def _path(self, root: str, name: str = "") -> str:
+        return f"{root}/{self.stream}/{self.partition}/{name}".rstrip("/")
+
+    def _commit_path(self, number: int) -> str:
+        return self._path(COMMITS, f"{number // 1000}/{number}.json")
+
+    def staged_path(self, commit: Commit, position: int) -> str:
+        return self._path(STAGED, f"{commit.number}-{commit.token}-{position}")
+
+    def _read(self, path: str) -> Commit | None:
+        try:
+            commit = msgspec.json.decode(self.location.read(path), type=Commit)
+        except FileNotFoundError:
+            return None
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise HistoryError(f"{path} is damaged: {error}") from error
+        if commit.format != FORMAT:
+            raise HistoryError(f"{path}: expected format {FORMAT}, got {commit.format}: upgrade")
+        return commit
+
+    def commit(self, number: int) -> Commit | None:
+        return self._read(self._commit_path(number))
+
+    def head(self) -> Commit | None:
+        """Return the newest commit, usually with two requests."""
+        head = None
+        with suppress(HistoryError):  # it is only a shortcut
+            head = self._read(self._path(COMMITS, "head.json"))
+        if head is None and (numbers := self.numbers()):
+            head = self.commit(numbers[-1])
+        while head and (newer := self.commit(head.number + 1)):
+            head = newer
+        return head
+
+    def numbers(self) -> list[int]:
+        """List the numbers of all commits, ascending."""
+        names = (path.rpartition("/")[2] for path in self.location.files(self._path(COMMITS)))
+        return sorted(int(stem) for name in names if (stem := name.removesuffix(".json")).isdigit())
+
+    def lineage(self, head: Commit, start: int) -> list[Commit]:
+        """Return the commits with the current generation's offsets from `start` on, ascending.
+
+        Those of earlier generations are cut off where the next generation starts.
+        """
+        self.publish()  # a concurrent run may have committed them
+        found = [head]
+        while found[-1].start > start and (commit := self.commit(found[-1].number - 1)):
+            end = min(commit.end, found[-1].start)
+            found.append(msgspec.structs.replace(commit, start=min(commit.start, end), end=end))
+        return [each for each in reversed(found) if each.end > max(start, each.start)]
+
+    def data_files(self) -> dict[str, int]:
+        """List the partition's published files with their sizes."""
+        return {
+            path: stored.size
+            for path, stored in self.location.files(f"stream={self.stream}").items()
+            if path.rpartition("/")[2].startswith(f"{self.partition}-")
+        }
+
+    def append(self, commit: Commit, contents: Sequence[IO[bytes]]) -> bool:
+        """Commit and publish files; return False if another run has committed first."""
+        self.publish()
+        for position, content in enumerate(contents):
+            self.location.upload(self.staged_path(commit, position), content)
+        data = msgspec.json.encode(commit)
+        with suppress(FileExistsError):  # also if a retried request meets its first attempt
+            self.location.create(self._commit_path(commit.number), data)
+        is_ours = (
+            winner := self.commit(commit.number)
+        ) is not None and winner.token == commit.token
+        self.publish()
+        if is_ours:
+            self.location.write(self._path(COMMITS, "head.json"), data)
+        return is_ours
+
+    def publish(self) -> None:
+        """Publish the staged files of commits, and remove those that lost to another run's."""
+        by_number: dict[str, set[str]] = {}
+        for path in self.location.files(self._path(STAGED)):
+            by_number.setdefault(path.rpartition("/")[2].partition("-")[0], set()).add(path)
+        for number, paths in by_number.items():
+            if not number.isdigit() or (commit := self.commit(int(number))) is None:
+                continue  # its run may be about to commit
+            targets = {self.staged_path(commit, at): f.name for at, f in enumerate(commit.files)}
+            for path in sorted(paths):
+                with suppress(FileNotFoundError):  # another run was faster
+                    if path in targets:
+                        self.location.move(path, targets[path])
+                    else:
+                        self.location.remove(path)
+
+    def download(self, file: DataFile) -> IO[bytes]:
+        """Return a temporary copy of a published file. Raises MissingFile, HistoryError."""
+        copy = TemporaryFile()  # noqa: SIM115  # the caller closes it
+        try:
+            try:
+                copy.writelines(self.location.parts(file.name))
+            except FileNotFoundError:
+                raise MissingFile(f"{file.name} is missing") from None
+            if checksum_of(copy) != file.checksum:
+                raise HistoryError(f"{file.name} is damaged: checksum mismatch")
+        except BaseException:
+            copy.close()
+            raise
+        return copy
+
+
+def checksum_of(file: IO[bytes]) -> str:
+    file.seek(0)
+    digest = xxhash.xxh3_128()
+    while part := file.read(1 << 20):
+        digest.update(part)
+    return digest.hexdigest()
+
+
+def catalogs_in(location: BackupLocation, root: str, stream: str = "") -> Iterator[Catalog]:
+    """Yield the partitions, of one stream or all, that have files in `COMMITS` or `STAGED`."""
+    paths = (path.split("/") for path in location.files(f"{root}/{stream}".rstrip("/")))
+    found = {(each[2], int(each[3])) for each in paths if len(each) > 4 and each[3].isdigit()}
+    return (Catalog(location, *each) for each in sorted(found))
+
+
+def check_exclusive_writes(location: BackupLocation) -> None:
+    """Raise StorageError if the location would let two runs create the same commit."""
+    for _ in range(2):
+        try:
+            location.create("_history/format", b"%d\n" % FORMAT)
+        except FileExistsError:
+            return
+    raise StorageError(
+        f"{location.url} ignores conditional writes (If-None-Match), which history requires:"
+        " upgrade the server and s3fs"
+    )

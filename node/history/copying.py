@@ -1,0 +1,202 @@
+"""Copying what a location lacks of a partition.
+
+Neither a name nor an id proves that a stream is the one that was copied: a restore changes the id
+and keeps the records, and a rolled-back disk does the opposite. So the records are compared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import xxhash
+from msgspec.structs import replace
+
+from cute_logger.client import AsyncClient, Page, SessionLost, StreamInfo
+from cute_logger.common.patterns import Patterns
+
+from ..backup.location import BackupLocation
+from .catalog import (
+    FORMAT,
+    STAGED,
+    Catalog,
+    Commit,
+    HistoryError,
+    catalogs_in,
+    check_exclusive_writes,
+)
+from .parquet import Writer
+from .source import Source, last_record
+
+
+class Diverged(HistoryError):
+    """The stream does not continue the history at the location."""
+
+
+@dataclass
+class Copied:
+    """What one run did for one partition."""
+
+    stream: str
+    records: int = 0
+    files: int = 0
+    bytes: int = 0
+    generation: int = 1
+    end: int = 0
+    """The offset below which the location has all records, except for gaps."""
+    gaps: list[tuple[int, int]] = field(default_factory=list)
+
+
+def group_of(location: BackupLocation) -> str:
+    """Return a location's own group, so that a trim for one keeps what another still needs."""
+    return f"history-{xxhash.xxh32_hexdigest(location.url.encode())}"
+
+
+async def sources_of(
+    client: AsyncClient, pattern: str, location: BackupLocation, group: str
+) -> list[Source]:
+    """Publish what killed runs have committed, and return the partitions that match."""
+    for catalog in await asyncio.to_thread(catalogs_in, location, STAGED):
+        with suppress(HistoryError):  # the copy of that partition reports it
+            await asyncio.to_thread(catalog.publish)
+    # This validates the pattern, and has the node catch up.
+    await client.read_log_page(pattern, until=0, consistency="linearizable")
+    names = filter(Patterns(pattern).match, (each.name for each in await client.streams()))
+    parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in names)
+    return [Source(client, Catalog(location, *each), group) for each in parts]
+
+
+def is_compacted(info: StreamInfo) -> bool:
+    return "compact" in str(info.config.get("cleanup.policy"))
+
+
+async def copy(
+    source: Source, done: Copied, progress: Callable[[int, int], None], *, may_diverge: bool = False
+) -> Commit | None:
+    """Copy the records that the partition has now, count them in `done`, and return the head.
+
+    Raises Diverged, unless `may_diverge` allows a new generation; StorageError, OSError, and what
+    the client raises.
+    """
+    catalog, stops = source.catalog, dict[str | None, int]()
+    head = await asyncio.to_thread(catalog.head)
+    while True:
+        bounds = await source.bounds()  # after the head, so that it has all of that
+        stop = stops.setdefault(bounds.stream_id, bounds.high_watermark)
+        draft, reason = await _resume(source, head, bounds)
+        generation = head.generation if head else 1
+        is_changed = head is not None and (draft.generation, draft.last) != (generation, head.last)
+        is_idle = draft.start >= stop and not is_changed
+        if is_idle:
+            await source.note(bounds.stream_id, draft.start, *filter(None, [head]))
+        elif reason is None or may_diverge:
+            commit = await _commit(source, head, draft, stop, progress)
+            if commit is not None:
+                done.records += sum(file.records for file in commit.files)
+                done.bytes += sum(file.size for file in commit.files)
+                done.files += len(commit.files)
+                done.gaps += commit.gaps
+        previous, head = head, await asyncio.to_thread(catalog.head)
+        if head == previous:  # else this or a concurrent run has committed
+            if reason is not None:
+                raise Diverged(f"not the stream that was copied to this location: {reason}")
+            done.generation, done.end = generation, draft.start
+            if draft.start < stop:  # only compacted offsets are left
+                await source.note(bounds.stream_id, stop, *filter(None, [head]))
+            return head
+
+
+async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Commit, str | None]:
+    """Return the next commit, still empty, and the reason if it starts a new generation."""
+    draft = Commit(FORMAT, 1, secrets.token_hex(8), 1, bounds.stream_id, 0, 0)
+    if head is None:
+        return draft, None
+    draft = replace(draft, number=head.number + 1, generation=head.generation)
+    same = replace(draft, start=head.end, end=head.end)
+    is_long_enough = bounds.high_watermark >= head.end
+    if is_long_enough:
+        found = None
+        if head.last is not None:
+            with suppress(SessionLost):  # the cluster has not reached that Raft index
+                records = await anext(source.pages(head.last.index - 1, head.last.offset), None)
+                if records and records[0].offset == head.last.offset:
+                    found = last_record(records[0])
+        if not head.end or (found is not None and found == head.last):
+            return replace(same, last=head.last), None
+        if found is None and await source.has_noted(head):
+            # Under another id the records may have other Raft indexes.
+            return replace(same, last=head.last if head.stream_id == same.stream_id else None), None
+    commits = await asyncio.to_thread(source.catalog.lineage, head, bounds.log_start_offset)
+    equal_until, reason = await source.compare(commits, bounds, head.end, skips_missing=True)
+    if not is_long_enough:
+        reason = f"it ends at offset {bounds.high_watermark}, and its copy at {head.end}"
+    elif equal_until is None:
+        reason = reason or "no copied record is left to compare, and the group has no note of it"
+    if reason is None:
+        return same, None
+    start = equal_until or 0
+    return replace(draft, generation=head.generation + 1, start=start, end=start), reason
+
+
+async def _commit(
+    source: Source,
+    head: Commit | None,
+    draft: Commit,
+    stop: int,
+    progress: Callable[[int, int], None],
+) -> Commit | None:
+    """Fill `draft` with records, at most until `stop` is reached, and commit it.
+
+    Return None if there is nothing to commit, or if another run has committed first.
+    """
+    catalog, end, last = source.catalog, draft.start, draft.last
+    await asyncio.to_thread(check_exclusive_writes, catalog.location)
+    if head is None and await asyncio.to_thread(
+        lambda: catalog.data_files() and not catalog.head()
+    ):
+        raise HistoryError("the location has its files but not its commits: restore _history/")
+    gaps: list[tuple[int, int]] = []
+    with Writer(catalog, draft.generation) as writer:
+        async for records in source.pages(last.index - 1 if last else 0, end):
+            if records[-1].offset - end >= len(records):
+                offsets = [each.offset for each in records]
+                gaps += await _gaps(source, last.index if last else 1, end, offsets)
+            progress(len(records), await asyncio.to_thread(writer.add, records))
+            end, last = records[-1].offset + 1, last_record(records[-1])
+            if end >= stop or writer.is_full:
+                break
+        else:
+            gaps += (rest := await _gaps(source, last.index if last else 1, end, [stop]))
+            end = rest[-1][1] if rest else end
+        is_continued = head is not None and head.generation == draft.generation
+        if end == draft.start and (head is None or (is_continued and last == head.last)):
+            return None
+        files, contents = await asyncio.to_thread(writer.finish)
+        now_ms = int(time.time() * 1000)
+        commit = replace(draft, end=end, last=last, copied_at=now_ms, files=files, gaps=gaps)
+        # This also proves that all pages, which are read by name, are of the same stream.
+        await source.note(
+            draft.stream_id, draft.start, commit, *[head] if head and is_continued else []
+        )
+        return commit if await asyncio.to_thread(catalog.append, commit, contents) else None
+
+
+async def _gaps(
+    source: Source, after: int, start: int, offsets: list[int]
+) -> list[tuple[int, int]]:
+    """Return the ranges from `start` on between `offsets` that a trim or retention has removed.
+
+    What compaction has removed is no gap, although it can move the log start offset too.
+    """
+    log_start = (await source.bounds()).log_start_offset
+    starts = [start, *(each + 1 for each in offsets)]
+    holes = ((low, min(high, log_start)) for low, high in zip(starts, offsets, strict=False))
+    gaps = [(low, high) for low, high in holes if low < high]
+    if gaps and is_compacted(await source.client.stream(source.name)):
+        page = await source.client.read_log_page(source.pattern, after, limit=1)
+        return gaps[:1] if any(gap.why == "trim" for gap in page.gaps) else []
+    return gaps

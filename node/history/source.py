@@ -1,0 +1,154 @@
+"""One partition in the cluster, and its comparison with the files at a location."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
+from typing import NamedTuple
+
+import msgspec
+import xxhash
+
+from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record
+
+from .catalog import Catalog, Commit, LastRecord, MissingFile
+from .parquet import read_back
+
+PAGE = {"limit": 10_000, "max_bytes": 4 << 20}
+_LEASE_ATTEMPTS = 50
+
+
+def content_of(record: Record) -> tuple[object, ...]:
+    return record.offset, record.timestamp, record.key, record.value, *record.header_list
+
+
+def last_record(record: Record) -> LastRecord:
+    digest = xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode(content_of(record)))
+    return LastRecord(record.offset, record.index, digest)
+
+
+class Comparison(NamedTuple):
+    equal_until: int | None
+    """The offset after the last record that equals its copy; None if no record does."""
+    difference: str | None
+
+
+@dataclass(frozen=True)
+class Source:
+    client: AsyncClient
+    catalog: Catalog
+    group: str
+
+    @property
+    def name(self) -> str:
+        return self.catalog.name
+
+    @property
+    def pattern(self) -> str:
+        """The pattern that selects this partition alone."""
+        return f"{self.catalog.stream}@{self.catalog.partition}"
+
+    async def bounds(self) -> Page:
+        """Return the stream's current id and offsets; no later read is older than these."""
+        return await self.client.read_page(self.name, -1, limit=1, consistency="linearizable")
+
+    async def pages(self, after: int, start: int) -> AsyncIterator[list[Record]]:
+        """Yield the records after a Raft index and from an offset on, with their Raft indexes."""
+        within = None
+        while True:
+            page = await self.client.read_log_page(
+                self.pattern, after, within=within, limit=PAGE["limit"], max_bytes=PAGE["max_bytes"]
+            )
+            if records := [each for each in page.records if each.offset >= start]:
+                yield records
+            if not page.more:
+                return
+            after, within = page.next, page.within
+
+    async def note(self, stream_id: str | None, offset: int, *commits: Commit) -> None:
+        """Commit the group's offset, with the tokens of commits that this stream's records made.
+
+        Raises UnknownStream if the stream has been recreated.
+        """
+        if self.name.startswith("_"):  # system streams have no groups
+            return
+        metadata = " ".join([str(offset), *(each.token for each in commits)])
+        for attempts_left in reversed(range(_LEASE_ATTEMPTS)):
+            try:
+                await self.client.commit_offset(
+                    self.group, self.name, offset, stream_id=stream_id, metadata=metadata
+                )
+                return
+            except LeaseLost:  # another run is in `has_noted`
+                if not attempts_left:
+                    raise
+                await asyncio.sleep(0.1)
+
+    async def has_noted(self, commit: Commit) -> bool:
+        """Return whether the cluster descends from the state that `commit` was copied from.
+
+        A deletion, a restore or a rollback that loses copied records loses the later note too.
+        """
+        if self.name.startswith("_"):
+            return False
+        # Only a lease returns the metadata.
+        lease = await self.client.lease(self.group, self.name, member="history", ttl_ms=1)
+        with suppress(LeaseLost):
+            await self.client.release_lease(lease)
+        words = lease.metadata.split()
+        return words[:1] == [str(lease.offset)] and commit.token in words
+
+    async def compare(
+        self, commits: Sequence[Commit], bounds: Page, end: int, *, skips_missing: bool = False
+    ) -> Comparison:
+        """Compare the stream's records below `end` with the files, up to the first difference.
+
+        Raises HistoryError for a damaged file; MissingFile, unless `skips_missing`.
+        """
+        equal_until, start = None, bounds.log_start_offset
+        if commits and commits[0].start > start and not skips_missing:
+            raise MissingFile(f"the commit before offset {commits[0].start} is missing")
+        for commit in commits:
+            first = max(start, commit.start)
+            copies = _ascending(self.catalog, commit, first)
+            try:
+                async for records in self._by_offset(bounds, first, min(end, commit.end)):
+                    count = await asyncio.to_thread(_count_equal, records, copies)
+                    equal_until = records[count - 1].offset + 1 if count else equal_until
+                    if count < len(records):
+                        difference = f"the record at offset {records[count].offset} differs"
+                        return Comparison(equal_until, f"{difference} from its copy")
+            except MissingFile:
+                if not skips_missing:
+                    raise
+        return Comparison(equal_until, None)
+
+    async def _by_offset(self, bounds: Page, start: int, end: int) -> AsyncIterator[list[Record]]:
+        while start < min(end, bounds.high_watermark):
+            try:
+                page = await self.client.read_page(
+                    self.name, start, until=end, stream_id=bounds.stream_id, **PAGE
+                )
+            except OffsetTrimmed as trimmed:
+                start = trimmed.log_start_offset
+                continue
+            yield page.records
+            start = page.next_offset
+
+
+def _ascending(catalog: Catalog, commit: Commit, start: int) -> Iterator[Record]:
+    return chain.from_iterable(read_back(catalog, commit.files, start))
+
+
+def _count_equal(records: Sequence[Record], copies: Iterator[Record]) -> int:
+    """Return how many leading records are among `copies`, which may have more: compaction."""
+    for count, record in enumerate(records):
+        copy = next(copies, None)
+        while copy is not None and copy.offset < record.offset:
+            copy = next(copies, None)
+        if copy is None or content_of(copy) != content_of(record):
+            return count
+    return len(records)

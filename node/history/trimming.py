@@ -1,0 +1,98 @@
+"""Freeing the nodes' disks of old records whose copies were read back and compared."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import NamedTuple
+
+from cute_logger.client import GroupPosition, InvalidRequest, Page
+from cute_logger.common.moments import looks_like_seconds
+from cute_logger.common.patterns import Patterns
+
+from .catalog import Commit, HistoryError
+from .copying import is_compacted
+from .source import Source
+
+
+class Limit(NamedTuple):
+    """The first offset that must stay."""
+
+    offset: int
+    reason: str
+
+
+class Trimmed(NamedTuple):
+    records: int
+    kept: Limit | None
+    """None if the partition is empty now."""
+
+
+async def trim(source: Source, head: Commit | None, age_ms: int) -> Trimmed:
+    """Trim the records that are older than `age_ms`, copied, and needed by no other group.
+
+    Raises HistoryError, and trims nothing, if a copy is missing, damaged or different.
+    """
+    bounds = await source.bounds()
+    start = bounds.log_start_offset
+    limit = Limit(head.end if head else 0, "not copied yet")
+    if head is not None and limit.offset > start:
+        limit = min(limit, await _first_young(source, head, bounds, age_ms), key=_offset)
+    if limit.offset > start:
+        limit = min([limit, *await _needs(source)], key=_offset)
+    if head is not None and limit.offset > start:
+        commits = await asyncio.to_thread(source.catalog.lineage, head, start)
+        if difference := (await source.compare(commits, bounds, limit.offset)).difference:
+            raise HistoryError(difference)
+        limit = min([limit, *await _needs(source)], key=_offset)  # comparing takes a while
+    if limit.offset > start:
+        try:
+            await source.client.trim(source.name, limit.offset, stream_id=bounds.stream_id)
+        except InvalidRequest as error:
+            raise HistoryError(f"trimming requires nodes of 0.5.0 or later ({error})") from error
+    end = max(start, limit.offset)
+    return Trimmed(end - start, Limit(end, limit.reason) if end < bounds.high_watermark else None)
+
+
+def _offset(limit: Limit) -> int:
+    return limit.offset
+
+
+async def _first_young(source: Source, head: Commit, bounds: Page, age_ms: int) -> Limit:
+    now_ms = int(time.time() * 1000)
+    since, reason = now_ms - age_ms, "not old enough"
+    if since <= 0 or looks_like_seconds(since):
+        return Limit(0, reason)
+    page = await source.client.read_page(source.name, timestamp=since, limit=1)
+    offset = page.records[0].offset if page.records else page.high_watermark
+    if page.records and page.records[0].timestamp > now_ms:
+        # A record that is dated in the future would stay for good, so its age counts from its copy.
+        commits = await asyncio.to_thread(source.catalog.lineage, head, offset)
+        offset = max([offset, *(each.end for each in commits if each.copied_at < since)])
+    return Limit(offset, reason)
+
+
+async def _needs(source: Source) -> list[Limit]:
+    """Return what the stream's settings and its other groups require to stay."""
+    await source.bounds()  # the reads below are at least as new
+    info = await source.client.stream(source.name)
+    if source.name.startswith("_"):
+        return [Limit(0, "it is a system stream")]
+    if info.config.get("immutable") or is_compacted(info):
+        return [Limit(0, f"the stream is {'compacted' if is_compacted(info) else 'immutable'}")]
+    return [
+        Limit(offset, f"group {group.name} has {'open jobs' if position.jobs else 'not read them'}")
+        for group in await source.client.groups()
+        for position in group.streams
+        if group.name != source.group
+        if (offset := await _first_needed(source, position)) is not None
+    ]
+
+
+async def _first_needed(source: Source, position: GroupPosition) -> int | None:
+    if position.stream == source.name:
+        return position.offset or 0  # the offset of workers is that of their first open job
+    if position.stream.startswith("@") and Patterns(position.stream[1:]).match(source.name):
+        unread = await anext(source.pages(position.offset or 0, 0), None)
+        return unread[0].offset if unread else None
+    return None

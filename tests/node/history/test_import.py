@@ -1,0 +1,111 @@
+"""`cute import` of history, and what `ls` and `verify` show."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from cute_logger.client import Record
+from support.awkward import ODD_JSON, ODD_MSGPACK
+
+from .conftest import DAY_MS, OLD_MS, Site
+
+ODD = [
+    Record(None, key="tombstone"),
+    Record(b"", key=b""),
+    Record("grüß \0 \U0001f600", key=b"\xff", timestamp=0),
+    Record(b"\xed\xa0\xbd", timestamp=2**63 - 1),
+    Record(b"a", timestamp=253_402_300_799_999, headers={"": "", "ü": "ö"}),
+    Record(b"b", header_list=[("hop", "a"), ("hop", b"\xfe"), ("none", None), ("hop", "")]),
+    Record(b"c", headers={"cute-header-list": "[1]"}),
+    *map(Record, ODD_JSON + ODD_MSGPACK),
+]
+
+
+async def contents(site: Site, stream: str) -> list[tuple]:
+    records = await site.log.read(stream)
+    return [(r.key, r.value, r.timestamp, list(r.header_list)) for r in records]
+
+
+async def values(site: Site, stream: str = "replay") -> str:
+    return b"".join(each.value for each in await site.log.read(stream)).decode()
+
+
+async def test_import_returns_equal_records_to_their_partitions_once(site: Site) -> None:
+    for name in ("logs", "replay"):
+        await site.log.create_stream(name, partitions=2)
+    await site.log.produce("logs", ODD)
+    await site.log.produce("logs@1", ODD[::-1])
+    expected = [await contents(site, name) for name in ("logs", "logs@1")]
+    await site.copy()
+    assert (await site.copy("--trim-older-than", "1ms"))["trimmed"] == len(ODD)
+    for repeated in (0, 2 * len(ODD)):
+        done = await site.cute("import", "replay", site.path / "stream=logs", "--json")
+        assert json.loads(done.stdout)["repeated"] == repeated
+        assert [await contents(site, name) for name in ("replay", "replay@1")] == expected
+
+
+async def test_import_selects_by_time_and_needs_only_those_files(site: Site) -> None:
+    for value, hours in zip("abcde", (0, 49, 24, 48, 50), strict=True):
+        await site.append(value, at=OLD_MS + hours * 3_600_000)
+    await site.copy()
+    site.files()[0].unlink()
+    for name in ("replay", "rest", "one"):
+        await site.log.create_stream(name)
+    folder = site.path / "stream=logs"
+    assert "--skip-gaps" in (await site.cute("import", "replay", folder, code=1)).stderr
+    times = ("--from", OLD_MS + DAY_MS, "--to", OLD_MS + 50 * 3_600_000)
+    await site.cute("import", "replay", f"{folder}/", *times)
+    await site.cute("import", "rest", folder, "--skip-gaps")
+    await site.cute("import", "one", site.files()[0])
+    assert [await values(site, name) for name in ("replay", "rest", "one")] == ["bcd", "bcde", "c"]
+
+
+async def test_import_does_not_mix_generations_unasked(site: Site) -> None:
+    for some in ("ab", "x"):
+        await site.append(*some)
+        await site.copy("--new-generation")
+        await site.log.delete_stream("logs")
+    await site.log.create_stream("logs")
+    assert "--generation 2" in (await site.cute("import", "logs", site.path, code=1)).stderr
+    await site.cute("import", "logs", site.path, "--generation", "1")
+    assert await values(site, "logs") == "ab"
+    listed = json.loads((await site.cute("history", "ls", site.path, "--json")).stdout)
+    assert [(g["generation"], g["end"], g["records"]) for g in listed["generations"]] == [
+        (1, 2, 2),
+        (2, 1, 1),
+    ]
+
+
+async def test_wrong_input_is_named(site: Site) -> None:
+    await site.append("a")
+    await site.copy()
+    other, text = site.path / "other.parquet", site.path / "text.parquet"
+    pq.write_table(pa.table({"value": ["a"]}), other)
+    text.write_text("text")
+    for words, code, expected in [
+        (("import", "logs", other), 1, "got other columns"),
+        (("import", "logs", text), 1, "invalid Parquet file"),
+        (("import", "replay", site.path), 1, "expected LOCATION/stream=NAME"),
+        (("import", "logs", site.path, "--from", "5"), 2, "expected a time"),
+        (("import", "logs", "--from", "-1d"), 2, "history only"),
+        (("history", "verify", site.path / "typo"), 1, "has no history"),
+        (("history", "copy", "logs,lgos", site.path), 1, "matches lgos"),
+        (("history", "copy", "a/b", site.path), 2, "a/b"),
+    ]:
+        assert expected in (await site.cute(*words, code=code)).stderr
+
+
+async def test_verify_finds_duplicate_files_and_lost_commits(site: Site) -> None:
+    for value in "abc":
+        await site.append(value)
+        await site.copy()
+    shutil.copy(site.files()[0], f"{site.files()[0]} copy.parquet")
+    assert (
+        "belongs to no commit" in (await site.cute("history", "verify", site.path, code=1)).stderr
+    )
+    (site.path / "_history/commits/logs/0/0/2.json").unlink()
+    assert "commit 2 of logs" in (await site.cute("history", "verify", site.path, code=1)).stderr

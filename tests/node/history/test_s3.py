@@ -1,0 +1,85 @@
+"""History in an S3 server whose users have rights below one prefix only."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from cute_logger.node.backup.location import location_at
+from support.command import cute
+
+from ..backup.test_object_storage import DENIED, Guarded, storage  # noqa: F401
+from .conftest import Site
+
+s3fs = pytest.importorskip("s3fs")
+
+
+@pytest.fixture
+def bucket(site: Site, storage: dict[str, str], request: Any) -> Iterator[Site]:  # noqa: F811
+    s3fs.S3FileSystem.clear_instance_cache()
+    yield replace(site, path=f"s3://bucket/cute/{request.node.name}", variables=storage)
+    s3fs.S3FileSystem.clear_instance_cache()
+
+
+async def test_concurrent_runs_then_trim_verify_and_import(bucket: Site) -> None:
+    await bucket.append(*"abc")
+    words = ("history", "copy", "logs", bucket.path, "--json", "--server", bucket.server)
+    runs = await asyncio.gather(*(cute(*words, **bucket.variables) for _ in range(2)))
+    assert [run.stderr for run in runs] == ["", ""]
+    assert sum(json.loads(run.stdout)["streams"][0]["records"] for run in runs) == 3
+    await bucket.append("d")
+    assert (await bucket.trim())["trimmed"] == 4
+    await bucket.cute("history", "verify", bucket.path)
+    await bucket.cute("import", "logs", bucket.path)
+    assert [each.value for each in await bucket.log.read("logs")] == [b"a", b"b", b"c", b"d"]
+
+
+async def test_idle_run_makes_the_same_requests_whatever_the_history(
+    bucket: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve, requests, seen = Guarded.__call__, [], []
+
+    def counting(self: Guarded, environ: dict[str, Any], start: Any) -> Any:
+        requests.append((environ["REQUEST_METHOD"], "stream%3D" in environ["QUERY_STRING"]))
+        return serve(self, environ, start)
+
+    monkeypatch.setattr(Guarded, "__call__", counting)
+    for commits in (1, 3):
+        for _ in range(commits):
+            await bucket.append("a")
+            await bucket.trim()
+        requests.clear()
+        await bucket.trim()
+        seen.append([*requests])
+    assert seen[0] == seen[1]
+    assert set(seen[0]) == {("GET", False)}
+
+
+async def test_refused_write_and_missing_bucket_trim_nothing(
+    bucket: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve = Guarded.__call__
+
+    def refusing(self: Guarded, environ: dict[str, Any], start: Any) -> Any:
+        self.is_open = True
+        if environ["REQUEST_METHOD"] != "PUT" or "/stream=" not in environ["PATH_INFO"]:
+            return serve(self, environ, start)
+        start("403 Forbidden", [("Content-Type", "application/xml")])
+        return [DENIED]
+
+    await bucket.append("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(Guarded, "__call__", refusing)
+        for url, reason in ((bucket.path, "access denied"), ("s3://typo/x", "no such bucket")):
+            done = await bucket.cute("history", "copy", "*", url, "--trim-older-than=1d", code=1)
+            assert reason in done.stderr
+    assert await bucket.start() == 0
+    assert (await bucket.trim())["trimmed"] == 1
+    for name, value in bucket.variables.items():
+        monkeypatch.setenv(name, value)
+    assert len(await asyncio.to_thread(location_at(bucket.path).files, "stream=logs")) == 1

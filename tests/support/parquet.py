@@ -1,0 +1,87 @@
+"""History's files, read without the product as any engine would, and kills of its copy.
+
+`python -m support.parquet STEP ARGUMENT…` runs `cute`, which dies before that step of a copy.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest import mock
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from cute_logger.client import AsyncClient
+from cute_logger.node.backup.location import Folder, ObjectStorage
+from cute_logger.node.cli.main import main
+
+KILLED = 137
+STEPS = {
+    Folder: ("upload", "create", "move", "remove"),
+    ObjectStorage: ("upload", "write", "create", "move", "remove"),
+    AsyncClient: ("commit_offset", "trim"),
+    os: ("link", "unlink", "replace"),
+}
+
+
+class Row(NamedTuple):
+    partition: int
+    generation: int
+    offset: int
+    key: bytes | None
+    value: bytes | None
+    pairs: tuple
+    timestamp: int
+    index: int
+
+
+def rows_in(location: Path, stream: str) -> list[Row]:
+    """Return the rows of all files in a stream's folder, sorted, with any duplicates."""
+
+    def data(row: dict[str, Any], name: str) -> bytes | None:
+        assert None in (row[name], row[f"{name}_bytes"])
+        return row[f"{name}_bytes"] if row[name] is None else row[name].encode()
+
+    rows = []
+    for path in location.glob(f"stream={stream}/*/*"):
+        table = pq.ParquetFile(path).read()
+        times = table["timestamp"].cast(pa.int64()).to_pylist()
+        for row, ms in zip(table.drop_columns("timestamp").to_pylist(), times, strict=True):
+            pairs = tuple((h["name"], h["value_bytes"] or h["value"]) for h in row["headers"])
+            where = (row["partition"], row["generation"], row["offset"])
+            ms = row["timestamp_ms"] if ms is None else ms
+            rows.append(
+                Row(*where, data(row, "key"), data(row, "value"), pairs, ms, row["raft_index"])
+            )
+    return sorted(rows, key=lambda row: row[:3])
+
+
+@contextmanager
+def before_step(step: int, act: Callable[[], object]) -> Iterator[None]:
+    """Call `act` before the change of a location or a cluster that has this number."""
+    numbers = itertools.count()
+
+    def counted(original: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            if next(numbers) == step:
+                act()
+            return original(*arguments, **options)
+
+        return call
+
+    with ExitStack() as stack:
+        for owner, names in STEPS.items():
+            for name in names:
+                stack.enter_context(mock.patch.object(owner, name, counted(getattr(owner, name))))
+        yield
+
+
+if __name__ == "__main__":
+    with before_step(int(sys.argv[1]), lambda: os._exit(KILLED)):
+        main(sys.argv[2:])
