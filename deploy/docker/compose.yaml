@@ -137,6 +137,27 @@ services:
       CUTE_CA: /secrets/ca.pem
     volumes: ["backups:/var/lib/cute", "secrets:/secrets:ro"]
 
+  # Every hour, a copy of the streams `logs*` to Parquet files, in a volume of their own:
+  # `docker compose --profile history up --detach`. To trim as well, add `--trim-older-than 7d`.
+  history:
+    <<: *hardened
+    image: cute-logger:latest
+    profiles: [history]
+    depends_on:
+      secrets: { condition: service_completed_successfully }
+    restart: always
+    init: true
+    entrypoint: ["sh", "-c"]
+    command:
+      - |
+        cute --token-file /secrets/root-token history copy 'logs*' /var/lib/cute && exec sleep 1h
+        sleep 5m
+    environment:
+      CUTE_SERVER: https://n1:8101,https://n2:8101,https://n3:8101
+      CUTE_CA: /secrets/ca.pem
+    tmpfs: ["/tmp:uid=10001,gid=10001"]
+    volumes: ["history:/var/lib/cute", "secrets:/secrets:ro"]
+
   prometheus:
     <<: *hardened
     image: prom/prometheus:v3.5.0
@@ -166,4 +187,4 @@ services:
       - ../monitoring/grafana.yaml:/etc/grafana/provisioning/dashboards/cute.yaml:ro
       - ../monitoring/dashboard.json:/dashboards/cute.json:ro
 
-volumes: { n1: {}, n2: {}, n3: {}, backups: {}, secrets: {} }
+volumes: { n1: {}, n2: {}, n3: {}, backups: {}, history: {}, secrets: {} }

@@ -9,6 +9,7 @@ resources:
   - backup.yaml
   - verify.yaml
   # - archive.yaml
+  # - history.yaml
 images:
   - name: cute-logger
     newTag: latest
