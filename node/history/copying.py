@@ -90,24 +90,24 @@ async def copy(
         draft, reason = await _resume(source, head, bounds)
         generation = head.generation if head else 1
         is_changed = head is not None and (draft.generation, draft.last) != (generation, head.last)
-        is_idle = draft.start >= stop and not is_changed
-        if is_idle:
-            await source.note(bounds.stream_id, draft.start, *filter(None, [head]))
-        elif reason is None or may_diverge:
+        if (draft.start < stop or is_changed) and (reason is None or may_diverge):
             commit = await _commit(source, head, draft, stop, progress)
             if commit is not None:
                 done.records += sum(file.records for file in commit.files)
                 done.bytes += sum(file.size for file in commit.files)
                 done.files += len(commit.files)
                 done.gaps += commit.gaps
+                may_diverge = False
         previous, head = head, await asyncio.to_thread(catalog.head)
         if head == previous:  # else this or a concurrent run has committed
-            if reason is not None:
-                raise Diverged(f"not the stream that was copied to this location: {reason}")
-            done.generation, done.end = generation, draft.start
-            if draft.start < stop:  # only compacted offsets are left
-                await source.note(bounds.stream_id, stop, *filter(None, [head]))
-            return head
+            break
+    if reason is not None:
+        raise Diverged(f"not the stream that was copied to this location: {reason}")
+    done.generation, done.end = generation, draft.start
+    await source.note(
+        bounds.stream_id, max(stop, done.end), head
+    )  # it may end in compacted offsets
+    return head
 
 
 async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Commit, str | None]:
@@ -127,9 +127,11 @@ async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Co
                     found = last_record(records[0])
         if not head.end or (found is not None and found == head.last):
             return replace(same, last=head.last), None
-        if found is None and await source.has_noted(head):
+        is_same_id = head.stream_id == bounds.stream_id
+        is_fixed = is_same_id and source.is_system  # it has no group, and is never recreated
+        if found is None and (is_fixed or head.token in await source.note(bounds.stream_id, 0)):
             # Under another id the records may have other Raft indexes.
-            return replace(same, last=head.last if head.stream_id == same.stream_id else None), None
+            return replace(same, last=head.last if is_same_id else None), None
     commits = await asyncio.to_thread(source.catalog.lineage, head, bounds.log_start_offset)
     equal_until, reason = await source.compare(commits, bounds, head.end, skips_missing=True)
     if not is_long_enough:
@@ -179,9 +181,7 @@ async def _commit(
         now_ms = int(time.time() * 1000)
         commit = replace(draft, end=end, last=last, copied_at=now_ms, files=files, gaps=gaps)
         # This also proves that all pages, which are read by name, are of the same stream.
-        await source.note(
-            draft.stream_id, draft.start, commit, *[head] if head and is_continued else []
-        )
+        await source.note(draft.stream_id, draft.start, commit, head if is_continued else None)
         return commit if await asyncio.to_thread(catalog.append, commit, contents) else None
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import NamedTuple
@@ -19,6 +19,8 @@ from .parquet import read_back
 
 PAGE = {"limit": 10_000, "max_bytes": 4 << 20}
 _LEASE_ATTEMPTS = 50
+_TOKENS_MAX = 12
+"""As many as fit into a group's metadata."""
 
 
 def content_of(record: Record) -> tuple[object, ...]:
@@ -51,6 +53,11 @@ class Source:
         """The pattern that selects this partition alone."""
         return f"{self.catalog.stream}@{self.catalog.partition}"
 
+    @property
+    def is_system(self) -> bool:
+        """True for a stream such as `_audit`, on which no group can commit."""
+        return self.name.startswith("_")
+
     async def bounds(self) -> Page:
         """Return the stream's current id and offsets; no later read is older than these."""
         return await self.client.read_page(self.name, -1, limit=1, consistency="linearizable")
@@ -68,38 +75,37 @@ class Source:
                 return
             after, within = page.next, page.within
 
-    async def note(self, stream_id: str | None, offset: int, *commits: Commit) -> None:
-        """Commit the group's offset, with the tokens of commits that this stream's records made.
+    async def note(self, stream_id: str | None, offset: int, *commits: Commit | None) -> list[str]:
+        """Advance the group to `offset`, add the commits' tokens to its metadata, and return all.
 
+        A token there proves that the cluster descends from the state that its commit was copied
+        from: a deletion, restore or rollback that loses those records loses the later note too.
         Raises UnknownStream if the stream has been recreated.
         """
-        if self.name.startswith("_"):  # system streams have no groups
-            return
-        metadata = " ".join([str(offset), *(each.token for each in commits)])
-        for attempts_left in reversed(range(_LEASE_ATTEMPTS)):
+        attempts_left = _LEASE_ATTEMPTS
+        while not self.is_system:
             try:
-                await self.client.commit_offset(
-                    self.group, self.name, offset, stream_id=stream_id, metadata=metadata
-                )
-                return
-            except LeaseLost:  # another run is in `has_noted`
-                if not attempts_left:
+                # The lease only makes the update atomic; it holds until another run takes it.
+                lease = await self.client.lease(self.group, self.name, ttl_ms=1)
+                at, *noted = lease.metadata.split() or [""]
+                noted = noted if at == str(lease.offset) else []  # else the group was moved
+                tokens = [*dict.fromkeys([*(each.token for each in commits if each), *noted])]
+                offset = max(offset, lease.offset or 0)
+                text = " ".join([str(offset), *tokens[:_TOKENS_MAX]])
+                if (text, stream_id) != (lease.metadata, lease.stream_id):
+                    await self.client.commit_offset(
+                        *(self.group, self.name, offset),
+                        lease=lease,
+                        stream_id=stream_id,
+                        metadata=text,
+                    )
+                await self.client.release_lease(lease)
+                return tokens
+            except LeaseLost:
+                if not (attempts_left := attempts_left - 1):
                     raise
-                await asyncio.sleep(0.1)
-
-    async def has_noted(self, commit: Commit) -> bool:
-        """Return whether the cluster descends from the state that `commit` was copied from.
-
-        A deletion, a restore or a rollback that loses copied records loses the later note too.
-        """
-        if self.name.startswith("_"):
-            return False
-        # Only a lease returns the metadata.
-        lease = await self.client.lease(self.group, self.name, member="history", ttl_ms=1)
-        with suppress(LeaseLost):
-            await self.client.release_lease(lease)
-        words = lease.metadata.split()
-        return words[:1] == [str(lease.offset)] and commit.token in words
+                await asyncio.sleep(random.uniform(0, 0.2))
+        return []
 
     async def compare(
         self, commits: Sequence[Commit], bounds: Page, end: int, *, skips_missing: bool = False

@@ -76,7 +76,7 @@ async def _needs(source: Source) -> list[Limit]:
     """Return what the stream's settings and its other groups require to stay."""
     await source.bounds()  # the reads below are at least as new
     info = await source.client.stream(source.name)
-    if source.name.startswith("_"):
+    if source.is_system:
         return [Limit(0, "it is a system stream")]
     if info.config.get("immutable") or is_compacted(info):
         return [Limit(0, f"the stream is {'compacted' if is_compacted(info) else 'immutable'}")]

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import os
 import sys
@@ -25,7 +26,7 @@ KILLED = 137
 STEPS = {
     Folder: ("upload", "create", "move", "remove"),
     ObjectStorage: ("upload", "write", "create", "move", "remove"),
-    AsyncClient: ("commit_offset", "trim"),
+    AsyncClient: ("lease", "commit_offset", "release_lease", "trim"),
     os: ("link", "unlink", "replace"),
 }
 
@@ -69,7 +70,8 @@ def before_step(step: int, act: Callable[[], object]) -> Iterator[None]:
 
     def counted(original: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any, **options: Any) -> Any:
-            if next(numbers) == step:
+            is_ours = not inspect.isbuiltin(original) or "_history" in str(arguments[0])
+            if is_ours and next(numbers) == step:  # nodes in this process use `os` too
                 act()
             return original(*arguments, **options)
 

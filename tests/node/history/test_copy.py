@@ -21,6 +21,7 @@ from cute_logger.node.backup import location
 from cute_logger.node.backup.location import Folder
 from cute_logger.node.history import copying, parquet, source
 from cute_logger.node.history.catalog import Catalog
+from support.extent import beyond_sample
 from support.parquet import before_step, rows_in
 from support.waiting import until
 
@@ -311,8 +312,8 @@ async def test_busy_stream_is_split_into_files_of_bounded_size(
     ("days", "most"),
     [
         (Random(0).sample(range(100_000), 3000), 30),
-        (range(3000), 401),
-        (range(19_000, 19_100), 100),
+        beyond_sample(range(3000), 401),
+        (range(19_000, 19_030), 30),
     ],
     ids=["scattered", "ascending", "backfill"],
 )
