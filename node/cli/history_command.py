@@ -109,7 +109,7 @@ async def _copy_one(
     source: Source, age_ms: int | None, may_diverge: bool, count_more: Counter
 ) -> dict[str, Any]:
     """Copy and trim one partition; return the result as `--json` shows it."""
-    from cute_logger.client import UnknownStream
+    from cute_logger.client import Forbidden, UnknownStream
 
     from ..history import copying, trimming
 
@@ -122,7 +122,7 @@ async def _copy_one(
             trim = {"trimmed": records, "kept": kept and kept._asdict()}
     except copying.Diverged as error:
         errors.append(f"{error}. Use another location, or continue with --new-generation")
-    except HistoryError as error:
+    except (HistoryError, Forbidden) as error:
         errors.append(f"{failed}: {error}")
     except UnknownStream:
         errors.append(f"{failed}: it was deleted meanwhile")

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cute_logger.client import AsyncClient, Page, SessionLost, StreamInfo
 from cute_logger.common.patterns import Patterns
 
-from ..backup.location import BackupLocation
+from ..backup.location import BackupLocation, Folder
 from .catalog import (
     FORMAT,
     STAGED,
@@ -39,7 +39,7 @@ class Diverged(HistoryError):
 
 @dataclass
 class Copied:
-    """What one run did for one partition."""
+    """The result of one run for one partition."""
 
     stream: str
     records: int = 0
@@ -83,6 +83,8 @@ async def copy(
     the client raises.
     """
     catalog, stops = source.catalog, dict[str | None, int]()
+    if isinstance(catalog.location, Folder) and len(f"stream={catalog.stream}") > 255:
+        raise HistoryError("its folder's name would exceed 255 characters")
     head = await asyncio.to_thread(catalog.head)
     while True:
         bounds = await source.bounds()  # after the head, so that it has all of that

@@ -1,4 +1,4 @@
-"""What a location has: its ranges, gaps and damage, and its records. Every function blocks."""
+"""The ranges, gaps, damage and records at a location. Every function blocks."""
 
 from __future__ import annotations
 

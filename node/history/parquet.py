@@ -141,7 +141,7 @@ class Writer(ExitStack):
         self._catalog = catalog
         self._generation = generation
         self._files: dict[int, _OpenFile] = {}
-        """By day since 1970."""
+        """The files, by day since 1970."""
         self._buffer: list[Any] = []
         self._buffered_bytes = 0
         self._row_groups = 0

@@ -20,7 +20,7 @@ from .parquet import read_back
 PAGE = {"limit": 10_000, "max_bytes": 4 << 20}
 _LEASE_ATTEMPTS = 50
 _TOKENS_MAX = 12
-"""As many as fit into a group's metadata."""
+"""Number of tokens that fit into a group's metadata."""
 
 
 def content_of(record: Record) -> tuple[object, ...]:

@@ -55,7 +55,7 @@ async def history(
     trial: Trial,
     mib: int = 10_240,
     disk_mib: int = 1024,
-    step_mib: int = 192,
+    step_mib: int = 160,
     lines: int = 500_000,
     rounds: int = 3,
     logs: str = "",

@@ -88,14 +88,10 @@ async def _copy(run: Run, pattern: str, partitions: list[Partition], *, trims: b
     generations = json.loads(listed.stdout)["generations"] if listed.stdout else []
     for partition in partitions:
         result = results[partition.name]
-        own = (partition.topic, partition.number, result["generation"])
-        gaps = [
-            range(*gap)
-            for each in generations
-            if (each["stream"], each["partition"], each["generation"]) == own
-            for gap in each["gaps"]
-        ]
-        _check_files(run, partition, result["generation"], gaps)
+        own = (partition.topic, partition.number)
+        _check_files(
+            run, partition, [g for g in generations if (g["stream"], g["partition"]) == own]
+        )
         partition.offsets[GROUP] = partition.end
         if result.get("trimmed"):
             _check_trim(run, partition, (result["kept"] or {"offset": partition.end})["offset"])
@@ -111,19 +107,25 @@ def _rows_by_generation(run: Run, topic: str) -> dict[tuple[int, int], list]:
     return found
 
 
-def _check_files(run: Run, partition: Partition, generation: int, gaps: list[range]) -> None:
+def _check_files(run: Run, partition: Partition, generations: list[dict]) -> None:
     what, found = f"history of {partition.name}", _rows_by_generation(run, partition.topic)
     earlier = run.notes.setdefault("history rows", {})
     for key, rows in found.items():
         before = earlier.get((partition.topic, key), [])
         expect(f"{what}: rows of an earlier copy", rows[: len(before)], before)
         earlier[partition.topic, key] = rows
-    rows = found.get((partition.number, generation), [])
+    rows, gaps = [], []
+    for each in generations:  # a generation replaces the earlier ones from its start on
+        rows = [row for row in rows if row.offset < each["start"]]
+        rows += found.get((partition.number, each["generation"]), [])
+        gaps = [range(gap.start, min(gap.stop, each["start"])) for gap in gaps]
+        gaps += [range(*gap) for gap in each["gaps"]]
     require(all(row.offset < partition.end for row in rows), f"{what}: offsets beyond the end")
     entries = [partition.entries[row.offset] for row in rows]
     expect(what, [Row(*row[2:7]) for row in rows], [entry.row for entry in entries])
     indexes = [entry.index or row.index for row, entry in zip(rows, entries, strict=True)]
-    expect(f"{what}: Raft indexes", [row.index for row in rows], indexes)
+    if not run.model.is_recreated(partition):  # `restore-stream` gives records new ones
+        expect(f"{what}: Raft indexes", [row.index for row in rows], indexes)
     partition.allow_removals()
     for entry in set(partition.entries).difference(entries):
         offset = entry.row.offset
@@ -132,8 +134,8 @@ def _check_files(run: Run, partition: Partition, generation: int, gaps: list[ran
         require(is_reported or entry.may_be_compacted, f"{what}: no gap has offset {offset}")
     require(not any(row.offset in gap for row in rows for gap in gaps), f"{what}: false gaps")
     run.counts["history records compared"] += len(rows)
-    run.counts["history gaps"] += len(gaps)
-    run.counts["history in a later generation"] += generation > 1
+    run.counts["history gaps"] += sum(map(bool, gaps))
+    run.counts["history in a later generation"] += len(generations) > 1
 
 
 def _check_trim(run: Run, partition: Partition, before: int) -> None:
@@ -142,6 +144,7 @@ def _check_trim(run: Run, partition: Partition, before: int) -> None:
     require(before <= min(partition.offsets.values()), f"{what}: groups are at {partition.offsets}")
     for name, group in run.model.pattern_groups.items():
         if partition.name.startswith(group.prefix):
-            require(before <= group.ends.get(partition, 0), f"{what}: passes the group {name}")
+            unread = partition.entries[group.ends.get(partition, 0) : before]
+            require(not any(map(partition.is_certain, unread)), f"{what}: passes the group {name}")
     partition.trim(before)
     run.counts["history trims"] += 1

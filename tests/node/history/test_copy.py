@@ -377,6 +377,13 @@ async def test_tokens_need_only_the_streams_and_the_group(
         await site.copy()
 
 
+async def test_name_that_is_too_long_for_a_folder_stops_no_other_stream(site: Site) -> None:
+    for stream in ("a" * 249, "b" * 248):
+        await site.append("x", stream=stream)
+    assert "255 characters" in (await site.copy(code=1, pattern="*"))["errors"][0]
+    assert site.rows("b" * 248) == numbered("x")
+
+
 async def test_missing_extra_is_named(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     for words in (("history", "copy", "logs"), ("history", "ls"), ("import", "logs")):
