@@ -80,7 +80,10 @@ async def history(
         stack.callback(cluster.stop)
         cluster.start()
         await cluster.leader()
-        async with _s3(trial.folder, weed) as variables, AsyncClient(cluster.urls) as log:
+        async with (
+            _s3(trial.folder, weed) as variables,
+            AsyncClient(cluster.urls, timeout=300) as log,
+        ):
             copier = Copier(variables | {"CUTE_SERVER": ",".join(cluster.urls)})
             await _overflow(trial, cluster, log, copier, messages, mib * MIB, step_mib * MIB)
             size = trial.rounds["history and nodes"]["bytes per line in history"][0]
@@ -88,6 +91,7 @@ async def history(
             await log.delete_stream("logs")
             await _against_otlp(trial, cluster, log, copier, messages, lines, rounds)
     trial.note("peak memory of any copy, MiB", copier.peak_mib)
+    trial.note("copies repeated after the nodes timed out", copier.timeouts)
     trial.expect(copier.peak_mib < MEMORY_MIB_MAX, "a copy took 400 MiB")
 
 
@@ -95,6 +99,7 @@ class Copier:
     def __init__(self, variables: dict[str, str]) -> None:
         self.variables = variables
         self.peak_mib = self.cpu_s = 0.0
+        self.timeouts = 0
 
     async def run(self, stream: str, *options: str, **variables: str) -> tuple[Any, str]:
         """Run the command; return its result for the stream, and its stderr."""
@@ -103,6 +108,9 @@ class Copier:
         done = await asyncio.to_thread(
             subprocess.run, words, env=environment, capture_output=True, text=True
         )
+        if done.returncode in (3, 4) and self.timeouts < 10:  # a busy machine; a timer goes on too
+            self.timeouts += 1
+            return await self.run(stream, *options, **variables)
         if done.returncode:
             raise RuntimeError(done.stderr)
         result, measures = done.stdout.splitlines()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +13,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.node.history import parquet, source
 from support.waiting import until
 
+from ..conftest import leading, node_config
 from .conftest import DAY_MS, Site
 
 
@@ -31,6 +34,17 @@ async def test_record_dated_in_the_future_ages_from_its_copy(site: Site) -> None
         return (await site.copy("--trim-older-than", "1ms"))["trimmed"] == 1
 
     await until(is_trimmed, "the trim", 20)
+
+
+async def test_node_that_is_low_on_space_is_copied_and_trimmed(tmp_path: Path) -> None:
+    config = node_config(tmp_path)
+    async with leading(config), AsyncClient(config.http_url) as log:
+        await Site(log, config.http_url, tmp_path).append(*"ab")
+    full = replace(config, disk_reserve=shutil.disk_usage(tmp_path).free * 5 // 4)
+    async with leading(full) as node, AsyncClient(config.http_url) as log:
+        async with node.http.post(node.url("/v1/streams/logs/records"), data="c") as got:
+            assert got.status == 507
+        assert (await Site(log, config.http_url, tmp_path / "history").trim())["trimmed"] == 2
 
 
 async def test_immutable_stream_is_kept(site: Site) -> None:
