@@ -7,7 +7,7 @@ STAMP  := $(VENV)/.installed
 PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 INSTALL = $(BIN)/pip install --quiet --quiet --disable-pip-version-check
-LOADS  := memory catchup backup archive disaster compaction millions streams order indexes contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications copies logs log-view filters
+LOADS  := memory catchup backup archive disaster compaction millions streams order indexes contains conditions aggregates jobs otlp history handler sends restarts tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications copies logs log-view filters
 
 .PHONY: up test test-fast test-all lint docs site dist contract screenshots $(LOADS) figures bench bench-peers bench-small many kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
 
@@ -24,7 +24,7 @@ test-fast: $(STAMP)  ## the tests whose nodes run in the test's own process; two
 		$(addprefix --ignore=tests/node/,ui cli backup/test_object_storage.py)
 
 test-all: $(STAMP)  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
-	$(INSTALL) --editable '.[pyright]'
+	$(INSTALL) --editable '.[pyright,spark]'
 	TEST_ALL=1 $(MAKE) test
 
 lint: $(STAMP)  ## style, types, which package may import which, how docstrings begin

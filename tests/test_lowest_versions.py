@@ -25,7 +25,7 @@ from support.ports import free_ports
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-DEVELOPMENT_EXTRAS = {"contract", "dev", "docs", "fuzz", "profile", "pyright"}
+DEVELOPMENT_EXTRAS = {"contract", "dev", "docs", "fuzz", "profile", "pyright", "spark"}
 UV_OPTIONS = {
     "index-url": "--default-index",
     "extra-index-url": "--index",

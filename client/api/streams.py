@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ..arguments import checked_config, checked_count, checked_stream
+from ..arguments import checked_config, checked_count, checked_key, checked_stream
 from ..errors import StreamExists, UnknownStream
 from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
 from ..partitions import EXPECTED_MAX, partition_of
@@ -92,13 +92,22 @@ class StreamCalls(Calls):
         call = Call("PATCH", _stream_path(name), body=body, writes=True)
         return await self._caller.call(call, self._attempts(timeout), stream_info_from)
 
-    async def trim(self, stream: str, before: int, *, timeout: float | None = None) -> int:
+    async def trim(
+        self,
+        stream: str,
+        before: int,
+        *,
+        stream_id: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Permanently remove the records below `before`; return the new log start offset.
 
-        The result is larger than `before` if more was removed already. Raises UnknownStream,
-        BeyondHighWatermark.
+        The result is larger than `before` if more was removed already. Raises BeyondHighWatermark;
+        UnknownStream, also if the stream's id is not `stream_id`. Nodes before 0.5.0 refuse
+        `stream_id` with InvalidRequest.
         """
-        body = wire.json_body({"before": checked_count("before", before)})
+        condition = {} if stream_id is None else {"stream_id": checked_key(stream_id, "stream_id")}
+        body = wire.json_body({"before": checked_count("before", before), **condition})
         path = wire.path_of("v1", "streams", checked_stream(stream), "trim")
         call = Call("POST", path, body=body, writes=True)
         return await self._caller.call(call, self._attempts(timeout), log_start_from)

@@ -50,6 +50,7 @@ from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.settings import DELETE_IDLE
+from ..state.stream import stream_number
 from .batch_reads import resolve
 from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
 from .reads import Reads
@@ -264,12 +265,18 @@ class Writes:
         check_level(self._engine.machine, levels.IDLE_DELETION, DELETE_IDLE)
         return dict(config)
 
-    async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
+    async def trim(
+        self, name: str, before: int, stream_id: str | None = None, *, timeout_s: float
+    ) -> int:
         """Permanently remove the records below `before`; return the new log start offset.
 
-        That offset may exceed `before`. Raises UnknownStream, BeyondHighWatermark.
+        That offset may exceed `before`. Raises BeyondHighWatermark; UnknownStream, also if the
+        stream's id is not `stream_id`.
         """
-        return cast("int", await self.call(TrimStream(name, before, self.wall_ms()), timeout_s))
+        cluster_id = self._engine.machine.cluster_id
+        number = None if stream_id is None else stream_number(stream_id, cluster_id)
+        command = TrimStream(name, before, self.wall_ms(), number)
+        return cast("int", await self.call(command, timeout_s))
 
     async def note(
         self,

@@ -57,6 +57,7 @@ LOADS = {
     "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),
     "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "otlp": Load("benchmarks.loads.otlp", "--lines 20000 --kills 1 --rounds 1"),
+    "history": Load("benchmarks.loads.history", "--mib 24 --step-mib 8 --lines 20000 --rounds 1"),
     "handler": Load("benchmarks.loads.handler", "--lines 500 --rounds 1"),
     "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
     "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),

@@ -59,6 +59,7 @@ async def test_service_starts_restarts_and_stops(machine: Machine) -> None:
     await until(lambda: service(machine)["NRestarts"] == "1" and leads(), "it is back", START_S)
 
     check_backups(machine)
+    check_history(machine)
     await check_reloads(machine)
 
     machine.run("systemctl", "stop", "cute")
@@ -101,6 +102,18 @@ def check_backups(machine: Machine) -> None:
     )
     machine.run("systemctl", "stop", "cute-archive")
     assert "success" in machine.run("systemctl", "show", "--property", "Result", "cute-archive")
+
+
+def check_history(machine: Machine) -> None:
+    machine.run("sh", "-c", "cd /opt/cute/bin; ./cute create logs; seq 3 | ./cute produce logs")
+    (machine.root / "etc/cute/history.env").write_text("CUTE_HISTORY_OPTIONS=--trim-older-than 1ms")
+    told = machine.run("systemctl", "start", "cute-history")
+    journal = machine.run("journalctl", "--unit", "cute-history", "--output", "cat")
+    assert not told, journal
+    assert machine.run("/opt/cute/bin/cute", "history", "ls", "/var/lib/cute-history")[:4] == "logs"
+    assert not machine.run("/opt/cute/bin/cute", "read", "logs").endswith("3")
+    machine.run("systemctl", "enable", "--now", "cute-history.timer")
+    assert "cute-history.service" in machine.run("systemctl", "list-timers")
 
 
 async def test_service_starts_on_data_recovered_or_restored_by_root(machine: Machine) -> None:

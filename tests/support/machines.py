@@ -57,7 +57,7 @@ def _install(home: Path) -> None:
     _run(PYTHON, "-m", "venv", "--without-pip", str(home))
     (libraries,) = home.glob("lib/python*/site-packages")
     unfinished = shutil.ignore_patterns("*.pyc.*")  # other processes are writing bytecode
-    for source in {*_installed_paths("cute-logger-cluster", "node")}:
+    for source in {*_installed_paths("cute-logger-cluster", "node"), *_installed_paths("pyarrow")}:
         if source.is_dir():
             shutil.copytree(source, libraries / source.name, ignore=unfinished)
         else:
