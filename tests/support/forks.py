@@ -1,34 +1,51 @@
-"""Node processes that are forked from a server that has already imported their modules.
+"""Nodes and `cute` commands that are forked from a server that has already imported their modules.
 
-Imports take nine tenths of the CPU time of a node's start, and the tests start hundreds of nodes.
-A forked node runs the same `python -m` module, and is a child of the test's process like any other.
-There are three servers, so that n1, n2 and n3 hash strings differently, as on separate machines.
+Imports take nine tenths of the CPU time of a start, and the tests start hundreds of each. A forked
+process runs the same `python -m` module, and is a child of the test's process like any other.
+Nodes have three servers, so that n1, n2 and n3 hash strings differently, as on separate machines.
 
-A node starts from scratch if it has a prefix, or if the test has changed anything that a fork would
-not inherit. So do the nodes of `cute up` and of the manual's examples, and all in `make test-all`.
+A process starts from scratch if it has a prefix, or if the test has changed anything that a fork
+would not inherit. So do the nodes of `cute up`, commands in a shell (the manual's examples and the
+runbooks), and everything in `make test-all`.
+
+These other ways to speed up the tests do not pay:
+
+- One node for a whole file of `tests/node`. Starting and stopping a node takes only 20 ms, and many
+  tests list all streams, count metrics or restart it.
+- Data folders in `/dev/shm`. That saves a fifth of a small test's CPU time, but containers have
+  64 MiB there, and nodes keep 256 MiB free.
+- Pauses between the appends of a background load. They save no CPU time, and fewer appends meet
+  the fault.
 """
 
 from __future__ import annotations
 
 import ctypes
+import importlib
 import inspect
 import json
 import os
 import resource
 import runpy
+import selectors
 import socket
-import subprocess
+import stat
 import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
+from subprocess import DEVNULL, PIPE, Popen
 from typing import Any, Final
 from unittest import mock
 
 PYTHON_M: Final = [sys.executable, "-P", "-m"]
-SERVERS: Final = 3
+MAIN: Final = "cute_logger.node.cli.main"
+NOT_FORKED: Final = frozenset(("drill", "node", "sim", "up"))
+"""Commands that take long to import, and that few tests run."""
+NODE_SERVERS: Final = 3
 MESSAGE_BYTES: Final = 1 << 18
+READY: Final = b"ready"
 PR_SET_CHILD_SUBREAPER: Final = 36
 RESTART_S: Final = 0.5
 """A restart takes as long as the imports would, or a killed leader could return before the others
@@ -36,73 +53,139 @@ have elected a new one."""
 
 
 @contextmanager
-def forked_nodes() -> Iterator[None]:
-    """Make `ProcessCluster` and `CuteCluster` fork their nodes, where the system allows it."""
+def forked_processes() -> Iterator[None]:
+    """Fork the nodes of `ProcessCluster` and `CuteCluster`, and commands, if the system can."""
     with ExitStack() as stack:
         if sys.platform == "linux" and _adopt_orphans(False):
-            Node.servers = stack.enter_context(closing(Servers()))
+            Forked.inherited = _inherited(os.environ)
+            Node.servers = [Server("nodes") for _ in range(NODE_SERVERS)]
+            Command.server = Server("commands")
+            for server in (*Node.servers, Command.server):
+                stack.callback(server.close)
             for module in ("cluster", "local_node"):
                 stack.enter_context(mock.patch(f"cute_logger.testing.{module}.Popen", Node))
+            stack.enter_context(mock.patch("subprocess.Popen", Command))
         yield
 
 
-class Node(subprocess.Popen[bytes]):
-    servers: Servers
+class Forked(Popen[bytes]):
+    """A process that is forked if it has a server, and otherwise starts as usual."""
+
+    inherited: object
+
+    def _server_for(self, words: list[str], streams: list[int]) -> Server | None:
+        """Return the server for `python -m WORDS` with these standard streams, if there is one."""
+        raise NotImplementedError
 
     def _execute_child(self, *arguments: Any) -> None:
         execute = super()._execute_child
         call = inspect.signature(execute).bind(*arguments).arguments
-        if call["args"][:3] != PYTHON_M or _inherited(call["env"]) != self.servers.inherited:
+        streams = [call[name] for name in ("p2cread", "c2pwrite", "errwrite")]
+        if not (self._can_fork(call) and (server := self._server_for(call["args"][3:], streams))):
             execute(*arguments)
             return
         request = {name: call[name] for name in ("args", "env", "process_group")}
-        streams = [call[name] for name in ("p2cread", "c2pwrite", "errwrite")]
-        self.pid = self.servers.fork(request, streams)
+        self.pid = server.fork(request, streams)
         self._child_created = True
         pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
         self._close_pipe_fds(*(call[name] for name in pipes))
 
+    def _can_fork(self, call: Mapping[str, Any]) -> bool:
+        options = ("cwd", "pass_fds", "preexec_fn", "start_new_session", "uid", "gid")
+        return (
+            isinstance(call["args"], list | tuple)
+            and [*call["args"][:3]] == PYTHON_M
+            and call["env"] is not None
+            and not any(call[name] for name in options)
+            and _inherited(call["env"]) == self.inherited
+        )
 
-class Servers:
-    """The servers of one test process. They start with its first node."""
 
-    def __init__(self) -> None:
-        self.inherited = _inherited(os.environ)
-        self._lock = threading.Lock()
-        self._running: list[tuple[subprocess.Popen[bytes], socket.socket]] = []
+class Node(Forked):
+    servers: list[Server]
+
+    def _server_for(self, words: list[str], streams: list[int]) -> Server:
+        server = self.servers[ord(words[words.index("--id") + 1][-1]) % NODE_SERVERS]
+        for each in self.servers:  # together, so that they import in parallel
+            each.start()
+        return server
+
+
+class Command(Forked):
+    server: Server
+
+    def _server_for(self, words: list[str], streams: list[int]) -> Server | None:
+        if words[0] != MAIN or NOT_FORKED.intersection(words) or not all(map(_is_pipe, streams)):
+            return None
+        self.server.start()
+        # Waiting for it would block the event loop, on which the test's nodes may be running.
+        return self.server if self.server.is_ready(timeout_s=0) else None
+
+
+class Server:
+    """A process that imports the modules of nodes or of commands, and forks on request."""
+
+    _lock: Final = threading.RLock()
+
+    def __init__(self, kind: str) -> None:
+        self._kind = kind
+        self._running: ExitStack | None = None
+        self._is_ready = False
+
+    def start(self) -> None:
+        """Start the server unless it is running."""
+        with self._lock:
+            if self._running is not None:
+                return
+            self._running, self._is_ready = ExitStack(), False
+            self._channel, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            self._running.enter_context(self._channel)
+            # Python sets up `sys.stdout` by the type of its file, and commands write to pipes.
+            out, err = (PIPE, PIPE) if self._kind == "commands" else (DEVNULL, None)
+            with theirs:
+                command = [sys.executable, "-P", __file__, self._kind]
+                process = Popen(command, stdin=theirs, stdout=out, stderr=err)
+            self._running.enter_context(process)
+            self._running.callback(process.kill)
+
+    def is_ready(self, timeout_s: float | None) -> bool:
+        """Return whether the server has finished its imports within the timeout."""
+        with self._lock:
+            if not self._is_ready:
+                with selectors.DefaultSelector() as selector:
+                    selector.register(self._channel, selectors.EVENT_READ)
+                    if selector.select(timeout_s):
+                        self._is_ready = self._channel.recv(MESSAGE_BYTES) == READY
+            return self._is_ready
 
     def fork(self, request: Mapping[str, Any], streams: list[int]) -> int:
-        """Start a node with these file descriptors as its standard streams; return its pid."""
-        name = request["args"][request["args"].index("--id") + 1]
+        """Start a process with these file descriptors as its standard streams; return its pid."""
         with self._lock:
-            self._running = self._running or [self._start() for _ in range(SERVERS)]
-            _, channel = self._running[ord(name[-1]) % SERVERS]
-            _adopt_orphans(True)
             try:
-                socket.send_fds(channel, [json.dumps(request).encode()], streams)
-                return int(channel.recv(MESSAGE_BYTES))
+                assert self.is_ready(timeout_s=None), "the fork server exited"
+                _adopt_orphans(True)
+                socket.send_fds(self._channel, [json.dumps(request, default=str).encode()], streams)
+                return int(self._channel.recv(MESSAGE_BYTES))
             except BaseException:
-                self.close()  # a late response must not be taken for the next node's
+                self.close()  # a late response must not be taken for the next process's
                 raise
             finally:
                 _adopt_orphans(False)
 
     def close(self) -> None:
-        while self._running:
-            process, channel = self._running.pop()
-            channel.close()
-            process.kill()
-            process.wait()
+        if self._running is not None:
+            self._running.close()
+            self._running = None
 
-    def _start(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
-        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
-            command = [sys.executable, "-P", __file__]
-            return subprocess.Popen(command, stdin=theirs, stdout=subprocess.DEVNULL), ours
+
+def _is_pipe(descriptor: int) -> bool:
+    """Return whether this is a pipe, or the socket that asyncio uses in place of one."""
+    mode = os.fstat(descriptor).st_mode if descriptor >= 0 else 0
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
 def _inherited(variables: Mapping[str, str]) -> object:
-    """Return the state that a node takes from its parent before it runs its command."""
+    """Return the state that a process takes from its parent before it runs its command."""
     read_later = ("CUTE_", "PYTEST_", "SSL_CERT_FILE")
     return (
         {name: value for name, value in variables.items() if not name.startswith(read_later)},
@@ -118,7 +201,8 @@ def _adopt_orphans(adopt: bool) -> bool:
 
 
 def _serve(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """Fork a node for each request. Return only in a node, with its request and its streams."""
+    """Fork for each request. Return only in the new process, with its request and its streams."""
+    channel.send(READY)
     while True:
         message, streams, _, _ = socket.recv_fds(channel, MESSAGE_BYTES, 3)
         if not message:
@@ -127,7 +211,7 @@ def _serve(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
         if (middle := os.fork()) == 0:
             if pid := os.fork():
                 os.write(write_end, b"%d" % pid)
-                os._exit(0)  # the test's process adopts the node
+                os._exit(0)  # the test's process adopts it
             os.close(read_end)
             os.close(write_end)
             return json.loads(message), streams
@@ -138,12 +222,22 @@ def _serve(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
         os.close(read_end)
 
 
-def main() -> None:
+def _import_modules(kind: str) -> None:
+    from cute_logger.node.cli.main import COMMANDS
     from cute_logger.node.cli.node_command import quick_imports
 
+    del sys.modules[MAIN]  # it runs as `__main__`
+    names = ["cute_logger.node.node"]
+    if kind == "commands":
+        names = [COMMANDS[name].target.partition(":")[0] for name in COMMANDS.keys() - NOT_FORKED]
+        names.append("cute_logger.client.sync_client")
     with quick_imports():
-        import cute_logger.node.node  # noqa: F401
+        for name in sorted(names):
+            importlib.import_module(name, "cute_logger.node.cli")
 
+
+def main() -> None:
+    _import_modules(sys.argv[1])
     with socket.socket(fileno=os.dup(0)) as channel:
         request, streams = _serve(channel)
     if request["process_group"] == 0:
