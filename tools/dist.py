@@ -1,7 +1,7 @@
 """Build the release packages and test the installed wheel: `make dist`.
 
-Builds the source distribution, the wheel of that, and installs it in a new environment, in a folder
-that knows nothing of this checkout. It needs only the standard library.
+Builds the source distribution, and the wheel from it. Then installs the wheel in a new environment
+outside this checkout, and tests a failover and the web UI there. Needs only the standard library.
 """
 
 from __future__ import annotations
@@ -33,14 +33,16 @@ def test_a_node_serves_its_page_and_all_that_it_loads(cute_cluster):
 def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
+        print("Building the source distribution and the wheel", flush=True)
         run(environment(folder / "builder", "build") / "pyproject-build", "--outdir", DIST, ROOT)
         (wheel,) = DIST.glob("*.whl")
+        print(f"Testing {wheel.name} in a new environment: a failover and the web UI", flush=True)
         bin_ = environment(folder / "venv", wheel, "pytest")
         page = (ROOT / "docs/failover-tests.md").read_text()
         (example, *_) = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
         (folder / "test_installed.py").write_text(example + THE_PAGE)
         run(bin_ / "pytest", "-q", "test_installed.py", cwd=folder)
-    print(*sorted(DIST.iterdir()), sep="\n")
+    print("Built and tested:", *sorted(DIST.iterdir()), sep="\n")
 
 
 def environment(folder: Path, *packages: str | Path) -> Path:
