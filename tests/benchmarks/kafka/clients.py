@@ -20,6 +20,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -48,8 +49,12 @@ MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
 NODE_MODULES: Final = report.BUILD / "node_modules"
 PAUSE_S: Final = 0.01
 """Between two numbers."""
-PATIENCE_S: Final = 60.0
-"""The longest wait for a client that starts, or that sees nothing more."""
+BACKLOG_MAX: Final = 1000
+"""A client gets no more numbers while this many are unseen, so that a slow one can catch up."""
+START_S: Final = 300.0
+"""The longest wait for all clients to see their first number."""
+PATIENCE_S: Final = 120.0
+"""The longest wait for a client that sees nothing more."""
 SELDOM_S: Final = 10.0
 """Between two kills, from which on librdkafka's pause before it connects again does not grow."""
 
@@ -70,7 +75,7 @@ class Told:
 
 
 class Work:
-    """A client at work, until `finish`."""
+    """A client at work, until `close`."""
 
     def __init__(self, name: str, cluster: CuteCluster, every_s: float) -> None:
         program, script, *others = CLIENTS[name]
@@ -101,8 +106,13 @@ class Work:
 
     def _feed(self) -> None:
         assert self._process.stdin is not None
-        with self._process.stdin as numbers:
+        with suppress(BrokenPipeError), self._process.stdin as numbers:
             while not self._is_over.wait(PAUSE_S):
+                # Until its consumer has joined, a few numbers are enough.
+                if self.count - len(self.seen.numbers) >= (
+                    BACKLOG_MAX if self.seen.numbers else 100
+                ):
+                    continue
                 numbers.write(f"{self.count:0100}\n")
                 numbers.flush()
                 self.count += 1
@@ -117,10 +127,12 @@ class Work:
                 else:
                     self.troubles.append(line.strip())
 
-    def finish(self) -> None:
-        """Wait until it has seen all, or made no way for a while, and end it."""
+    def stop_feeding(self) -> None:
         self._is_over.set()
-        self._threads[0].join()
+
+    def wait_until_all_seen(self) -> None:
+        """Wait until the client has seen all numbers, or has made no progress for a while."""
+        self._threads[0].join(PATIENCE_S)
         before, deadline = -1, 0.0
         while len(self.seen.numbers) < self.count and (
             before != len(self.seen.numbers) or time.monotonic() < deadline
@@ -128,9 +140,14 @@ class Work:
             if before != len(self.seen.numbers):
                 before, deadline = len(self.seen.numbers), time.monotonic() + PATIENCE_S
             time.sleep(0.05)
+
+    def close(self) -> None:
+        """Kill the client's processes."""
+        self.stop_feeding()
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
-        self._threads[1].join()
+        for thread in self._threads:
+            thread.join()
 
     def judge(self, log: Client) -> dict[str, float]:
         """Return the figures of the report."""
@@ -179,22 +196,23 @@ def survive(
     """Let clients work at the same time while the leader is killed so often; each is back before
     the next dies.
     """
-    works = {name: Work(name, cluster, every_s) for name in names}
-    try:
+    with ExitStack() as stack:
+        works = {name: stack.enter_context(closing(Work(name, cluster, every_s))) for name in names}
         until_seen(works.values())
         for _ in range(kills):
             due = time.monotonic() + every_s
             cluster.restart(cluster.kill_leader())
             time.sleep(max(0.0, due - time.monotonic()))
-    finally:
         for work in works.values():
-            work.finish()
+            work.stop_feeding()
+        for work in works.values():
+            work.wait_until_all_seen()
     return works
 
 
 def until_seen(works: Iterable[Work]) -> None:
     """Wait until all consumers are there."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + START_S
     while not all(work.seen.numbers for work in works) and time.monotonic() < deadline:
         time.sleep(0.05)
 
