@@ -1,4 +1,4 @@
-# Two commands set everything up: `make up` starts a cluster, `make test` passes the tests.
+# `make` alone lists the targets that have a ## comment. Each installs what it needs into .venv.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -7,113 +7,128 @@ STAMP  := $(VENV)/.installed
 PYTEST  = $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 INSTALL = $(BIN)/pip install --quiet --quiet --disable-pip-version-check
-LOADS  := memory catchup backup archive disaster compaction millions streams order indexes contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications copies logs log-view filters
+SUITE   = quick
 
-.PHONY: up test test-fast test-all lint docs site dist contract screenshots $(LOADS) figures bench bench-peers bench-small many kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
+# Tests start hundreds of processes: compiling their modules each time took a third of the work.
+export PYTHONDONTWRITEBYTECODE =
 
-up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
+# Loads that compare with other systems, and so run in an environment that has their clients.
+PEER_LOADS := figures small many kafka-speed event-stores
+# Short for `make load NAME=…`. New loads get no alias.
+ALIASES := memory catchup backup archive disaster compaction millions streams order indexes \
+	contains conditions aggregates jobs otlp handler sends restarts tls builds counts floods \
+	neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers \
+	applications copies logs log-view filters many kafka-speed event-stores bench-small
+
+.PHONY: help up test test-slow test-fast test-all lint docs site dist load $(ALIASES) figures \
+	bench bench-peers peers-installed growth profile screenshots hours model chaos mutations \
+	contract fuzz clean
+
+help:
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-10s %s\n", $$1, $$2 }' Makefile
+	@echo
+	@echo 'More: CONTRIBUTING.md, tests/benchmarks/README.md, tests/campaigns/README.md'
+
+up: $(BIN)/cute  ## run a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
 
-# Tests start hundreds of nodes: compiling their modules each time took a third of the work.
-test test-fast lint: export PYTHONDONTWRITEBYTECODE =
-test: $(STAMP)  ## every behaviour; of long campaigns (seeds, faults, floods, others' suites) a sample
-	$(PYTEST)
+test: $(STAMP)  ## test every package and protocol, with real nodes
+	$(PYTEST) --suite $(SUITE)
 
-test-fast: $(STAMP)  ## the tests whose nodes run in the test's own process; two minutes
-	$(PYTEST) $(addprefix tests/,common storage replication client node) \
-		$(addprefix --ignore=tests/node/,ui cli backup/test_object_storage.py)
+test-slow: $(STAMP)  ## run the other tests: faults, upgrades, the web UI, the manual, deployment
+	$(PYTEST) --suite slow
 
-test-all: $(STAMP)  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
+test-fast: $(STAMP)  ## run only the tests whose nodes run in the test's own process
+	$(PYTEST) --suite quick $(addprefix tests/,common storage replication client node) \
+		--ignore=tests/node/cli
+
+test-all: $(STAMP)  ## run test and test-slow with all seeds, faults and floods, not a sample
 	$(INSTALL) --editable '.[pyright]'
-	TEST_ALL=1 $(MAKE) test
+	TEST_ALL=1 $(PYTEST)
 
-lint: $(STAMP)  ## style, types, which package may import which, how docstrings begin
+lint: $(STAMP)  ## check style, types, import rules and docstrings
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python -m tools.check_docstrings
 
-docs: $(STAMP)  ## the pages of docs/ that are made from the code
+docs: $(STAMP)  ## regenerate the reference pages from the code
 	$(BIN)/python -m tools.reference
 
-site: $(STAMP)  ## all pages as a site in build/site; fails if a link leads nowhere
+site: $(STAMP)  ## build the manual in build/site, and check its links
 	$(BIN)/python -m tools.site
 
-dist:  ## the packages of a release in dist/, tried in a new environment outside of this folder
+dist:  ## build the packages in dist/, then install and test the wheel in a new environment
 	rm -rf dist
 	$(PYTHON) -m tools.dist
 
-screenshots: $(STAMP)  ## pictures of the page for docs/page.md, of a cluster at work; 7 minutes, needs chromium
-	$(MODULE) benchmarks.screenshots $(BENCH)
+ifeq ($(filter $(NAME),$(PEER_LOADS)),)
+load: $(STAMP)
+else
+load: peers-installed
+load: BIN := build/bench-venv/bin
+endif
+load:  ## run a benchmark: make load NAME=catchup BENCH=--quick; without NAME, list them
+	$(MODULE) benchmarks $(NAME) $(if $(RECORDS),--records $(RECORDS)) $(BENCH)
 
-$(LOADS): $(STAMP)  ## one load each, see tests/benchmarks/README.md; BENCH="--quick" tries it, BENCH="--help" lists its options
-	$(MODULE) benchmarks $@ $(if $(RECORDS),--records $(RECORDS)) $(BENCH)
+$(ALIASES):
+	@$(MAKE) --no-print-directory load NAME=$(@:bench-%=%)
 
-bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BENCH="--quick" 2
+figures:  ## measure and rewrite the tables of docs/figures.md; needs an idle machine
+	@$(MAKE) --no-print-directory load NAME=$@
+
+bench: $(STAMP)
 	$(MODULE) benchmarks.bench $(BENCH)
 
-figures bench-peers bench-small many kafka-speed event-stores: BIN := build/bench-venv/bin
-
-figures: peers-installed  ## measure and rewrite the tables of docs/figures.md; 10 minutes on an idle machine
-	$(MODULE) benchmarks $@ $(BENCH)
-
-bench-peers: peers-installed  ## the same loads on NATS and etcd; under an hour, BENCH="--quick" some minutes
+bench-peers: BIN := build/bench-venv/bin
+bench-peers: peers-installed
 	$(MODULE) benchmarks.peers.peers $(BENCH)
 
-bench-small: peers-installed  ## single small appends, taking turns with NATS; 9 minutes
-	$(MODULE) benchmarks small $(BENCH)
+screenshots: $(STAMP)
+	$(MODULE) benchmarks.screenshots $(BENCH)
 
-many: peers-installed  ## 1 to 256 connections with one small append each, taking turns with NATS; 3 minutes
-	$(MODULE) benchmarks $@ $(BENCH)
-
-kafka-speed: peers-installed  ## batches by librdkafka, taking turns with our client and NATS; BENCH=PATH of rdkafka_performance
-	$(MODULE) benchmarks $@ $(BENCH)
-
-event-stores: peers-installed  ## conditional appends and loads, taking turns with UmaDB and PostgreSQL; 6 minutes
-	$(MODULE) benchmarks $@ $(BENCH)
-
-# The others' clients are installed beside the product in an environment of their own.
 peers-installed:
 	$(PYTHON) -m venv build/bench-venv
 	build/bench-venv/bin/pip install --quiet --disable-pip-version-check \
 		--requirement tests/benchmarks/peers/requirements.txt --editable '.[node]'
 
-growth: $(STAMP)  ## 1 to 1,000 streams and readers, 3 to 7 nodes, 1 to 64 producers, more kept; 7 minutes, BENCH="--quick" 2
+growth: $(STAMP)
 	$(MODULE) benchmarks.growth.growth $(BENCH)
 
-profile: $(STAMP)  ## processor time of a produce and a read, layer by layer; some minutes
+profile: $(STAMP)
 	$(INSTALL) --editable '.[profile]'
 	$(MODULE) benchmarks.profile.layers $(BENCH)
 
-hours: $(STAMP)  ## two hours of mixed load: memory, open files, threads and checkpoint time of each node
+hours: $(STAMP)
 	$(MODULE) campaigns.hours $(BENCH)
 
-model: $(STAMP)  ## the whole product against a model, ending in a backup and a restore; BENCH="--minutes 60" (10)
+model: $(STAMP)  ## check the whole product against a model, for ten minutes
 	$(MODULE) model $(BENCH)
 
-chaos: $(STAMP)  ## every kind of fault on real processes, networks and disks, five times each; needs root
+chaos: $(STAMP)
 	$(MODULE) campaigns.chaos $(BENCH)
 
-mutations: $(STAMP)  ## every deliberate bug, and how soon the simulator notices it; takes some minutes
+mutations: $(STAMP)
 	$(MODULE) support.mutations.table
 
-contract: $(STAMP)  ## requests made from docs/openapi.json, right and wrong ones, to a real cluster; EXAMPLES (300) of each operation
+contract: $(STAMP)
 	$(INSTALL) --editable '.[contract]'
 	$(MODULE) campaigns.contract --examples $(or $(EXAMPLES),300) $(BENCH)
 
-fuzz: $(STAMP)  ## every parser of foreign bytes, coverage-guided; FUZZ_SECONDS (600) for each
+fuzz: $(STAMP)
 	$(INSTALL) --editable '.[fuzz]'
 	$(BIN)/python tests/fuzz/run.py $(FUZZ_TARGETS)
 
 # Nodes need a small part of what tests do, which takes a minute longer to install.
 # A recent pip resolves the dependencies of the tests in half the time.
+# The tests import a small part of the libraries, so Python compiles only that, at its first use.
 # The editable install links file by file: a module that was added or removed needs it again.
 $(BIN)/cute $(STAMP): pyproject.toml $(shell find client common node replication storage testing -type d ! -name __pycache__)
 	$(PYTHON) -m venv $(VENV)
 	$(if $(filter $(STAMP),$@),$(INSTALL) 'pip>=25')
-	$(INSTALL) --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
+	$(INSTALL) --no-compile --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
 	touch $@ $(BIN)/cute
 
-clean:
+clean:  ## remove .venv and build/
 	rm -rf $(VENV) build *.egg-info

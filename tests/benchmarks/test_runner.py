@@ -1,9 +1,10 @@
-"""The table of loads fits the loads and the Makefile, and a report says what was noted."""
+"""The table of loads fits the loads, their page and the Makefile; reports have what was noted."""
 
 from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -15,13 +16,37 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("name", LOADS)
-def test_a_load_takes_its_quick_options_and_has_a_target_and_a_row(name: str) -> None:
+def test_a_load_takes_its_quick_options_and_has_a_row(name: str) -> None:
     paths = ["somewhere"] if name in ("builds", "copies", "kafka-speed") else []
     parser_of(name, function_of(name)).parse_args([*shlex.split(LOADS[name].quick), *paths])
-    assert re.search(rf"^(LOADS .* |bench-|){name}\b", (ROOT / "Makefile").read_text(), re.M)
-    assert re.search(
-        rf"^\| `(bench-)?{name}`", (ROOT / "tests/benchmarks/README.md").read_text(), re.M
-    )
+    assert f"\n| `{name}`" in (ROOT / "tests/benchmarks/README.md").read_text()
+
+
+def make(*words: str) -> str:
+    """Return the output of `make`, unaffected by the options of one that runs these tests."""
+    command = ["env", "MAKEFLAGS=", "make", "--no-print-directory", *words]
+    return subprocess.check_output(command, cwd=ROOT, text=True)
+
+
+@pytest.mark.parametrize(
+    ("words", "environment", "arguments"),
+    [
+        ("load NAME=catchup BENCH=--quick", ".venv", "catchup --quick"),
+        ("load NAME=many", "build/bench-venv", "many"),
+        ("indexes RECORDS=5 BENCH=--quick", ".venv", "indexes --records 5 --quick"),
+        ("bench-small", "build/bench-venv", "small"),
+        ("figures", "build/bench-venv", "figures"),
+    ],
+)
+def test_make_runs_a_load_in_its_environment(words: str, environment: str, arguments: str) -> None:
+    command = " ".join(make("--dry-run", *words.split()).splitlines()[-1].split())
+    assert command.endswith(f" {environment}/bin/python -m benchmarks {arguments}")
+
+
+def test_make_alone_lists_load_but_not_its_aliases() -> None:
+    listed = set(re.findall(r"^make (\S+)", make(), re.M))
+    assert listed >= {"up", "test", "test-slow", "load"}
+    assert listed & LOADS.keys() == {"figures"}
 
 
 def test_a_load_writes_its_report_and_leaves_no_data(tmp_path: Path) -> None:

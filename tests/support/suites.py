@@ -1,0 +1,85 @@
+"""Which test files `make test` runs, and which it leaves to `make test-slow`.
+
+The option `--suite` selects one of the two. Without it, pytest runs all tests of the given paths.
+Paths here start at `tests/`, and one that ends in a slash is a folder.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+TESTS: Final = Path(__file__).parents[1]
+SLOW: Final = (
+    "model/",
+    "cluster/",
+    "node/ui/",
+    "test_released_tests.py",
+    "testing/sim/",
+    "faults/",
+    "examples/",
+    "deploy/",
+    "test_lowest_versions.py",
+    "test_site.py",
+    "test_surface.py",
+    "testing/test_drill.py",
+    "testing/test_plugin.py",
+    "node/backup/test_archive.py",
+    "node/backup/test_histories.py",
+    "node/backup/test_location_faults.py",
+    "node/backup/test_object_storage.py",
+    "node/backup/test_released_backups.py",
+    "node/backup/test_restore_outcomes.py",
+    "node/cli/test_sim.py",
+    "node/cli/test_up.py",
+    "node/http/ingest/test_plain_bodies.py",
+    "node/http/test_browsers.py",
+    "node/kafka/test_kafka_python.py",
+    "node/kafka/test_lost_transactions_in_java.py",
+    "node/requests/reads/test_time_ranges.py",
+    "node/requests/reads/test_where_properties.py",
+    "node/test_alerts.py",
+    "node/test_open_files.py",
+    "client/eventsourcing/test_library_suites.py",
+    "client/eventsourcing/test_recorders.py",
+    "client/live/test_reverse_proxy.py",
+    "client/test_batch_format.py",
+    "client/test_flush_at_exit.py",
+    "client/test_log_handler_lifecycle.py",
+    "client/test_processes.py",
+    "replication/test_earlier_build.py",
+    "replication/test_full_disks.py",
+    "replication/test_index_upkeep.py",
+    "replication/test_removed_nodes.py",
+    "storage/test_value_index_crashes.py",
+)
+"""Whatever installs packages, drives a browser, follows the manual or takes long for other reasons.
+
+Files run in this order, before all others: a long one that starts last keeps the run waiting.
+"""
+QUICK: Final = (
+    "cluster/test_any_node.py",
+    "cluster/test_backups.py",
+    "cluster/test_crashes.py",
+    "cluster/test_framed_failover.py",
+    "cluster/test_kafka_failover.py",
+    "testing/sim/engine/test_rules.py",
+    "testing/sim/test_cases.py",
+)
+"""Exceptions, so that `make test` covers the simulator, leader kills and a restore."""
+
+
+def suite_of(file: Path) -> str:
+    """Return `quick` or `slow`."""
+    name = _name(file)
+    return "slow" if name.startswith(SLOW) and name not in QUICK else "quick"
+
+
+def rank_of(file: Path) -> int:
+    """Return the file's position in a run; files of equal rank keep their order."""
+    name = _name(file)
+    return next((rank for rank, path in enumerate(SLOW) if name.startswith(path)), len(SLOW))
+
+
+def _name(file: Path) -> str:
+    return str(file).removeprefix(f"{TESTS}/")
