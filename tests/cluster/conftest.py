@@ -6,12 +6,13 @@ from pathlib import Path
 import pytest
 
 from cute_logger.testing.cluster import ProcessCluster
+from support.processes import PATIENT
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Three running nodes (a leader may still be missing)."""
-    processes = ProcessCluster(tmp_path)
+    processes = ProcessCluster(tmp_path, settings=PATIENT)
     processes.start()
     yield processes
     processes.kill(*processes.processes)
@@ -20,7 +21,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     """Three nodes for all tests of a file that harm none; each test names its own streams."""
-    processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
+    processes = ProcessCluster(tmp_path_factory.mktemp("shared"), settings=PATIENT)
     processes.start()
     yield processes
     processes.kill(*processes.processes)

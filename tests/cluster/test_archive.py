@@ -21,7 +21,7 @@ from support.archives import following, pieces_in, until_archived
 from support.builds import LEVEL_6, command_of
 from support.command import cute, cute_here
 from support.runbooks import Runbook
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 ROOT_TOKEN = "r" * 40
 
@@ -34,7 +34,7 @@ async def restored_orders(location: Path, data: Path, *options: str) -> int:
 
 
 async def until_reported(client: AsyncClient) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while (await client.cluster()).archived_at is None:
             await asyncio.sleep(0.05)
 
@@ -61,13 +61,13 @@ async def test_archiver_needs_an_admin_token_and_writes_its_last_piece_when_stop
             with following(location, log, variables, "--every=1h") as archiver:
                 await until_reported(client)
                 await client.produce("orders", "a", create=True)
-                async with asyncio.timeout(60):
+                async with asyncio.timeout(DEADLINE_S):
                     # An idle archiver has read the record once it has polled twice more.
                     polls = await polls_of(node)
                     while await polls_of(node) < polls + 3:
                         await asyncio.sleep(0.1)
                 archiver.terminate()
-                assert await asyncio.to_thread(archiver.wait, 60) == 0, log.read_text()
+                assert await asyncio.to_thread(archiver.wait, DEADLINE_S) == 0, log.read_text()
             audit = [json.loads(each.value) async for each in client.read_iter("_audit")]
     assert await restored_orders(location, tmp_path / "new") == 1
     assert sum("archiver" in each.values() for each in audit) == 1

@@ -15,6 +15,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.processes import http
 from support.runbooks import Runbook
+from support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -28,7 +29,7 @@ def waiting(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 async def unready(cluster: ProcessCluster, name: str, *missing: str) -> Any:
     """What /readyz says once the node misses those and no others."""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
                 status, body, _ = await http("GET", f"{cluster.url(name)}/readyz")

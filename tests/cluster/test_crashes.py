@@ -15,6 +15,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, start_cute
 from support.extent import extent
 from support.history import History, served_by
+from support.waiting import DEADLINE_S
 
 
 @contextlib.asynccontextmanager
@@ -40,7 +41,7 @@ async def load_on(cluster: ProcessCluster, timeout_s: float = 600) -> AsyncItera
 
 async def served_alike(cluster: ProcessCluster) -> list[bytes | None]:
     """Return what all nodes serve: what a writer gave up may still be appended meanwhile."""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             served = [await served_by(url, "load") for url in cluster.urls]
             if served[0] == served[1] == served[2]:
@@ -107,7 +108,7 @@ async def test_sigterm_hands_leadership_over_and_exits_cleanly(cluster: ProcessC
     leader = await cluster.leader()
     async with load_on(cluster) as history:
         cluster.signal(signal.SIGTERM, leader)
-        assert await asyncio.to_thread(cluster.processes[leader].wait, 60) == 0
+        assert await asyncio.to_thread(cluster.processes[leader].wait, DEADLINE_S) == 0
         await history.wait_acknowledged(len(history.acknowledged) + 100)
         cluster.start(leader)
     assert "transferred leadership" in cluster.log_of(leader)

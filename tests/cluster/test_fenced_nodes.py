@@ -13,7 +13,7 @@ from cute_logger.client import AsyncClient, CuteError
 from support.command import Finished, cute_here
 from support.ports import free_ports
 from support.replaced import ROOT, replaced
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 
 async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: P
             assert [each.first_offset for each in receipts] == [0, 1]
             assert [record.value for record in await reader.read("s")] == [b"new", b"new"]
             with pytest.raises(CuteError):
-                await asyncio.wait_for(anext(records), 60)
+                await asyncio.wait_for(anext(records), DEADLINE_S)
             assert (await anext(follower.tail("s"))).value == b"new"
 
         # What the runbook says of administrative actions that only the old cluster had.

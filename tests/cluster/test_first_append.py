@@ -15,6 +15,7 @@ from cute_logger import AsyncClient, Forbidden, UnknownStream
 from cute_logger.testing import CuteCluster
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
+from support.waiting import DEADLINE_S
 
 
 async def post(url: str, path: str, token: str | None = None, **record: Any) -> dict[str, Any]:
@@ -90,7 +91,7 @@ async def test_creating_needs_the_right_to_write_and_is_audited_once(tmp_path: P
         for offset in range(2):
             assert (await post(url, "orders/records?create=1", token))["first_offset"] == offset
         acts = []
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while not acts:
                 await asyncio.sleep(0.05)
                 with suppress(UnknownStream):  # the audit record may follow the answer

@@ -8,12 +8,13 @@ import aiohttp
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Receipt
 from cute_logger.testing.cluster import ProcessCluster
+from support.waiting import DEADLINE_S
 
 
 async def through_the_door(url: str, count: int) -> None:
     """Wait until the node at `url` has taken so many appends through its door."""
     wanted = 'cute_http_requests_total{method="APPEND",route="door",status="2xx"} '
-    async with asyncio.timeout(60), aiohttp.ClientSession() as http:
+    async with asyncio.timeout(DEADLINE_S), aiohttp.ClientSession() as http:
         while True:
             async with http.get(f"{url}/metrics") as response:
                 lines = (await response.text()).splitlines()

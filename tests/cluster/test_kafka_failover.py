@@ -13,8 +13,7 @@ import aiokafka
 import confluent_kafka
 
 from cute_logger.testing import CuteCluster
-
-DEADLINE_S = 60.0
+from support.waiting import DEADLINE_S
 
 
 def nodes_of(cluster: CuteCluster) -> str:

@@ -20,8 +20,8 @@ from cute_logger.testing import CuteCluster
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_6, command_of
 from support.extent import sampled
+from support.waiting import DEADLINE_S
 
-DEADLINE_S = 90.0
 TOKEN = "a-root-token-of-this-test"
 
 

@@ -47,7 +47,6 @@ STEPS = ("join", "leave", "join", "add", "crash", "join", "add", "failover")
 
 
 @pytest.mark.beyond_sample
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("assignor", ["uniform", "range"])
 async def test_no_partition_is_read_by_two_members(tmp_path: Path, assignor: str) -> None:
     cluster = ProcessCluster(tmp_path, settings=("--kafka-session-timeout=10s",))

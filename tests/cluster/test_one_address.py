@@ -8,6 +8,7 @@ from contextlib import aclosing
 
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
+from support.waiting import DEADLINE_S
 
 Follow = Callable[[AsyncClient], AsyncGenerator[bytes, None]]
 
@@ -55,7 +56,7 @@ async def test_client_with_one_address_fails_over_to_other_nodes(cluster: Proces
         clients = [AsyncClient([cluster.url(given)]) for _ in ways]
         seen = [way(client) for way, client in zip(ways, clients, strict=True)]
         try:
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(DEADLINE_S):
                 await log.produce("s", b"before")
                 before = [await anext(each) for each in seen]
                 cluster.kill(given)

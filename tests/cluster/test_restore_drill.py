@@ -11,6 +11,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.archives import following, until_archived
 from support.ports import free_ports
 from support.runbooks import Runbook
+from support.waiting import DEADLINE_S
 
 
 async def test_restore_drill_and_recovery_of_a_deleted_stream(
@@ -104,7 +105,7 @@ async def test_all_machines_are_lost(cluster: ProcessCluster, tmp_path: Path) ->
     await book.do()
     cluster.start()
     await cluster.leader()
-    async with AsyncClient(cluster.urls) as client, asyncio.timeout(60):
+    async with AsyncClient(cluster.urls) as client, asyncio.timeout(DEADLINE_S):
         while not all(node.role == "voter" for node in (await client.cluster()).nodes):
             await asyncio.sleep(0.1)
         assert (await book.do()).count("voter") >= 3

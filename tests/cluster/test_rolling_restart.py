@@ -11,6 +11,7 @@ from support.command import cute
 from support.extent import extent
 from support.history import load_on
 from support.runbooks import Runbook
+from support.waiting import DEADLINE_S
 
 
 async def test_a_rolling_restart_fails_no_append(cluster: ProcessCluster) -> None:
@@ -21,7 +22,7 @@ async def test_a_rolling_restart_fails_no_append(cluster: ProcessCluster) -> Non
             book = Runbook("upgrade", cluster, {"n1": name})
             await book.do()
             cluster.signal(signal.SIGTERM, name)
-            assert await asyncio.to_thread(cluster.processes[name].wait, 60) == 0
+            assert await asyncio.to_thread(cluster.processes[name].wait, DEADLINE_S) == 0
             refused = await cute("cluster", "can-stop", others(cluster, name)[0], *servers)
             assert refused.code == 1, refused.stdout
             assert f"{name} cannot be reached" in refused.stdout.decode()

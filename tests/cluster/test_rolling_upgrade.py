@@ -19,6 +19,7 @@ from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, command_of
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
+from support.waiting import DEADLINE_S
 
 SMALL_LOG = (
     *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),
@@ -45,7 +46,7 @@ class MixedCluster(ProcessCluster):
     async def restart(self, name: str) -> None:
         """Stop the node in order and start it; return once all are ready."""
         self.signal(signal.SIGTERM, name)
-        assert await asyncio.to_thread(self.processes[name].wait, 60) == 0
+        assert await asyncio.to_thread(self.processes[name].wait, DEADLINE_S) == 0
         self.start(name)
         await self.leader()
 
@@ -79,7 +80,7 @@ async def versions(url: str) -> list[str | None]:
 
 
 async def until_level(cluster: ProcessCluster, wanted: int) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while {await level_of(url) for url in cluster.urls} != {wanted}:
             await asyncio.sleep(0.05)
 
@@ -211,9 +212,9 @@ async def test_an_earlier_build_is_refused_once_the_level_is_raised(
     await until_level(cluster, NEWEST_LEVEL)
     cluster.downgrade("n1")
     cluster.signal(signal.SIGTERM, "n1")
-    assert await asyncio.to_thread(cluster.processes["n1"].wait, 60) == 0
+    assert await asyncio.to_thread(cluster.processes["n1"].wait, DEADLINE_S) == 0
     cluster.start("n1")
-    assert await asyncio.to_thread(cluster.processes["n1"].wait, 60) != 0
+    assert await asyncio.to_thread(cluster.processes["n1"].wait, DEADLINE_S) != 0
     assert "a section is not understood" in cluster.log_of("n1")
     cluster.upgrade("n1")
     cluster.start("n1")

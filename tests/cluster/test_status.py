@@ -8,8 +8,7 @@ from typing import Any
 
 from cute_logger.testing.cluster import ProcessCluster
 from support.processes import http
-
-DEADLINE_S = 60
+from support.waiting import DEADLINE_S
 
 
 async def nodes_by(cluster: ProcessCluster, name: str) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from support.data_folders import flip
 from support.disks import Disk
 from support.runbooks import Runbook
 from support.tracing import SYNCS, Injection
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 from .test_doctor import finds
 
@@ -78,7 +78,7 @@ async def ward(_ward: Ward) -> Ward:
 
 async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> Scrape:
     """What Prometheus sees once that metric of n3 is as wanted."""
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             seen = await scrape(ward)
             of_n3 = (seen[name] for name in seen if name.startswith(metric) and '"n3"' in name)
@@ -157,7 +157,7 @@ async def test_slow_then_failing_disk_is_diagnosed(ward: Ward) -> None:
         finally:
             slow.stop()
         ward.disks["n3"].lose_power()
-        assert await asyncio.to_thread(ward.processes["n3"].wait, 60) == 70
+        assert await asyncio.to_thread(ward.processes["n3"].wait, DEADLINE_S) == 70
         ticking.cancel()
     await finds(ward, 1, "node_down")
     down = await scrape(ward)
@@ -255,7 +255,7 @@ async def test_approaching_limit_is_diagnosed(ward: Ward) -> None:
     # Each node keeps these figures for some seconds, and the next test must not see them.
     keys = [name for name in after if name.startswith("cute_limit_used") and "idempotency" in name]
     assert len(keys) == 3
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while any(map((await scrape(ward)).get, keys)):
             await asyncio.sleep(0.1)
     check_raised(ward.folder, {"CuteLimitNear"}, before, after)
@@ -267,7 +267,7 @@ async def test_repeated_leader_freezes_are_diagnosed(ward: Ward) -> None:
     ward.signal(signal.SIGSTOP, frozen)
     other = next(url for name, url in zip(ward.http, ward.urls, strict=True) if name != frozen)
     async with AsyncClient(other, ca=ward.variables["CUTE_CA"]) as client:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while (await client.cluster()).leader in (None, frozen):
                 await asyncio.sleep(0.05)
     ward.signal(signal.SIGCONT, frozen)
@@ -312,7 +312,7 @@ async def test_damage_on_every_replica_is_diagnosed(ward: Ward) -> None:
         await book.do(code=1)
         # Its last checkpoint has the damaged file, which only that vouches for.
         ward.signal(signal.SIGTERM, "n3")
-        await asyncio.to_thread(ward.processes["n3"].wait, 60)
+        await asyncio.to_thread(ward.processes["n3"].wait, DEADLINE_S)
         assert "checksum mismatch" in await book.do(code=1)
         ward.start("n3")
         await client.delete_stream("torn")

@@ -22,7 +22,7 @@ import yaml
 from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.machines import ROOT, Machine
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 MANIFESTS = ROOT / "deploy/kubernetes"
 PODS = ("cute-0", "cute-1", "cute-2")
@@ -95,7 +95,7 @@ def probe(container: dict[str, Any], name: str, host: str) -> int:
     trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
     url = f"{wanted['scheme'].lower()}://{host}:{port}{wanted['path']}"
     try:
-        with urllib.request.urlopen(url, context=trusting, timeout=5) as answer:
+        with urllib.request.urlopen(url, context=trusting, timeout=DEADLINE_S) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         return error.code

@@ -8,10 +8,10 @@ from typing import Any
 from support.arena import Arena
 from support.disks import MIB
 from support.processes import http
+from support.waiting import DEADLINE_S
 
 LEFT_BYTES = 4 * MIB
 """Below the reserve of the arena's nodes."""
-DEADLINE_S = 60.0
 
 
 async def append(arena: Arena, name: str, stream: str) -> tuple[int, Any]:

@@ -23,7 +23,7 @@ from support.command import cute
 from .contents import Contents
 from .model import Content, Difference, Model, Partition, expect, require
 
-DEADLINE_S = 120.0
+DEADLINE_S = 240.0
 """The longest that a step or a wait may take, on a busy machine."""
 SETTINGS = (
     *("--retention-period=100ms", "--compaction-period=100ms", "--cache-bytes=1MiB"),

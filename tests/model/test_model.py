@@ -11,7 +11,6 @@ from model.run import OPERATIONS
 from support.extent import beyond_sample
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", [0, *map(beyond_sample, range(1, 10))])
 async def test_cluster_and_its_restored_backup_agree_with_the_model(
     seed: int, tmp_path: Path

@@ -19,6 +19,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.testing.cluster import ProcessCluster
 
+from .waiting import DEADLINE_S
+
 RULES: Final = Path(__file__).parents[2] / "deploy/monitoring/alerts.yaml"
 USED: Final = frozenset(re.findall(r"\bcute_\w+", RULES.read_text()))
 BEFORE_MINUTES: Final = 10
@@ -35,7 +37,7 @@ async def scrape(cluster: ProcessCluster) -> Scrape:
 async def scrape_all(urls: Mapping[str, str], trust: ssl.SSLContext | bool = True) -> Scrape:
     """Ask the nodes at these addresses. It is the moment 0: promtool's clock begins there."""
     figures: Scrape = {}
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session:
         for node, url in urls.items():
             target = {"job": "cute", "instance": node}
             try:

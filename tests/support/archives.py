@@ -13,6 +13,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.node.backup.archive import Archive
 from cute_logger.node.backup.location import Folder
 from cute_logger.testing.cluster import CUTE
+from support.waiting import DEADLINE_S
 
 
 def pieces_in(location: Path) -> list[Path]:
@@ -26,7 +27,7 @@ async def until_archived(location: Path, client: AsyncClient) -> int:
     index = (await client.read_log_page("none", consistency="linearizable")).index
     cluster_id = (await client.cluster()).cluster_id
     folder = Folder(str(location))
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             if any(each.last >= index for each in Archive(folder, cluster_id).pieces):
                 return index

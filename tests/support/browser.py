@@ -32,7 +32,8 @@ async def chromium(*options: str) -> AsyncIterator[Any]:
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
             executable_path=PROGRAM,
-            args=["--no-sandbox", *options],  # root has no other way
+            # Root has no sandbox. Emulating a GPU takes more CPU time than drawing without one.
+            args=["--no-sandbox", "--disable-gpu", *options],
         )
         yield browser
         await browser.close()

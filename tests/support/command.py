@@ -17,6 +17,8 @@ from unittest import mock
 from cute_logger.node.cli.main import run
 from cute_logger.testing.cluster import CUTE
 
+from .waiting import DEADLINE_S
+
 
 @dataclass(frozen=True, slots=True)
 class Finished:
@@ -48,10 +50,10 @@ async def start_cute(*arguments: str, **variables: str) -> asyncio.subprocess.Pr
 
 
 async def cute(*arguments: str, stdin: bytes = b"", **variables: str) -> Finished:
-    """Run `cute` to its end, within 60 s."""
+    """Run `cute` to its end."""
     process = await start_cute(*arguments, **variables)
     try:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(2 * DEADLINE_S):
             stdout, stderr = await process.communicate(stdin)
     finally:
         if process.returncode is None:

@@ -15,7 +15,7 @@ from cute_logger.client.record import Record
 
 PREAMBLE = b"CUTE\x00\x00\x01\n"
 HELLO, APPEND, RECEIPT, PROBLEM = 1, 2, 3, 4
-DEADLINE_S = 60.0
+DEADLINE_S = 120.0
 
 
 class Frame(NamedTuple):

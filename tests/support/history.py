@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Receipt, Refused
 from cute_logger.testing.cluster import ProcessCluster
+from support.waiting import DEADLINE_S
 
 
 @dataclass
@@ -46,7 +47,7 @@ class History:
                 self.acknowledged[value] = receipt
                 self.unknown.discard(value)
 
-    async def wait_acknowledged(self, count: int, deadline_s: float = 60) -> None:
+    async def wait_acknowledged(self, count: int, deadline_s: float = DEADLINE_S) -> None:
         async with asyncio.timeout(deadline_s):
             while len(self.acknowledged) < count:
                 await asyncio.sleep(0.01)

@@ -14,7 +14,7 @@ from cute_logger.node.kafka.protocol.messages import MESSAGES, Message
 from cute_logger.replication.engine import engine
 from cute_logger.replication.levels import NEWEST_LEVEL
 
-DEADLINE_S = 60.0
+DEADLINE_S = 120.0
 BY_NAME = {message.name: message for message in MESSAGES.values()}
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from support.ports import free_ports, is_free
+from support.waiting import DEADLINE_S
 
 PAGE = Path(__file__).parents[2] / "deploy/reverse-proxy.md"
 DEFAULTS = (
@@ -47,7 +48,7 @@ def nginx(folder: Path, settings: str, nodes: Sequence[str]) -> Iterator[str]:
     )
     with subprocess.Popen([program, "-p", folder, "-c", "nginx.conf", "-e", "stderr"]) as process:
         try:
-            deadline = time.monotonic() + 60
+            deadline = time.monotonic() + DEADLINE_S
             while not (folder / "pid").exists() or is_free(port):
                 assert process.poll() is None
                 assert time.monotonic() < deadline

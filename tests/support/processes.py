@@ -1,4 +1,4 @@
-"""HTTP requests to node processes."""
+"""Settings for node processes, and HTTP requests to them."""
 
 from __future__ import annotations
 
@@ -6,11 +6,17 @@ from typing import Any
 
 import aiohttp
 
+from .waiting import DEADLINE_S
+
+PATIENT = ("--election-timeout-min=3s", "--election-timeout-max=4s", "--check-quorum=3s")
+"""Settings with which a busy machine causes no election. A killed leader's connections close, so
+it is still replaced at once."""
+
 
 async def http(method: str, url: str, **arguments: Any) -> tuple[int, Any, Any]:
     """Status, body (decoded JSON where it is some) and headers of one request."""
     async with (
-        aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=60)) as session,
+        aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session,
         session.request(method, url, **arguments) as answer,
     ):
         body = await answer.json(content_type=None) if "json" in answer.content_type else None

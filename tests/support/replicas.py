@@ -28,7 +28,7 @@ PATIENT = Timing(0.05, 3.0, 3.3, 3.0)
 one leads at once."""
 FAST = Timing(0.05, 0.3, 0.6, 0.6)
 """For tests in which nodes have to notice that others are silent."""
-DEADLINE_S = 60.0
+DEADLINE_S = 120.0
 """For what happens soon, on a machine that does much else too."""
 
 

@@ -10,6 +10,7 @@ import msgpack
 from aiohttp import web
 
 from cute_logger.storage.batches.batch import NO_PRODUCER, parse_batch
+from support.waiting import DEADLINE_S
 
 Play = Callable[["ScriptedNode", web.Request, dict[str, Any]], Awaitable[web.StreamResponse]]
 
@@ -111,13 +112,13 @@ class ScriptedNode:
 
     async def wait_for_looks(self, count: int) -> None:
         """Wait until it was asked for its view so often, from the beginning."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while self.looks < count:
                 self._came.clear()
                 await self._came.wait()
 
     async def wait_for_appends(self, count: int) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while len(self.appends) < count:
                 self._came.clear()
                 await self._came.wait()
@@ -215,7 +216,7 @@ class ScriptedNode:
             )
         if start == end and "wait_ms" in request.query:
             self._grown.clear()
-            await asyncio.wait_for(self._grown.wait(), 60)
+            await asyncio.wait_for(self._grown.wait(), DEADLINE_S)
             end = len(self.values)
         stop = min(end, start + int(request.query.get("limit", 500)))
         records = [

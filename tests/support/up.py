@@ -15,6 +15,7 @@ from typing import Any
 from cute_logger.testing.cluster import NO_SYSTEM_CAS
 from support.command import start_cute
 from support.ports import is_free
+from support.waiting import DEADLINE_S
 
 READY_S = 60
 
@@ -42,7 +43,7 @@ class Up:
         """Let the command end and return its exit code."""
         if self.process.returncode is None:
             self.process.send_signal(number)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             await self.process.communicate()
         assert self.process.returncode is not None
         return self.process.returncode

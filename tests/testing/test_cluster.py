@@ -16,9 +16,7 @@ import pytest
 
 from cute_logger.testing import CuteCluster
 from support.ports import is_free
-from support.waiting import until_blocking
-
-DEADLINE_S = 60
+from support.waiting import DEADLINE_S, until_blocking
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,8 @@ import pytest_asyncio
 
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import chromium, missing
+from support.processes import PATIENT
+from support.waiting import DEADLINE_S
 
 NETWORK = "Failed to load resource"
 """What Chromium says when a node does not answer, or refuses: the page says it, too."""
@@ -22,7 +24,7 @@ NETWORK = "Failed to load resource"
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Three running nodes; n4 may be started, and joins."""
-    processes = ProcessCluster(tmp_path, 4)
+    processes = ProcessCluster(tmp_path, 4, PATIENT)
     processes.initial_members = ["n1", "n2", "n3"]
     processes.start(*processes.initial_members)
     yield processes
@@ -32,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     """Three nodes for all tests of a file that harm none; each test names its own streams."""
-    processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
+    processes = ProcessCluster(tmp_path_factory.mktemp("shared"), settings=PATIENT)
     processes.start()
     yield processes
     processes.kill(*processes.processes)
@@ -52,9 +54,9 @@ async def visit(browser: Any) -> AsyncIterator[Callable[..., Awaitable[Any]]]:
     wrong: list[str] = []
 
     async def visit(url: str, **options: Any) -> Any:
-        context = await browser.new_context(**options)
+        context = await browser.new_context(**{"reduced_motion": "reduce"} | options)
         tab = await context.new_page()
-        tab.set_default_timeout(60_000)
+        tab.set_default_timeout(DEADLINE_S * 1000)
         tab.on("pageerror", lambda error: wrong.append(str(error)))
         tab.on("dialog", lambda dialog: wrong.append(f"a dialog: {dialog.message}"))
         tab.on(

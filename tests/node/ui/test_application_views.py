@@ -17,6 +17,7 @@ from cute_logger.replication.state.settings import KEPT
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.processes import http
+from support.waiting import DEADLINE_S
 
 pytestmark = ONE_LOOP
 
@@ -157,7 +158,7 @@ async def test_retention_does_not_displace_an_election(url: str, log: AsyncClien
     await tab.get_by_text("Became leader").wait_for()
     await asyncio.gather(*(log.create_stream(name, {"retention.ms": 1}) for name in names))
     await asyncio.gather(*(log.produce(name, "old") for name in names))
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while any(not s.log_start_offset for s in await log.streams() if s.name in names):
             await asyncio.sleep(0.2)
     for place, is_reloaded in (("events", False), ("", False), ("events", True)):

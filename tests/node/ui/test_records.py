@@ -11,6 +11,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.nginx import documented, nginx
+from support.waiting import DEADLINE_S
 
 pytestmark = ONE_LOOP
 
@@ -278,7 +279,7 @@ async def test_a_row_shows_its_match_however_it_is_spelt(
     shown = "all => all.filter(m => m.getBoundingClientRect().right < 1250).map(m => m.textContent)"
     for text, mark in (("STRASSE", "Straße"), ("οδοσ", "ΟΔΟΣ"), ("ЁЖИК <img", "ёжик <img")):
         await tab.goto(address + text)
-        async with asyncio.timeout(30):  # the rows are drawn again while the page loads
+        async with asyncio.timeout(DEADLINE_S):  # the rows are drawn again while the page loads
             while await marks.evaluate_all(shown) != [mark, mark]:
                 await asyncio.sleep(0.05)
     await tab.locator("summary").last.click()
