@@ -10,7 +10,7 @@
 written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
 quotes a message or expects a wrong result, add a line there.
 
-`make test` runs a fixed sample across the files, and `make test-all` runs all. The variable
+`make test-slow` runs a fixed sample across the files, and `make test-all` all. The variable
 `RELEASED` selects files or folders, and runs all of their tests:
 
     RELEASED="tests/node/test_backups.py tests/client" pytest -s tests/test_released_tests.py

@@ -1,4 +1,4 @@
-"""Kafka's clients go on while the leader dies; `make kafka-clients` has it last longer."""
+"""Kafka's clients go on while the leader dies; `make load NAME=kafka-clients` runs longer."""
 
 from __future__ import annotations
 

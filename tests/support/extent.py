@@ -1,4 +1,4 @@
-"""The extent of long campaigns: `make test` plays a sample of each, `make test-all` all of it.
+"""The extent of long campaigns: a sample of each by default, all of it in `make test-all`.
 
 The one switch is the variable `TEST_ALL=1`. Every behaviour keeps at least one case in the sample,
 and the sample is the same in every run.
@@ -18,7 +18,7 @@ IS_WHOLE: Final = os.environ.get("TEST_ALL") == "1"
 
 
 def extent(sample: T, whole: T) -> T:
-    """Return `sample` in `make test` and `whole` in `make test-all`."""
+    """Return `whole` in `make test-all`, and otherwise `sample`."""
     return whole if IS_WHOLE else sample
 
 
@@ -28,7 +28,7 @@ def beyond_sample(*values: Any) -> Any:
 
 
 def sampled(names: Iterable[str], sample: Collection[str]) -> list[Any]:
-    """Return `names` as cases for `parametrize`, of which `make test` runs those in `sample`."""
+    """Return `names` as cases for `parametrize`, of which those in `sample` run by default."""
     cases = [name if name in sample else beyond_sample(name) for name in names]
     assert all(name in cases for name in sample), "the sample names a case that does not exist"
     return cases
