@@ -38,7 +38,7 @@ async def test_leader_kill_with_appends_in_flight_loses_and_duplicates_none(
             value = b"%d-%d" % (writer, number)
             number += 1
             try:
-                receipts[value] = await log.produce("s", value, timeout=20)
+                receipts[value] = await log.produce("s", value, timeout=DEADLINE_S)
             except OutcomeUnknown:
                 unknown.add(value)
 
