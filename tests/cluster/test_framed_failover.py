@@ -8,12 +8,13 @@ import aiohttp
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Receipt
 from cute_logger.testing.cluster import ProcessCluster
+from support.waiting import DEADLINE_S
 
 
 async def through_the_door(url: str, count: int) -> None:
     """Wait until the node at `url` has taken so many appends through its door."""
     wanted = 'cute_http_requests_total{method="APPEND",route="door",status="2xx"} '
-    async with asyncio.timeout(60), aiohttp.ClientSession() as http:
+    async with asyncio.timeout(DEADLINE_S), aiohttp.ClientSession() as http:
         while True:
             async with http.get(f"{url}/metrics") as response:
                 lines = (await response.text()).splitlines()
@@ -37,7 +38,7 @@ async def test_leader_kill_with_appends_in_flight_loses_and_duplicates_none(
             value = b"%d-%d" % (writer, number)
             number += 1
             try:
-                receipts[value] = await log.produce("s", value, timeout=20)
+                receipts[value] = await log.produce("s", value, timeout=DEADLINE_S)
             except OutcomeUnknown:
                 unknown.add(value)
 
