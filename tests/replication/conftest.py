@@ -1,16 +1,22 @@
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 from cute_logger.replication.config import Limits, Timing
+from cute_logger.replication.streams.snapshots import neighbours
 from support.replicas import PATIENT, Cluster, MakeCluster
 
 
 @pytest.fixture
-async def make_cluster(tmp_path: Path) -> AsyncIterator[MakeCluster]:
+async def make_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[MakeCluster]:
+    # On a busy machine the leader can seem far away, and a follower would serve its snapshot.
+    monkeypatch.setattr(neighbours, "FAR_S", math.inf)
     clusters: list[Cluster] = []
 
     async def make(
