@@ -1,4 +1,4 @@
-"""The pages that describe the code name files that exist, and the reference is current."""
+"""The files that the design pages mention exist, and the generated reference is current."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def section(title: str) -> str:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_path_on_a_page_exists(page: Path) -> None:
-    """A path begins at the checkout's root, or at the folder of its page."""
+    """Paths are relative to the checkout's root, or to the folder of their page."""
     text = page.read_text().replace(section("The map"), "")
     named = {*FILE.findall(text), *FOLDER.findall(text)}
     known = {path for path in named if (ROOT / path).exists() or (page.parent / path).exists()}
@@ -57,5 +57,5 @@ def test_each_where_do_i_change_row_names_one_file() -> None:
 
 @pytest.mark.parametrize("page", REFERENCE, ids=lambda page: str(page.relative_to(ROOT)))
 def test_generated_reference_is_current(page: Path) -> None:
-    """A setting, metric, error or command is described where it is made, and nowhere else."""
+    """Each setting, metric, error and command is described only where it is defined."""
     assert page.read_text() == REFERENCE[page](), "run `make docs` and commit what it changes"

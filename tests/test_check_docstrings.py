@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from tools.check_docstrings import riddles
+import pytest
+
+from tools.check_docstrings import main, riddles
 
 SOURCE = '''"""What a request is."""
 class Request:
@@ -26,3 +28,13 @@ def test_docstrings_of_modules_attributes_and_functions_are_found_by_their_first
         (5, "Those in its path."),
         (11, "So that nothing stays open."),
     ]
+
+
+def test_docstrings_in_tests_are_checked_too(tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "__init__.py").touch()
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "test_a.py").write_text(SOURCE)
+    monkeypatch.setattr("tools.check_docstrings.ROOT", tmp_path)
+    with pytest.raises(SystemExit, match="subject: 3"):
+        main()
+    assert "tests/test_a.py:1: What a request is." in capsys.readouterr().out

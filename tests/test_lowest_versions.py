@@ -42,7 +42,7 @@ def run(*command: str | Path, **options: object) -> str:
 
 
 def requirements() -> list[Requirement]:
-    """Return what users' installations depend on."""
+    """Return the requirements of a user's installation."""
     extras = PROJECT["optional-dependencies"]
     texts = [text for name in extras.keys() - DEVELOPMENT_EXTRAS for text in extras[name]]
     return [
@@ -70,7 +70,7 @@ def pip_settings() -> tuple[list[str], dict[str, str]]:
 
 
 def copy_image_context(target: Path) -> None:
-    """Copy what `Dockerfile.dockerignore` lets into the image's build."""
+    """Copy the files that `Dockerfile.dockerignore` admits to the image's build context."""
     everything, *rules, caches = (
         (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().split()
     )
@@ -104,7 +104,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def object_storage() -> Iterator[dict[str, str]]:
-    """The variables that lead to an S3 server with the bucket `bucket`."""
+    """Environment variables that point to an S3 server with the bucket `bucket`."""
     (port,) = free_ports(1)
     server = pytest.importorskip("moto.server").ThreadedMotoServer("127.0.0.1", port, verbose=False)
     server.start()

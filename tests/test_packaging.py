@@ -1,4 +1,4 @@
-"""The package that is installed is this checkout, whole."""
+"""The installed package matches this checkout completely."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PACKAGES = ("client", "common", "node", "replication", "storage", "testing")
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_every_module_is_installed_as_it_is_here(package: str) -> None:
-    """A module added since the last `pip install -e .` is missing until the next."""
+    """A module added since the last `pip install -e .` is missing until that is run again."""
     module = importlib.import_module(f"cute_logger.{package}")
     assert module.__file__ is not None
     installed = Path(module.__file__).parent
@@ -82,7 +82,7 @@ def test_client_needs_no_server_dependencies() -> None:
 
 
 def test_creating_a_client_imports_no_slow_modules() -> None:
-    """aiohttp takes as long as all the rest, crc32c a fifth of it."""
+    """Importing aiohttp takes as long as all other imports together, and crc32c a fifth of that."""
     script = (
         "from cute_logger import Client; Client('localhost:1').close()\n"
         "import sys; print({'aiohttp', 'crc32c'} & {*sys.modules})"

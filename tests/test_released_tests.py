@@ -41,7 +41,7 @@ CHANGES = BUILDS / "tests-0.4.0.toml"
 TABLES = tomllib.loads(CHANGES.read_text())
 SELECTED = os.environ.get("RELEASED", "").split()
 EVERY = 1 if SELECTED else extent(21, 1)
-"""One test function in this many runs."""
+"""The sampling interval: one in this many test functions runs."""
 COSTLY = ("tests/cluster", "tests/node/ui")
 """Folders outside the sample: their tests start clusters or browsers."""
 

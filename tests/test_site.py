@@ -1,4 +1,4 @@
-"""The documentation can be built, and no link leads nowhere."""
+"""The documentation builds, and has no broken links."""
 
 from __future__ import annotations
 

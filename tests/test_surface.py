@@ -1,4 +1,4 @@
-"""Programs written for an earlier release go on: nothing that they name is gone."""
+"""Every name that programs for an earlier release can use still exists."""
 
 from __future__ import annotations
 

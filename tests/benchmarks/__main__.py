@@ -1,9 +1,9 @@
-"""Put one load on a cluster of its own, and report the figures.
+"""Run one benchmark on a new cluster, and report the results.
 
     python -m benchmarks LOAD [--quick] [--help]
 
-The report is printed and written to `build/benchmarks/LOAD.md`, each round's figures to
-`LOAD.json`. Exits 1 if something was lost, or beyond a bound that the load has.
+The report is printed and written to `build/benchmarks/LOAD.md`, and each round's results to
+`LOAD.json`. Exits with 1 if data was lost, or if a result exceeds one of the benchmark's limits.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from benchmarks.tools.trial import Trial
 
 class Load(NamedTuple):
     module: str
-    """The module with a function of the load's name, which takes a `Trial`. Its other parameters
-    are the options, and its docstring heads the report. Not all modules need the same packages."""
+    """The module that defines the benchmark: a function of the same name, which takes a `Trial`.
+    Its other parameters are the options, and its docstring heads the report. The modules have
+    different dependencies."""
     quick: str
-    """The options that `--quick` stands for: enough to see that it works, too little to quote."""
+    """The options that `--quick` implies: enough for a smoke test,
+    too small for quotable results."""
 
 
 LOADS = {

@@ -1,11 +1,11 @@
-"""Measure a local cluster of three nodes from every side, and write down what came out.
+"""Run the main benchmarks on a local three-node cluster, and write a report.
 
     python -m benchmarks.bench [--quick] [--rounds 3] [--seconds 8] [--failovers 20] [--only CASE …]
 
-Produce, read and tail as `cute bench` does; failover of every kind, start, idle processors, memory,
-CPU time per record; beside it what the machine's disk, memory and loopback can do at best. Some 18
-minutes, with `--quick` two: enough to see that all of it works, too little for figures to quote.
-Writes `build/benchmarks/bench.md` with tables of medians, the figures as JSON, and plots as SVG.
+Measures produce, read and tail as `cute bench` does; every kind of failover, startup, idle CPU use,
+memory and CPU time per record; and, for comparison, the limits of the machine's disk, memory and
+loopback. Takes about 18 minutes, or two with `--quick`, which is only a smoke test. Writes
+`build/benchmarks/bench.md` with tables of medians, the results as JSON, and plots as SVG.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SIZES = (100, 1000, 10_000)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How long everything takes."""
+    """The durations and repetition counts of a run."""
 
     rounds: int
     seconds: float
@@ -41,7 +41,7 @@ class Plan:
     catch_up_bytes: int
     readers: int
     failovers: int
-    """Of every kind."""
+    """Number of failovers of each kind."""
     starts: int
     idle_s: float
     floor_rounds: int
@@ -59,7 +59,7 @@ class Findings:
     rss_idle_mib: list[float] = field(default_factory=list)
     rss_loaded_mib: list[float] = field(default_factory=list)
     failovers: dict[str, Failovers] = field(default_factory=dict)
-    """By how the leader was lost."""
+    """Failover results, keyed by how the leader was lost."""
 
 
 def matrix(plan: Plan) -> list[Case]:
@@ -118,7 +118,7 @@ async def fail_over_in_all_ways(system: CuteSystem, times: int) -> dict[str, Fai
 
 
 def line_of(measured: Measured) -> str:
-    """What is printed of a case as soon as it is measured."""
+    """Return the progress line that is printed after a case is measured."""
     outcome = measured.outcome
     latency = outcome.latency_ms
     shown = f", p50 {latency['p50']:.2f} p99 {latency['p99']:.2f} ms" if latency else ""
@@ -194,7 +194,8 @@ def _failover_rows(findings: Findings) -> list[list[str]]:
 
 
 def plots_of(findings: Findings) -> dict[str, str]:
-    """Throughput by size, and latency by percentile of what has no queue of its own making."""
+    """Plot throughput by value size, and latency by percentile for loads that
+    do not queue requests."""
     by_name = {name: measured[-1].outcome for name, measured in findings.cases.items()}
     groups: dict[str, dict[int, float]] = defaultdict(dict)
     curves = []

@@ -1,4 +1,4 @@
-"""The one run that writes the tables of `docs/figures.md` and the README's headline figures."""
+"""The benchmark that writes the tables of `docs/figures.md` and the README's headline figures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 OURS = CuteSystem.name
 BUSY_MAX = 0.1
 NOISE_MAX = 2.0
-"""A figure is left out if the middle half of its rounds spans more than this ratio."""
+"""A result is omitted if the ratio of its upper to its lower quartile exceeds this."""
 SIZES = {"100 B": 100, "1 KB": 1000, "10 KB": 10_000}
 BATCH_BYTES = 256 * 1024
 READ_BYTES, READ_RECORDS_MAX = 32 << 20, 100_000
@@ -38,16 +38,16 @@ HEADLINE_RATE = "append 100 B records in batches, records/s"
 HEADLINE_GAP = "pause in writes after `kill -9` of the leader, s"
 
 Rounds = dict[str, dict[str, list[float]]]
-"""Each round's figure, by row and column."""
+"""Each round's result, by row and column."""
 
 
 class Feature(NamedTuple):
-    """A load of its own, of which the page quotes some figures."""
+    """A separate benchmark, some of whose results the page quotes."""
 
     load: Callable[..., Any]
     options: Mapping[str, float]
     rows: Mapping[str, tuple[str, str]]
-    """The load's row and column, by the page's row."""
+    """Maps each row of the page to a row and column of the benchmark's report."""
 
 
 FEATURES = (
@@ -106,7 +106,7 @@ FEATURES = (
 async def figures(
     trial: Trial, rounds: int = 5, seconds: float = 1.5, failovers: int = 5, write: int = 1
 ) -> None:
-    """The figures of docs/figures.md: loads beside NATS and etcd, failover, and some features.
+    """Measure docs/figures.md: comparisons with NATS and etcd, failover, and some features.
 
     With `--write 1`, the page and the README are updated; that needs an idle machine.
     """
@@ -134,7 +134,7 @@ async def figures(
 
 
 def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]:
-    """Return the compared loads, each with its rows and how to get their figures."""
+    """Return the compared loads, each with its table rows and the functions that compute them."""
 
     def case(kind: Kind, value_bytes: int, **settings: Any) -> Case:
         return Case(kind, value_bytes, **{"seconds": seconds, "warm_up_s": seconds / 4} | settings)
@@ -162,7 +162,8 @@ def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]
 async def _beside_peers(
     trial: Trial, makers: Sequence[Callable[[], System]], rounds: int, seconds: float
 ) -> Rounds:
-    """Run each case on all systems in random order; after round 1, with their faster clients."""
+    """Run each case on all systems in random order;
+    after round 1, use only their faster clients."""
     clients: dict[str, list[System]] = {}
     for make in makers:
         if make is not CuteByHttp:
@@ -220,7 +221,7 @@ async def _failover(trial: Trial, times: int) -> Rounds:
 
 
 def _pauses(gaps_s: Sequence[float]) -> dict[str, list[float]]:
-    """Return the columns for failovers, whose pauses differ by design: timeouts are random."""
+    """Return the failover columns. Pauses vary by design, because election timeouts are random."""
     return {"median": [statistics.median(gaps_s)], "longest": [max(gaps_s)]}
 
 
@@ -242,7 +243,7 @@ async def _features(trial: Trial, seconds: float, rounds: int) -> Rounds:
 
 
 def shown(values: Sequence[float], digits: int = 2) -> str:
-    """Return the median, rounded to what a noisy machine can tell; a dash if it cannot."""
+    """Return the median, rounded to allow for noise; a dash if the values are too noisy."""
     if len(values) > 1:
         low, _, high = statistics.quantiles(values, method="inclusive")
         if high > NOISE_MAX * low:

@@ -1,5 +1,5 @@
-"""Pictures for the guides: every view of the page, of a cluster that is at work, for the manual;
-and the page of a drill for docs/failover-tests.md.
+"""Take screenshots for the manual: every view of the web UI on a busy cluster, and a drill's report
+for docs/failover-tests.md.
 
     python -m benchmarks.screenshots [--minutes 5]
 
@@ -42,7 +42,7 @@ VIEWS: Final = (
     ("events", "events", "dark", WIDE),
 )
 SETTLED_MS: Final = 20_000
-"""Growth is known after the second look, which a busy machine gets late."""
+"""Time until growth rates appear: they need a second poll, which is late on a busy machine."""
 
 
 async def work(log: AsyncClient) -> None:

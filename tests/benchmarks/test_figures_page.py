@@ -1,4 +1,4 @@
-"""The page of figures, and the command that writes it."""
+"""The page docs/figures.md, and the command that writes it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The table of loads fits the loads, their page and the Makefile; reports have what was noted."""
+"""The table of benchmarks matches the code, its page and the Makefile;
+reports have their results."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Run by an earlier build: does it come to the same state by the same entries?
+"""Check that an earlier build, which runs this file, gets the same state from the same entries.
 
-stdin has, in msgpack, a list of lives: entries, and the sections of the checkpoint that this build
-made of them. stdout gets the numbers of the lives of which this one makes another state.
+stdin is a msgpack list of histories. Each has entries, and the checkpoint sections that the current
+build made from them. stdout gets the numbers of the histories whose state differs.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def is_same(entries: list[bytes], sections: list[bytes]) -> bool:
 
 
 def in_order(section: bytes) -> object:
-    """Builds write the positions of groups in orders of their own."""
+    """Sort a section's group positions, because builds write them in different orders."""
     tag, *rest = msgpack.unpackb(section, strict_map_key=False)
     return (tag, sorted(rest[0], key=lambda row: row[:2])) if tag == GROUP_ROWS else section
 

@@ -20,7 +20,7 @@ MOVED = {f"cute_logger.{old}": f"cute_logger.{new}" for old, new in TABLES["move
 
 
 class MovedModules:
-    """An importer that returns the module at the new place for an old name."""
+    """An importer that resolves a module's old name to its new location."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         matches = [old for old in MOVED if f"{name}.".startswith(f"{old}.")]
@@ -66,7 +66,7 @@ def is_like(one: object, other: object) -> bool:
 
 
 def has_like(part: object, whole: object) -> bool:
-    """Return whether `whole` is a text, or has an element like `part`."""
+    """Return whether `whole` is a text, or has an element that matches `part` by `is_like`."""
     if isinstance(whole, str | bytes):
         return bool(whole) or not part
     return any(is_like(part, each) for each in whole)

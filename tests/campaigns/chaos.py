@@ -1,11 +1,11 @@
-"""Do every kind of fault to a real cluster again and again, and count what clients lost.
+"""Inject every kind of fault into a real cluster repeatedly, and count the lost records.
 
     python -m campaigns.chaos [--rounds 5] [--only KIND …] [--results FOLDER]
 
 Needs root on Linux: every node has its own network namespace and its own ext4 on a loop device, and
-strace makes disk calls fail. Kinds of fault, load and checks are those of `tests/faults`. Prints a
-table and writes it to `build/benchmarks/chaos.md`; exits 1 if a record was lost,
-moved or doubled, or a node did not do its duty.
+strace makes disk calls fail. The faults, load and checks are those of `tests/faults`. Prints a
+table and writes it to `build/benchmarks/chaos.md`; exits with 1 if a record was lost, moved or
+duplicated, or if a node misbehaved.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ HEADINGS = (
 
 @dataclass
 class Tally:
-    """What the rounds of one kind of fault gave; times in seconds."""
+    """The results of all rounds of one kind of fault; times are in seconds."""
 
     fault: Fault
     acknowledged: int = 0
@@ -107,7 +107,7 @@ def _limit(fault: Fault) -> str:
 
 
 async def play(arena: Arena, tally: Tally) -> None:
-    """One round: load, fault, recovery, verdict."""
+    """Run one round: apply load, inject the fault, recover, and check the result."""
     fault = tally.fault
     async with asyncio.timeout(ROUND_TIMEOUT_S):
         async with arena.loaded() as load:
@@ -121,7 +121,7 @@ async def play(arena: Arena, tally: Tally) -> None:
 
 
 def rounds_of(fault: Fault, rounds: int, logs: Path) -> Tally:
-    """Play the rounds on one cluster; after a failed round the others get a new cluster."""
+    """Run the rounds on one cluster; after a failed round, continue on a new cluster."""
     tally = Tally(fault)
     while (left := rounds - tally.rounds) > 0:
         with (
@@ -155,7 +155,7 @@ def _keep_logs(arena: Arena, logs: Path, name: str) -> None:
 
 
 def report(tallies: list[Tally], rounds: int, seconds: float) -> str:
-    """The whole result as Markdown."""
+    """Return all results as Markdown."""
     acknowledged = sum(tally.acknowledged for tally in tallies)
     counts = sum((tally.counts for tally in tallies), Counter[str]())
     wrong = ", ".join(f"{count} {kind}" for kind, count in counts.items()) or "nothing wrong"

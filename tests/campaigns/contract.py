@@ -1,5 +1,5 @@
-"""Thousands of requests made from docs/openapi.json, right and wrong ones, to a real cluster: every
-answer has to be one that the document has, for whoever asks.
+"""Send thousands of valid and invalid requests, generated from docs/openapi.json, to a real
+cluster. Every response must match the document, for every kind of caller.
 
     python -m campaigns.contract [--examples 300] [--as admin]
 """
@@ -29,15 +29,14 @@ CHECKS: Final = (
     "response_headers_conformance",
 )
 CALLERS: Final = ("open", *get_args(Role), "stranger")
-"""Anybody asks a cluster without tokens; then somebody with a token of each role, and with none,
-one that wants tokens.
-"""
+"""Kinds of caller: `open` uses a cluster without tokens. The others use a cluster that requires
+tokens, with a token of each role, or with none (`stranger`)."""
 KNOWN: Final = {"stream": "orders", "group": "billing", "index": "by-user", "member": "n9"}
 
 
 @schemathesis.hook
 def map_path_parameters(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Let most requests mean the same things, so that they meet."""
+    """Make most requests name the same resources, so that they interact."""
     for name, known in KNOWN.items():
         if given and name in given and len(str(given[name])) % 4:
             given[name] = known
@@ -46,18 +45,18 @@ def map_path_parameters(_context: Any, given: dict[str, Any] | None) -> dict[str
 
 @schemathesis.hook
 def map_query(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Wait for no record that never comes."""
+    """Drop `wait_ms`, so that no request waits for records that never arrive."""
     return given and {name: value for name, value in given.items() if name != "wait_ms"}
 
 
 @schemathesis.hook
 def map_headers(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Belong to this cluster: whoever does not gets one answer to everything."""
+    """Drop `Cute-Cluster`: with a wrong cluster id, every request gets the same response."""
     return given and {name: value for name, value in given.items() if name != "Cute-Cluster"}
 
 
 async def ask(caller: str, examples: int, folder: Path) -> int:
-    """Make the requests as this caller; return 0 if every answer was right."""
+    """Send the requests as this caller; return 0 if every response was valid."""
     root_token = None if caller == "open" else "root-token"
     async with ProcessCluster.running(folder / "data", root_token=root_token) as nodes:
         headers: tuple[str, ...] = ()

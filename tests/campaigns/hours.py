@@ -1,10 +1,10 @@
-"""Mixed load for hours: does a node take more and more memory, files, threads, checkpoint time?
+"""Run a mixed load for hours to detect growth in memory, files, threads or checkpoint time.
 
     python -m campaigns.hours [--minutes 120] [--every 60]
 
-Appends, alone and in batches, readers anywhere in the log, a tail, a consumer that transacts, two
-workers, streams that come and go, and a Kafka client share three nodes: a few hundred requests a
-second. Retention keeps what is stored the same after some minutes. Prints a row a minute.
+Single and batched appends, random reads, a tail, a transactional consumer, two workers, short-lived
+streams and a Kafka client share three nodes, at a few hundred requests a second. After some
+minutes, retention keeps the stored size constant. Prints one row per minute.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Load:
         self._log = log
 
     async def run(self) -> None:
-        """Until cancelled; whatever fails ends it."""
+        """Run the load until it is cancelled or any part of it fails."""
         for stream in STREAMS:
             await self._log.create_stream(stream, KEPT)
         async with asyncio.TaskGroup() as group:
@@ -114,7 +114,7 @@ class Load:
 
 
 async def figures(node: NodeProcess) -> str:
-    """Memory, open files, threads, and how long the last checkpoint took."""
+    """Return the node's memory, open files, threads, and the duration of its last checkpoint."""
     proc = Path(f"/proc/{node.process.pid}")
     files, threads = (len(os.listdir(proc / name)) for name in ("fd", "task"))
     checkpoint_ms = 1000 * (await metrics_of(node)).get("cute_checkpoint_seconds", nan)

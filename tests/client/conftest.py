@@ -1,4 +1,4 @@
-"""Nodes that play a script."""
+"""Fixtures for scripted nodes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def second_node() -> AsyncIterator[ScriptedNode]:
 
 @pytest.fixture
 def remote() -> Iterator[ScriptedNode]:
-    """A scripted node that is served by a thread of its own."""
+    """A scripted node that runs on a separate thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -43,7 +43,7 @@ def remote() -> Iterator[ScriptedNode]:
 
 
 async def _end(scripted: ScriptedNode) -> None:
-    """Stop the node, and cancel the tasks that wait in it for ever."""
+    """Stop the node, and cancel its tasks that would wait forever."""
     for _ in range(5):
         await asyncio.sleep(0)  # connections that wait to be taken would never be closed
     await scripted.stop()

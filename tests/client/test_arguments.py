@@ -1,4 +1,4 @@
-"""Arguments that are easily taken for something else."""
+"""Arguments that are easy to misuse."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def test_non_string_argument_is_refused(given: object) -> None:
 async def test_argument_error_names_the_problem(
     call: Callable[[AsyncClient], Awaitable[object]], named: str
 ) -> None:
-    """The error comes before anything is sent, and not in the words of an underlying library."""
+    """The error is raised before anything is sent,
+    and its message is not an underlying library's."""
     async with AsyncClient("127.0.0.1:1") as log:
         with pytest.raises((TypeError, ValueError), match=f"^{named}: "):
             await call(log)

@@ -1,6 +1,6 @@
 """A request is not sent on a connection that the node closed while the event loop was busy.
 
-It would count as possibly applied, and turn a later refusal into OutcomeUnknown.
+Such a request would count as possibly applied, and turn a later refusal into OutcomeUnknown.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The client's framed connections to nodes that play a script."""
+"""The client's framed connections to scripted nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ APPEND_TO_ORDERS = FramedAppend("orders")
 
 
 async def silence(end: DoorEnd, came: Came) -> None:
-    """Answer nothing."""
+    """Never respond."""
 
 
 async def answer(end: DoorEnd, came: Came) -> None:
@@ -124,7 +124,7 @@ async def test_broken_connection_leaves_all_sent_requests_unanswered(pool) -> No
 
 
 async def test_a_lost_connection_leaves_nothing_to_the_garbage_collector(pool) -> None:
-    """The garbage collector runs seldom, and batches and buffers are large."""
+    """The garbage collector runs rarely, and batches and buffers are large."""
 
     async def lose() -> weakref.ref[object]:
         connection = await pool.opened(node.url, None, 5)
@@ -182,7 +182,7 @@ async def test_late_response_is_discarded(pool) -> None:
 
 
 async def test_node_that_stops_reading_gets_no_more_appends(pool) -> None:
-    """An append of which no byte was written is known not to be sent."""
+    """An append counts as not sent if none of its bytes were written."""
     stuck = asyncio.Event()
 
     async def stop_reading(end: DoorEnd, came: Came) -> None:

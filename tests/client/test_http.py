@@ -1,4 +1,4 @@
-"""HTTP as other people's servers and proxies speak it, on connections that end when they like."""
+"""The client's HTTP against third-party servers and proxies, which may close at any time."""
 
 from __future__ import annotations
 
@@ -27,9 +27,8 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 async def asking(
     serve: Serve, certificates: Path | None = None
 ) -> AsyncIterator[Callable[..., Awaitable[HttpAnswer]]]:
-    """Yield a function that sends a request to a server that runs `serve` on each connection; with
-    a folder for `certificates` the server speaks TLS.
-    """
+    """Yield a function that sends a request to a server, which runs `serve` on each connection. The
+    server uses TLS if `certificates` names a folder."""
     secured, trust = None, None
     if certificates is not None:
         certified(certificates, "n1")
@@ -244,7 +243,7 @@ async def test_dns_lookup_may_exceed_the_connect_timeout(monkeypatch: pytest.Mon
 
 
 async def test_stalled_tls_handshake_counts_as_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hanging node behaves like this: its kernel still accepts connections."""
+    """A hung node behaves like this: its kernel still accepts connections."""
     monkeypatch.setattr(connecting, "CONNECT_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"https://127.0.0.1:{silent.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""Values as JSON: what is encoded, what comes back, and what is refused."""
+"""JSON values: encoding, decoding, and the values that are refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A logging handler that sends to a stream: the application never waits, and losses are told."""
+"""The logging handler never blocks the application, and reports lost records."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def hung_url() -> Iterator[str]:
 
 
 def reconfigure(handler: LogHandler) -> None:
-    """Do to one handler what `dictConfig` does to all."""
+    """Shut down one handler in the way that `dictConfig` shuts down all of them."""
     with logging._lock:
         logging.shutdown([weakref.ref(handler)])
 

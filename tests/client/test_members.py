@@ -1,4 +1,4 @@
-"""Changes of members whose first attempt was not answered."""
+"""Membership changes whose first attempt got no response."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and 
 
 @pytest.fixture(scope="module")
 def tls_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """Yield the variables that lead to a node with TLS, by its host name."""
+    """Yield environment variables that point to a TLS node by its host name."""
     folder = tmp_path_factory.mktemp("tls")
     certified(folder, "n1")
     cluster = ProcessCluster(folder, 1, certificates=folder)
@@ -372,7 +372,7 @@ os.waitpid(pid, 0)
 
 
 async def test_fork_does_not_hang_while_the_client_starts_to_connect(node: ScriptedNode) -> None:
-    """A thread pool takes a lock that a fork takes too, so no other such lock may be held."""
+    """A thread pool takes a lock that fork also takes, so no other such lock may be held then."""
     program = await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-c", FORK_DURING_CONNECT, node.url
     )

@@ -207,7 +207,7 @@ async def test_invalid_arguments_are_refused_before_sending(
 
 
 async def test_a_refusal_leaves_nothing_to_the_garbage_collector(node: ScriptedNode) -> None:
-    """The garbage collector runs seldom, and a refused batch may be large."""
+    """The garbage collector runs rarely, and a refused batch may be large."""
 
     async def refused(call: Awaitable[object]) -> weakref.ref[Refused] | None:
         try:

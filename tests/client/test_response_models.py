@@ -1,4 +1,4 @@
-"""The client decodes every answer that a node declares, and lacks none of its fields."""
+"""The client decodes every response type that a node declares, with all of its fields."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cute_logger.node.http.routes import ROUTES
 _STREAM = "/v1/streams/{stream}"
 _POSITION = "/v1/groups/{group}/streams/{stream}"
 RENAMED = {"id": "stream_id", "lease": "number"}
-"""Names that some of the client's classes have in place of the node's."""
+"""Maps the node's field names to those that some of the client's classes use instead."""
 UNTAKEN_OF_POSITION = {"group", "index", "metadata", "leader_epoch", "negative_offset"}
 
 
@@ -97,7 +97,7 @@ def sample(answer: Answer, *, nulls: bool = False, **unknown: object) -> dict[st
 
 
 def lacking(sent: Any, decoded: Any) -> Iterator[str]:
-    """Yield the names of the fields of `sent` whose values `decoded` does not have."""
+    """Yield the names of the fields of `sent` that are missing from `decoded`."""
     if isinstance(sent, list):
         for pair in zip(sent, decoded, strict=True):
             yield from lacking(*pair)

@@ -1,4 +1,4 @@
-"""Many records in one call: in one order with single ones, under the same bounds."""
+"""Sending many records in one call keeps their order with single sends, and the same limits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ async def producing(url: str, **settings: Any) -> AsyncIterator[BatchingProducer
 
 
 def counts(node: ScriptedNode) -> list[int]:
-    """Records of each batch, in the producer's order: batches in flight may overtake each other."""
+    """Return each batch's record count in sequence order;
+    batches in flight may arrive out of order."""
     batches = {each["producer"]["sequence"]: len(each["records"]) for each in node.appends}
     return [batches[sequence] for sequence in sorted(batches)]
 

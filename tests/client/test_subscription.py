@@ -1,4 +1,4 @@
-"""Joining the pushed pages that wait in a subscription."""
+"""Merging the pushed pages that are queued in a subscription."""
 
 from __future__ import annotations
 

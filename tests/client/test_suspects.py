@@ -1,4 +1,4 @@
-"""Jobs that crash their workers: they become dead letters, and no others do."""
+"""Jobs that crash their workers become dead letters, and other jobs do not."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TTL_MS = 30_000
 
 
 class Cluster:
-    """The state machine alone, asked as a leader asks it."""
+    """A bare state machine, called in the way that a leader calls it."""
 
     def __init__(self, rng: Random, attempts: int) -> None:
         self.rng = rng
@@ -65,14 +65,14 @@ class Cluster:
 
 
 class Process:
-    """A worker with some loops, until it crashes; its unsent reports are lost."""
+    """A worker with several job loops, which runs until it crashes and loses its unsent reports."""
 
     def __init__(self, cluster: Cluster, loops: int, guilty: set[int]) -> None:
         self.cluster = cluster
         self.guilty = guilty
         self.knows_ahead: bool | None = None
         self.begun: set[int] = set()
-        """Jobs that are begun and not ended."""
+        """Jobs that have started and not finished."""
         self.attempts: dict[int, int] = {}
         """Attempt number of each job that it began, by offset."""
         self.crashed = asyncio.Event()
@@ -106,7 +106,7 @@ class Process:
         await asyncio.sleep(0.01)
 
     async def run(self) -> None:
-        """Work until all is done, or until it crashes."""
+        """Work until all jobs are done, or until the worker crashes."""
         await self.worker.__aenter__()
         loops = [asyncio.create_task(self._loop()) for _ in range(self.loops)]
         crashed = asyncio.create_task(self.crashed.wait())
@@ -157,7 +157,7 @@ async def test_only_the_job_that_crashes_its_worker_becomes_a_dead_letter(
 async def test_jobs_after_a_crashing_job_keep_all_their_attempts(
     attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the next `kill -9` makes a dead letter of whichever of them is under way."""
+    """Otherwise the next `kill -9` turns whichever of them is running into a dead letter."""
     monkeypatch.setattr(worker_module, "GATHER_S", 0.001)
     for seed in range(10):
         cluster, guilty = Cluster(Random(seed), attempts), 8 + seed

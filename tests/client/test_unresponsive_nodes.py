@@ -1,4 +1,4 @@
-"""The client's wait for a node that does not answer depends on what the other nodes say."""
+"""The client's wait for an unresponsive node depends on what the other nodes report."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def elect(term: int, leader: ScriptedNode, *nodes: ScriptedNode) -> None:
 async def test_frozen_leader_is_abandoned_once_another_is_elected(
     cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first answer that names the new leader decides, not a long silence of the old one."""
+    """The client switches at the first response that names the new leader, not after a timeout."""
     monkeypatch.setattr(leader_watch, "SILENT_S", 60.0)
     monkeypatch.setattr(leader_watch, "LEADER_SILENT_S", 60.0)
     first, second = cluster

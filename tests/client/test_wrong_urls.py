@@ -1,4 +1,4 @@
-"""The first address that a client was given leads elsewhere, and the second to a node."""
+"""The client's first address points to another service, and its second to a node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.scripted_node import ScriptedNode
 
 @asynccontextmanager
 async def something_else(status: int) -> AsyncIterator[str]:
-    """A web server that says the same to everybody."""
+    """A web server that gives the same response to every request."""
 
     async def answer(request: web.Request) -> web.Response:
         return web.Response(status=status, text="<h1>Welcome</h1>", content_type="text/html")

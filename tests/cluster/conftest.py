@@ -11,7 +11,7 @@ from support.processes import PATIENT
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    """Three running nodes (a leader may still be missing)."""
+    """Three running nodes, which may not have elected a leader yet."""
     processes = ProcessCluster(tmp_path, settings=PATIENT)
     processes.start()
     yield processes
@@ -20,7 +20,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    """Three nodes for all tests of a file that harm none; each test names its own streams."""
+    """Three nodes shared by a file's non-destructive tests; each test uses its own streams."""
     processes = ProcessCluster(tmp_path_factory.mktemp("shared"), settings=PATIENT)
     processes.start()
     yield processes

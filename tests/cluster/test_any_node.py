@@ -1,4 +1,4 @@
-"""Every node answers every request."""
+"""Every node can serve every request."""
 
 from __future__ import annotations
 

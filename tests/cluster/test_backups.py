@@ -1,4 +1,4 @@
-"""All machines are lost, and a new cluster goes on with the backup."""
+"""All machines are lost, and a new cluster is restored from the backup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ BATCHES = {"Accept": "application/vnd.cute.batch"}
 
 
 async def stored(url: str, stream: str) -> bytes:
-    """The stream's batches as a node has them, byte for byte."""
+    """Return the stream's batches exactly as the node stores them."""
     data, offset = b"", 0
     async with aiohttp.ClientSession() as session:
         while True:
@@ -52,7 +52,7 @@ async def backed_up(cluster: ProcessCluster, place: Path) -> dict[str, int]:
 
 
 async def newest(url: str, streams: Iterable[str]) -> dict[tuple[str, bytes], Record]:
-    """The newest record of each key, which neither compaction nor retention takes here."""
+    """Return the newest record of each key, which neither compaction nor retention removes here."""
     async with AsyncClient([url]) as client:
         return {
             (stream, record.key or b""): record

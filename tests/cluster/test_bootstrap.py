@@ -20,7 +20,7 @@ from support.waiting import DEADLINE_S
 
 @pytest.fixture
 def waiting(tmp_path: Path) -> Iterator[ProcessCluster]:
-    """Two of three nodes."""
+    """A cluster of three nodes, of which only two are started."""
     processes = ProcessCluster(tmp_path)
     processes.start("n1", "n2")
     yield processes
@@ -28,7 +28,7 @@ def waiting(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 
 async def unready(cluster: ProcessCluster, name: str, *missing: str) -> Any:
-    """What /readyz says once the node misses those and no others."""
+    """Wait until /readyz lists exactly the given nodes as missing, and return its response."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""Each client goes on while leader after leader dies; `make failovers` has it last longer."""
+"""Each client survives repeated leader kills; `make failovers` is the long version."""
 
 from __future__ import annotations
 

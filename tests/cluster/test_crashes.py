@@ -1,4 +1,4 @@
-"""Real processes, killed and frozen under load: nothing acknowledged is lost or doubled."""
+"""Real processes, killed and frozen under load: nothing acknowledged is lost or duplicated."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ from support.waiting import DEADLINE_S
 
 @contextlib.asynccontextmanager
 async def load_on(cluster: ProcessCluster, timeout_s: float = 600) -> AsyncIterator[History]:
-    """Writers on all nodes; on leaving, checks what every node serves against what they saw.
+    """Run writers on all nodes; on exit, check every node's records against their receipts.
 
-    Their default timeout exceeds the tests' deadlines, so they must find a new leader without it.
+    The writers' default timeout exceeds the tests' deadlines, so they must find a new leader
+    without waiting for it.
     """
     async with AsyncClient(cluster.urls) as client:
         await client.create_stream("load")
@@ -40,7 +41,7 @@ async def load_on(cluster: ProcessCluster, timeout_s: float = 600) -> AsyncItera
 
 
 async def served_alike(cluster: ProcessCluster) -> list[bytes | None]:
-    """Return what all nodes serve: what a writer gave up may still be appended meanwhile."""
+    """Wait until all nodes serve the same records: an abandoned append may still be applied."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             served = [await served_by(url, "load") for url in cluster.urls]
@@ -69,7 +70,7 @@ async def test_killing_all_at_once_under_load(cluster: ProcessCluster) -> None:
 async def test_forced_recovery_from_one_node_keeps_all_acknowledged_records(
     cluster: ProcessCluster,
 ) -> None:
-    """A majority is lost for ever, and the command that begins anew is itself killed once."""
+    """A majority is lost permanently, and the recovery command is itself killed once."""
     await cluster.leader()
     async with load_on(cluster, timeout_s=20) as history:
         cluster.kill()

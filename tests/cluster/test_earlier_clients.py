@@ -1,4 +1,4 @@
-"""Programs that have an earlier release's client go on when the nodes are upgraded."""
+"""Programs that use an earlier release's client keep working when the nodes are upgraded."""
 
 from __future__ import annotations
 

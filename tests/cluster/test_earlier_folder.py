@@ -1,4 +1,4 @@
-"""A folder that an earlier build left behind opens, and holds everything that build kept."""
+"""A data folder written by an earlier build opens with all of its contents."""
 
 from __future__ import annotations
 

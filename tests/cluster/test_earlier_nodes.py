@@ -1,4 +1,4 @@
-"""This client decodes the answers of real nodes of each earlier release."""
+"""This client decodes the responses of real nodes of each earlier release."""
 
 from __future__ import annotations
 

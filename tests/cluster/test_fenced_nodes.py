@@ -1,4 +1,4 @@
-"""Fenced nodes as programs and operators meet them, in a cluster that wants tokens."""
+"""Fenced nodes as programs and operators see them, in a cluster that requires tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An append creates its stream where it is asked to: over HTTP, from Python and from the shell."""
+"""An append creates its stream on request: over HTTP, from Python and from the shell."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Whatever strangers send to the leader: others are served, it leads on, its memory is bounded, and
-nodes find each other.
+"""Under any flood, the leader serves other clients, stays leader and has bounded memory, and nodes
+can still connect to each other.
 
-How long an honest client waits is measured by `make load NAME=floods`.
+`make load NAME=floods` measures the latency of a legitimate client.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SAMPLE = (
     "slow readers",  # memory for answers
     "small appends",  # turns
 )
-"""A flood for each thing that strangers may use up."""
+"""One flood for each resource that hostile clients could exhaust."""
 RAFT_SAMPLE = ("slow hellos",)
 
 
@@ -126,7 +126,7 @@ class Nodes:
 def nodes(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Nodes]:
-    """With TLS if the parameter is true."""
+    """Nodes that use TLS if the fixture's parameter is true."""
     certificates = tmp_path_factory.mktemp("certificates") if request.param else None
     if certificates is not None:
         certified(certificates, "n1", "n2", "n3")
@@ -156,7 +156,7 @@ async def _make_stream(nodes: Nodes) -> None:
     indirect=["nodes"],
 )
 async def test_nodes_reconnect_under_a_flood(nodes: Nodes, kind: str) -> None:
-    """One comes back, and the leader needs its acknowledgement."""
+    """A node restarts, and the leader needs its acknowledgement."""
     cluster = nodes.cluster
     leader = await cluster.leader()
     before = cluster.rss_bytes(leader)

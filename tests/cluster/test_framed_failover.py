@@ -1,4 +1,4 @@
-"""Appends under way through the fast door while the leader is killed: each happens once."""
+"""Framed appends that are in flight when the leader is killed are applied exactly once."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.waiting import DEADLINE_S
 
 
 async def through_the_door(url: str, count: int) -> None:
-    """Wait until the node at `url` has taken so many appends through its door."""
+    """Wait until the node at `url` has accepted `count` appends over the framed protocol."""
     wanted = 'cute_http_requests_total{method="APPEND",route="door",status="2xx"} '
     async with asyncio.timeout(DEADLINE_S), aiohttp.ClientSession() as http:
         while True:

@@ -1,4 +1,4 @@
-"""A leader that hangs: appends go on at the next one soon after it is elected, each once."""
+"""When a leader hangs, appends resume soon after the next election, without duplicates."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from support.extent import beyond_sample
 from support.processes import http
 
 SOON_S = 30
-"""Well before somebody gives up who only waits."""
+"""A deadline well below the timeout of a client that only waits for the old leader."""
 WAITS_S = 60
 
 
 async def until_another_leads(cluster: ProcessCluster, frozen: str, asked: str) -> None:
-    """Wait until the node asked has another leader than the frozen one."""
+    """Wait until the node `asked` reports a leader other than the frozen one."""
     async with asyncio.timeout(60):
         while True:
             _, status, _ = await http("GET", f"{cluster.url(asked)}/v1/cluster")

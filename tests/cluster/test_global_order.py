@@ -1,4 +1,4 @@
-"""The one order on real nodes: alike on all, across a failover, in a released build's folder."""
+"""The global order is the same on all nodes, across a failover, and in a release's data folder."""
 
 from __future__ import annotations
 

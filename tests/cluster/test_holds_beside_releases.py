@@ -1,4 +1,4 @@
-"""A backup asks for a hold, which nodes of earlier releases do not know."""
+"""A backup requests a hold, which nodes of earlier releases do not support."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kafka's clients go on while the leader dies; `make load NAME=kafka-clients` runs longer."""
+"""Kafka clients survive leader kills; `make load NAME=kafka-clients` is the long version."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
-"""Kafka's clients do not notice that the leader dies: no consumer joins again, and no transaction
-is lost. `test_kafka_clients.py` has kafka-python, which leaks sockets, in a process of its own.
-"""
+"""Leader kills are invisible to Kafka clients: no consumer rejoins, and no transaction is lost.
+kafka-python leaks sockets, so `test_kafka_clients.py` tests it in a separate process."""
 
 from __future__ import annotations
 
@@ -63,7 +62,8 @@ def test_confluent_kafka_survives_failover(cute_cluster: CuteCluster) -> None:
 
 
 def test_large_transaction_survives_failover(cute_cluster: CuteCluster) -> None:
-    """The leader dies when the side stream has begun, and again right behind the commit."""
+    """The leader is killed after the staging stream is created,
+    and again right after the commit."""
     at = {"bootstrap.servers": nodes_of(cute_cluster), "log_level": 0}
     producer = confluent_kafka.Producer(at | {"transactional.id": "till"})
     values = [b"%03d" % number * 20_000 for number in range(120)]

@@ -1,4 +1,5 @@
-"""confluent-kafka with `client.rack` reads from that node, and misses nothing when it fails."""
+"""confluent-kafka with `client.rack` reads from that rack's node,
+and misses nothing if it fails."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ TOKEN = "a-root-token-of-this-test"
 
 
 class Reader:
-    """A consumer of `orders` to which an offset reset is an error."""
+    """A consumer of `orders` that treats an offset reset as an error."""
 
     def __init__(self, urls: Iterable[str], rack: str, **settings: Any) -> None:
         self._values: list[bytes] = []
@@ -67,7 +68,7 @@ class Reader:
                 self._values.append(message.value())
 
     def follows(self, log: Client, node: str) -> None:
-        """Append records; check that all arrive once and in order, and that `node` serves."""
+        """Append records; check that all arrive once and in order, and that `node` serves them."""
         for _ in range(2):
             log.produce("orders", [str(self._written + each) for each in range(10)])
             self._written += 10
@@ -90,7 +91,8 @@ def test_consumer_leaves_a_failed_follower(cute_cluster: CuteCluster, fault: str
 
 @pytest.mark.beyond_sample
 def test_consumer_leaves_a_follower_that_stays_cut_off(cute_cluster: CuteCluster) -> None:
-    """After `GONE_MS` that node's Metadata has no other broker, and librdkafka would drop them."""
+    """After `GONE_MS`, that node's Metadata lists no other broker,
+    so librdkafka would forget them."""
     leader = cute_cluster.leader
     follower = next(node for node in cute_cluster.nodes if node != leader)
     urls = dict(zip(cute_cluster.nodes, cute_cluster.urls, strict=True))

@@ -1,6 +1,5 @@
-"""confluent-kafka with `group.protocol=consumer`: members come, go and crash while partitions are
-added and leaders die, and no partition is ever read by two.
-"""
+"""confluent-kafka with `group.protocol=consumer`: members join, leave and crash while partitions
+are added and leaders die, and no partition ever has two readers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A machine is lost for good and another one takes its place, as the runbooks say."""
+"""A machine is lost permanently and replaced by another, following the runbooks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program was given one node's address, and goes on when that node has died."""
+"""A program that was given one node's address keeps working after that node dies."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def append(log: AsyncClient) -> AsyncGenerator[bytes, None]:
 
 
 async def test_client_with_one_address_fails_over_to_other_nodes(cluster: ProcessCluster) -> None:
-    """Whatever it does, also if it only follows."""
+    """Failover works for every kind of call, even if the client only subscribes."""
     leader = await cluster.leader()
     given, other = (name for name in cluster.http if name != leader)
     ways: list[Follow] = [tail, consume, work, poll, append]

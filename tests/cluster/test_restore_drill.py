@@ -1,4 +1,4 @@
-"""Backups are tried out, and give back what was deleted, as two runbooks say."""
+"""Following two runbooks: testing a backup, and restoring deleted data from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes are restarted one after the other, as the runbook says, and no client notices."""
+"""A rolling restart by the runbook is invisible to clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster of an earlier build is upgraded node by node under load, and goes back if it must."""
+"""A cluster of an earlier build is upgraded node by node under load, and can be rolled back."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SMALL_LOG = (
     *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),
     *("--checkpoint-bytes", "1MiB", "--checkpoint-period", "1s"),
 )
-"""Whoever is away for a few megabytes needs a snapshot."""
+"""Settings with which a node that misses a few megabytes needs a snapshot."""
 
 
 class MixedCluster(ProcessCluster):
@@ -36,7 +36,7 @@ class MixedCluster(ProcessCluster):
         self._earlier = earlier
 
     def downgrade(self, *names: str) -> None:
-        """From their next start on these run the earlier build."""
+        """Make the named nodes run the earlier build from their next start."""
         for name in names:
             self.sites[name] = replace(self.sites[name], prefix=self._earlier)
 
@@ -44,7 +44,7 @@ class MixedCluster(ProcessCluster):
         self.sites[name] = replace(self.sites[name], prefix=())
 
     async def restart(self, name: str) -> None:
-        """Stop the node in order and start it; return once all are ready."""
+        """Stop the node gracefully and start it again; return once all nodes are ready."""
         self.signal(signal.SIGTERM, name)
         assert await asyncio.to_thread(self.processes[name].wait, DEADLINE_S) == 0
         self.start(name)
@@ -56,7 +56,7 @@ def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
     made: list[MixedCluster] = []
 
     def of(*earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = ()) -> MixedCluster:
-        """Three nodes that start; those named run the earlier build."""
+        """Start three nodes, of which those named run the earlier build."""
         made.append(MixedCluster(tmp_path, command_of(build), settings))
         made[-1].downgrade(*earlier)
         made[-1].start()
@@ -68,13 +68,13 @@ def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
 
 
 async def level_of(url: str) -> int | None:
-    """The cluster's feature level, as a node says it; earlier builds say none."""
+    """Return the feature level that a node reports; earlier builds report none."""
     async with AsyncClient([url]) as client:
         return (await client.cluster()).feature_level
 
 
 async def versions(url: str) -> list[str | None]:
-    """Which builds the nodes run, as one of them says it."""
+    """Return the versions of all nodes, as one node reports them."""
     async with AsyncClient([url]) as client:
         return [node.version for node in (await client.cluster()).nodes]
 
@@ -86,7 +86,7 @@ async def until_level(cluster: ProcessCluster, wanted: int) -> None:
 
 
 async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str) -> str:
-    """What a Kafka client is told that sends a batch."""
+    """Return the error that a Kafka client gets when it sends a batch."""
     async with AsyncClient(cluster.urls) as client:
         await client.transfer_leadership(leader)
     async with kafka(("127.0.0.1", cluster.http[leader])) as end:
@@ -132,7 +132,7 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 async def claim(client: AsyncClient, name: str) -> None:
-    """Take an id that looks like a number, as a text, once. The number 7 is taken already."""
+    """Claim a number-like id as text, which succeeds once. The number 7 is already taken."""
     record = Record(json.dumps({"id": name}).encode(), key=name.encode())
     with pytest.raises(ConditionFailed):
         await client.produce("ids", record, only_if=NoMatch("by-id", "7", -1))
@@ -152,7 +152,7 @@ async def claim(client: AsyncClient, name: str) -> None:
 async def test_number_like_text_stays_text_on_both_builds(
     make: Callable[..., MixedCluster],
 ) -> None:
-    """The earlier one takes no type of a term."""
+    """The earlier build does not accept a type in a query term."""
     cluster = make("n1", "n2", build=LEVEL_5)
     await cluster.leader()
     clients = {name: AsyncClient(cluster.url(name)) for name in ("n1", "n3")}

@@ -1,4 +1,4 @@
-"""A root token is replaced as its runbook says, under appends of which none fails."""
+"""A root token is rotated by its runbook, and no concurrent append fails."""
 
 from __future__ import annotations
 

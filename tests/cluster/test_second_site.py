@@ -1,4 +1,4 @@
-"""A learner takes over, the old cluster is fenced, and there is a way back and a way out."""
+"""Site failover to a learner: the old cluster is fenced, and can rejoin or be unfenced."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from support.waiting import until
 
 @pytest.mark.parametrize("round_trip_s", extent([None], [None, 0.08]))
 async def test_site_failover_and_failback(tmp_path: Path, round_trip_s: float | None) -> None:
-    """On loopback, and in namespaces; `make second-site` is the long form, which judges times."""
+    """Runs on loopback and in namespaces; `make second-site` is the long
+    version and checks times."""
     if round_trip_s is not None and (reason := netns.why_not()):
         pytest.skip(reason)
     async with two_sites(tmp_path, round_trip_s) as sites:

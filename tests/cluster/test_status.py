@@ -1,4 +1,4 @@
-"""Any node can say how each node is."""
+"""Any node can report the status of every node."""
 
 from __future__ import annotations
 

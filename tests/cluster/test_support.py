@@ -1,4 +1,4 @@
-"""What operators run before a start, and when they ask for help."""
+"""The commands that operators run before starting a node, and when they ask for support."""
 
 from __future__ import annotations
 

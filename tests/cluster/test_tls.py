@@ -1,4 +1,4 @@
-"""Three machines that speak TLS, with certificates as `cute certs init` makes them."""
+"""Three nodes that use TLS, with certificates from `cute certs init`."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def make_certificates(folder: Path, network: Network, *options: str) -> No
 
 
 class Load:
-    """Appends that must all succeed."""
+    """A load of appends that must all succeed."""
 
     def __init__(self, cluster: ProcessCluster, ca: Path) -> None:
         self.acknowledged: dict[int, bytes] = {}
@@ -63,7 +63,7 @@ class Load:
         self._numbers = itertools.count()
 
     async def run(self) -> None:
-        """Each client makes some appends through another node, and gives way to a new one."""
+        """Append with a series of short-lived clients, each starting at a different node."""
         for first in itertools.cycle(self._cluster.urls):
             others = [url for url in self._cluster.urls if url != first]
             async with AsyncClient([first, *others], ca=self._ca, timeout=60) as client:

@@ -1,6 +1,5 @@
-"""Real causes of trouble: the doctor names each first, its alert is raised, and the commands of its
-runbook do what the page says.
-"""
+"""Real faults: `cute doctor` lists each first, its alert fires,
+and its runbook's commands work as documented."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ GIB = 1 << 30
 
 
 class Ward(ProcessCluster):
-    """Three nodes that speak TLS, n2 and n3 on disks of their own. Who is ill is always n3."""
+    """Three TLS nodes, with n2 and n3 on their own disks. Faults are always injected into n3."""
 
     def __init__(self, folder: Path, disks: dict[str, Disk]) -> None:
         self.disks = disks
@@ -66,7 +65,7 @@ def _ward(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ward]:
 
 @pytest.fixture
 async def ward(_ward: Ward) -> Ward:
-    """All is well with it; n1 leads."""
+    """A healthy cluster whose leader is n1."""
     for name, process in _ward.processes.items():
         if process.poll() is not None:
             _ward.start(name)
@@ -77,7 +76,7 @@ async def ward(_ward: Ward) -> Ward:
 
 
 async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> Scrape:
-    """What Prometheus sees once that metric of n3 is as wanted."""
+    """Wait until n3's `metric` has the wanted value, and return the scrape."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             seen = await scrape(ward)
@@ -328,7 +327,7 @@ async def test_damage_on_every_replica_is_diagnosed(ward: Ward) -> None:
 
 
 def damage(data: Path, text: bytes) -> bool:
-    """Change a bit of `text` in the node's segments; False if it is not there yet."""
+    """Flip a bit of `text` in the node's segments; return False if it is not written yet."""
     for segment in data.glob("streams/*/*.log"):
         position = segment.read_bytes().find(text)
         if position >= 0:

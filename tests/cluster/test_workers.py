@@ -1,4 +1,4 @@
-"""Workers and leaders are killed: every job is done, in the order of its key."""
+"""Workers and leaders are killed, and every job is still done, in order within its key."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ asyncio.run(main())
 async def test_no_job_is_lost_with_a_worker_or_a_leader(cluster: ProcessCluster) -> None:
     leader = await cluster.leader()
     done: dict[int, int] = {}
-    """The attempt with which each was done, in this order."""
+    """The attempt on which each job succeeded, in order of completion."""
 
     async def work(worker: Worker) -> None:
         async with worker as jobs:

@@ -1,4 +1,4 @@
-"""Headers that fit no mapping of text stay whole."""
+"""Headers that do not fit a mapping of strings are preserved."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HOPS = to_stored(mapping_of([("hop", "a"), ("hop", "b")]))
 
 
 def as_read(value: str | bytes | None) -> str | bytes | None:
-    """Bytes that are UTF-8 are text."""
+    """Return the value as a reader gets it: bytes that are valid UTF-8 become text."""
     try:
         return value.decode() if isinstance(value, bytes) else value
     except UnicodeDecodeError:

@@ -14,7 +14,7 @@ from cute_logger.common.plain_text import PIECE_BYTES, NoPlainText, plain
 from cute_logger.node.cli.certs.authority import Authority
 
 zipped = partial(gzip.compress, mtime=0)
-"""The same bytes whenever it is called: parameters have to be alike in all processes."""
+"""Deterministic gzip, because test parameters must be equal in all processes."""
 TEXT = "Zwölf Äpfel\n𝄞\n" * 3
 
 
@@ -91,7 +91,7 @@ def test_certificates_load_from_any_file_encoding(tmp_path: Path) -> None:
 
 
 def test_a_certificate_may_come_through_a_pipe() -> None:
-    """Shells make one for `--ca <(pass show ca)`."""
+    """Shells create a pipe for `--ca <(pass show ca)`."""
     reader, writer = os.pipe()
     os.write(writer, Authority.new().files["ca.pem"])
     os.close(writer)

@@ -1,13 +1,14 @@
 """Archives that the releases wrote with `cute backup follow`.
 
 `archive-VERSION.tar.xz` is a location with a backup of an empty cluster, the archive, and a backup
-at its end. `archive-VERSION.json` has two times, each with what the node said it held then.
-`archive-VERSION-node.tar.xz` is the folder of that node, with what it held at the end beside it.
+at its end. `archive-VERSION.json` has two times, each with the node's reported contents at that
+time. `archive-VERSION-node.tar.xz` is the folder of that node, with what it held at the end beside
+it.
 
     PYTHONPATH=tests python -m data_folders.archives VERSION
 
-made them, with the build in `tests/builds`. They stay as they are: every later build replays them,
-which shows that the rules of apply have not changed for the feature levels of that release.
+generated them, with the build in `tests/builds`. Never regenerate them: every later build replays
+them, which shows that apply has not changed for that release's feature levels.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ VERSIONS: Final = ("0.4.0",)
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
-    """What the node says it holds, without the system streams."""
+    """Return the node's reported contents, without the system streams."""
     jobs = [each.offset for each in await client.jobs("queue", "workers")]
     tokens = [each.name for each in await client.tokens()]
     return await backups.facts(client) | {"jobs": jobs, "tokens": tokens}
@@ -67,7 +68,8 @@ async def change(client: AsyncClient, first: int) -> None:
 
 
 async def record(node: ProcessCluster, kept: Path, variables: dict[str, str]) -> list[Any]:
-    """Write while `follow` runs with these variables; return two times with their facts."""
+    """Write while `follow` runs with these variables;
+    return two times with the contents at each."""
     said = []
     async with AsyncClient(node.urls) as client:
         with following(kept, node.folder / "follow.log", variables, "--every=1s"):

@@ -2,12 +2,13 @@
 
 `backups-VERSION.tar.xz` has two backups in `backups/`, and the folder of their node in `n1/`. In
 both backups the newest segment of `vault`, an idle compacted stream, is empty. From 0.3.0 on so is
-that of `large`, which ends with a large Kafka transaction. `backups-VERSION.json` is what the node
-said it holds at each backup.
+that of `large`, which ends with a large Kafka transaction. `backups-VERSION.json` has the node's
+reported contents at each backup.
 
     PYTHONPATH=tests python -m data_folders.backups VERSION
 
-made both, with the build in `tests/builds`. They stay as they are: every later build restores them.
+generated both, with the build in `tests/builds`. Never regenerate them: every later build must
+restore them.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ now_ns = time.time_ns
 time.time_ns = lambda: now_ns() - {AGE_S} * 10**9
 time.time = lambda: time.time_ns() / 10**9
 """
-"""A `sitecustomize` that makes the backups old enough for `--keep` from the first day."""
+"""A `sitecustomize` that backdates the backups, so that `--keep` can expire them right away."""
 
 
 def two_years_ago(version: str, folder: Path) -> tuple[str, ...]:
@@ -56,7 +57,7 @@ async def records_of(client: AsyncClient, stream: str) -> list[list[Any]]:
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
-    """What the node says it holds, without the system streams."""
+    """Return the node's reported contents, without the system streams."""
     streams = [each for each in await client.streams() if not each.name.startswith("_")]
     return {
         "settings": {each.name: dict(each.config) for each in streams},

@@ -1,11 +1,12 @@
-"""A data folder with everything that the build before feature levels kept, `level-1/`.
+"""A data folder with everything that the build before feature levels stored, `level-1/`.
 
-It is of a node that was killed, so part of it is in the checkpoint, part in the log alone.
-`level-1.json` is what the node said it holds.
+The node was killed, so part of its data is in the checkpoint, and part only in the log.
+`level-1.json` has the node's reported contents.
 
     PYTHONPATH=tests python -m data_folders.busy
 
-made both, with the build in `tests/builds`. They stay as they are: every later build opens them.
+generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+them.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ async def fill(client: AsyncClient) -> None:
 
 
 async def write(client: AsyncClient, first: int) -> None:
-    """Orders, a group's offsets, and transactions."""
+    """Write orders, a group's offsets, and transactions."""
     for number in range(first, first + 10):
         record = Record(b"order %d " % number * 20, headers={"user": f"u{number % 3}"})
         await client.produce("orders", record)
@@ -61,7 +62,8 @@ async def write(client: AsyncClient, first: int) -> None:
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
-    """What the node says it holds; of a compacted stream only what no later pass removes."""
+    """Return the node's reported contents; for a compacted stream,
+    only records that will remain."""
     newest = {
         record.key.decode(): [record.offset, record.timestamp, record.value.decode()]
         for record in await client.read("state", limit=1000)

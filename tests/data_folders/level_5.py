@@ -1,11 +1,12 @@
-"""A data folder with everything that 0.2.0 kept, `level-5/`: beside what `busy.py` writes jobs,
-tokens, notes of acts and backups, and what Kafka's clients send.
+"""A data folder with everything that 0.2.0 stored, `level-5/`: the data of `busy.py`, plus jobs,
+tokens, audit events, backup reports, and data from Kafka clients.
 
-It is of a node that was killed. `level-5.json` is what the node said it holds.
+The node was killed. `level-5.json` has its reported contents.
 
     PYTHONPATH=tests python -m data_folders.level_5
 
-made both, with the build in `tests/builds`. They stay as they are: every later build opens them.
+generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+them.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ KEPT: Final = ("_audit", "_backups", "topic", "topic@1", "failed")
 
 
 async def act(client: AsyncClient) -> None:
-    """Acts that `_audit` tells of: only nodes with a root token write it."""
+    """Perform actions that `_audit` records; only nodes with a root token write that stream."""
     await client.create_token("till", "write", streams=("orders",), bytes_per_s=10_000)
     await client.create_stream("gone")
     await client.delete_stream("gone")
 
 
 async def work(url: str) -> None:
-    """One job is done, one is a dead letter, one is under way; and a backup is noted."""
+    """Leave one job done, one as a dead letter and one in progress; also report a backup."""
     jobs = f"{url}/v1/groups/packing/streams/orders/jobs"
     hour = {"member": "m", "ttl_ms": 3_600_000, "attempts": 1, "dead_letters": "failed"}
     _, taken, _ = await http("POST", jobs, json=hour | {"take": 3})
@@ -53,7 +54,7 @@ async def work(url: str) -> None:
 
 
 async def send(end: KafkaEnd) -> None:
-    """A topic of two partitions, with a transaction that was committed and one that was not."""
+    """Write a topic of two partitions, with one committed transaction and one uncommitted."""
     topic = {
         "name": "topic",
         "partition_count": 2,
@@ -79,7 +80,7 @@ async def send(end: KafkaEnd) -> None:
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
-    """What the node says it holds."""
+    """Return the node's reported contents."""
     kept = {name: await client.read(name, offset=0, limit=100) for name in KEPT}
     known = await busy.facts(client)
     for name in ("_audit", "_backups"):  # what is told of their settings has grown since

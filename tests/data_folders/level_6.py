@@ -1,13 +1,13 @@
-"""A data folder with everything that 0.3.0 kept, `level-6.tar.xz`: beside what `level_5.py` writes,
+"""A data folder with everything that 0.3.0 kept, `level-6.tar.xz`: the data of `level_5.py`, plus
 array indexes, the global order with gaps and a group's position in it, a Kafka group, and large
 Kafka transactions, of which one is open.
 
-It is of a node that was killed, and has its index files. `level-6.json` is what the node said it
-holds.
+The node was killed, and its index files are included. `level-6.json` has its reported contents.
 
     PYTHONPATH=tests python -m data_folders.level_6
 
-made both, with the build in `tests/builds`. They stay as they are: every later build opens them.
+generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+them.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def commit_large(end: KafkaEnd, who: dict[str, Any]) -> None:
 
 
 async def fill(client: AsyncClient) -> None:
-    """Indexed streams in the global order, of which one is trimmed and one deleted."""
+    """Write indexed streams for the global order, then trim one and delete one."""
     for name in ("school", "school-trimmed", "school-deleted"):
         await client.create_stream(name)
     await client.create_index("school", "tag", "header:tags[]")
@@ -75,7 +75,7 @@ async def fill(client: AsyncClient) -> None:
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
-    """What the node says it holds."""
+    """Return the node's reported contents."""
     page = await client.read_log_page(ORDER, after=1)
     queries = ([("tag", "c1"), ("tag", "s1")], [("item", 1)], [("name", "n3")])
     return await level_5.facts(client) | {

@@ -1,13 +1,13 @@
-"""A data folder with everything that 0.4.0 kept, `level-7.tar.xz`: beside what `level_6.py` writes,
-a stream with `delete.idle.ms`, one that this setting deleted, deletions that are remembered only by
+"""A data folder with everything that 0.4.0 kept, `level-7.tar.xz`: the data of `level_6.py`, plus a
+stream with `delete.idle.ms`, one that this setting deleted, deletions that are remembered only by
 their prefix, a job that was assigned with its append, and a group of Kafka's consumer protocol.
 
-It is of a node that was killed, and has its index files. `level-7.json` is what the node said it
-holds.
+The node was killed, and its index files are included. `level-7.json` has its reported contents.
 
     PYTHONPATH=tests python -m data_folders.level_7
 
-made both, with the build in `tests/builds`. They stay as they are: every later build opens them.
+generated both, with the build in `tests/builds`. Never regenerate them: every later build must open
+them.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ async def change(client: AsyncClient, url: str, number: int) -> None:
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
-    """What the node says it holds."""
+    """Return the node's reported contents."""
     pages = [await client.read_log_page(name, after=1) for name in ("chat-1", "orders")]
     return await level_6.facts(client) | {
         "prefix_gaps": [[[gap.stream, gap.why, gap.through] for gap in p.gaps] for p in pages],

@@ -1,13 +1,13 @@
-"""Make the committed data folders anew: `python tests/data_folders/make.py [clean] [torn]`.
+"""Regenerate the committed data folders: `python tests/data_folders/make.py [clean] [torn]`.
 
-Do that only for a new format. A folder of a version that was given to anybody stays as it is, since
-every later version has to open it: a new one goes beside it, under the next number.
+Do this only for a new format. The folder of a released version must not change, because every later
+version has to open it. Add a new folder with the next number instead.
 
-    v1-clean/    of a node that was stopped
-    v1-torn/     of a node that was killed (SIGKILL): the write-ahead log ends in the middle of a
-                 frame, the newest segment in the middle of a batch, and much of what was
-                 acknowledged is behind the checkpoint
-    v1-….json    what the node said it holds
+    v1-clean/    from a node that was stopped
+    v1-torn/     from a node that was killed (SIGKILL): the write-ahead log ends in the middle of a
+                 frame, the newest segment in the middle of a batch, and many acknowledged
+                 records are newer than the checkpoint
+    v1-….json    the node's reported contents
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ VERSION = 1
 WAIT_S = 60.0
 LIMITS = Limits(wal_segment_bytes=12 << 10, wal_retain_bytes=16 << 10, checkpoint_s=3600.0)
 CENTURY_MS = 100 * 365 * 86_400_000
-"""The dedupe window: by the time the folder is opened, keys must not have expired."""
+"""The deduplication window, long enough that no key expires before the folder is opened."""
 ORDERS = {"segment.bytes": 10_000, "retention.bytes": 1 << 30, "dedupe.window.ms": CENTURY_MS}
 
 
 async def start(folder: Path) -> Replica:
-    """Start a cluster of one on the folder and wait until it serves."""
+    """Start a single-node cluster on the folder, and wait until it serves."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         address = probe.getsockname()
@@ -73,7 +73,7 @@ def append(stream: str, records: list[Record], **fields: Any) -> Append:
 
 
 def record(number: int) -> Record:
-    """A record of every kind there is, in turn."""
+    """Return a record; successive numbers cycle through all kinds of record."""
     value = b"order %d " % number * 5
     match number % 5:
         case 0:
@@ -89,7 +89,7 @@ def record(number: int) -> Record:
 
 
 class Writer:
-    """Writes, and keeps what a reader must find."""
+    """Writes records, and remembers what a reader must find."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -98,7 +98,7 @@ class Writer:
         self._count = 0
 
     async def write(self, batches: int) -> None:
-        """Plain batches, some with an idempotency key, some of a named producer."""
+        """Append plain batches, some with an idempotency key and some from a named producer."""
         producer, epoch = await self.replica.producers.register("till", timeout_s=WAIT_S)
         for sequence in range(batches):
             first = self._count
@@ -123,7 +123,7 @@ class Writer:
         await replica.writes.create_stream("empty", {"retention.records": 5}, timeout_s=WAIT_S)
 
     async def change(self) -> None:
-        """What is not an append."""
+        """Perform the operations other than appends."""
         replica = self.replica
         await replica.writes.delete_stream("gone", timeout_s=WAIT_S)
         await replica.writes.trim("orders", 130, timeout_s=WAIT_S)
@@ -131,7 +131,7 @@ class Writer:
 
 
 async def facts(writer: Writer) -> dict[str, Any]:
-    """What the replica says it holds, as JSON can hold it."""
+    """Return the replica's reported contents as JSON-compatible values."""
     replica = writer.replica
     streams = []
     for info in replica.reads.streams():
@@ -151,7 +151,7 @@ async def facts(writer: Writer) -> dict[str, Any]:
 
 
 async def read_all(replica: Replica, stream: str) -> list[list[Any]]:
-    """Every record: offset, timestamp, key, value, headers."""
+    """Return every record as offset, timestamp, key, value and headers."""
     found: list[list[Any]] = []
     offset = replica.reads.stream(stream).log_start_offset
     while batches := (await replica.reads.read(stream, offset, bytes_max=1 << 20)).batches:
@@ -178,7 +178,7 @@ async def make_clean(folder: Path) -> None:
 
 
 async def make_torn(folder: Path) -> None:
-    """Stop once, so that there is a checkpoint; then write until somebody kills this process."""
+    """Stop once to get a checkpoint, then write until this process is killed."""
     writer = Writer(await start(folder))
     await writer.prepare()
     await writer.write(28)
@@ -216,7 +216,7 @@ def kill_while_it_writes(folder: Path) -> None:
 
 
 def _tear_log(path: Path) -> None:
-    """Add the first half of a frame, as a write does that the kill cuts short."""
+    """Append the first half of a frame, like a write that a kill interrupted."""
     file = OS_FILES.open(str(path))
     try:
         size = file.size()

@@ -1,6 +1,6 @@
 """The Kubernetes manifests, with each pod's own command, user, environment, mounts and probes.
 
-No engine runs here: a container of the same kind does, in a network of its own.
+No container engine runs here. An equivalent container runs in its own network namespace.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ START_S = 120
 
 
 def pod_spec() -> dict[str, Any]:
-    """What the manifests say of a pod."""
+    """Return the pod specification from the manifests."""
     template = yaml.safe_load((MANIFESTS / "nodes.yaml").read_text())["spec"]["template"]
     spec: dict[str, Any] = template["spec"]
     return spec
 
 
 def environment_of(container: dict[str, Any], pod: str) -> dict[str, str]:
-    """The container's variables, with those of the image, as Kubernetes fills them in."""
+    """Return the container's and the image's environment variables, as Kubernetes resolves them."""
     image = (ROOT / "deploy/docker/Dockerfile").read_text()
     values = dict(re.findall(r"\b(CUTE_[A-Z_]+)=(\S+)", image))
     for variable in container["env"]:
@@ -48,7 +48,7 @@ def environment_of(container: dict[str, Any], pod: str) -> dict[str, str]:
 
 @pytest.fixture
 def pods(tmp_path: Path, product: Path) -> Iterator[dict[str, str]]:
-    """Start them; yields each pod's address."""
+    """Start the pods, and yield each pod's address."""
     reason = netns.why_not()
     if reason is not None:
         pytest.skip(reason)
@@ -86,7 +86,8 @@ def pods(tmp_path: Path, product: Path) -> Iterator[dict[str, str]]:
 
 
 def probe(container: dict[str, Any], name: str, host: str) -> int:
-    """The status that the kubelet gets: by address, whatever the certificate says."""
+    """Return the status that the kubelet gets;
+    it connects by address and ignores the certificate."""
     wanted = container[name]["httpGet"]
     port = next(
         each["containerPort"] for each in container["ports"] if each["name"] == wanted["port"]

@@ -1,6 +1,5 @@
-"""What is shipped for others' programs is what these programs take. Those that are missing are
-skipped.
-"""
+"""The shipped configuration files are valid for the third-party programs that read them. Programs
+that are not installed are skipped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The units as they are shipped, on a machine that systemd boots."""
+"""The shipped systemd units, on a machine that boots systemd."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ data = "/var/lib/cute"
 cluster = { n1 = "127.0.0.1:9101" }
 """
 START_S = 120
-"""A busy machine boots slowly."""
+"""Startup timeout; a busy machine boots slowly."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory, product: Path) -> Iterator
 
 
 def service(machine: Machine) -> dict[str, str]:
-    """What systemd knows of the service; nothing before the machine has booted."""
+    """Return systemd's properties of the service; empty until the machine has booted."""
     names = "ActiveState,StatusText,Result,ExecMainStatus,MainPID,NRestarts"
     lines = machine.run("systemctl", "show", "cute", "--property", names).splitlines()
     return dict(line.split("=", 1) for line in lines if "=" in line)
@@ -82,7 +82,7 @@ async def check_reloads(machine: Machine) -> None:
 
 
 def check_backups(machine: Machine) -> None:
-    """The timer's service makes one as its own user, wherever its file says."""
+    """Check that the timer's service backs up as its own user, to the configured location."""
     names = [unit.name for unit in UNITS]
     assert machine.run("systemd-analyze", "verify", *names) == ""
     (machine.root / "etc/cute/backup.env").write_text("CUTE_BACKUP_URL=/mnt/backups\n")

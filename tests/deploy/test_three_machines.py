@@ -1,6 +1,6 @@
-"""The commands of the deployment guide, typed as printed at a desk that reaches three machines.
+"""The deployment guide's commands, run as printed on a workstation that reaches three machines.
 
-The addresses differ from the guide's, and what `pip` would install is there already.
+The addresses differ from the guide's, and the packages that `pip` would install are preinstalled.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from support.machines import ROOT, Machine
 from support.waiting import until
 
 START_S = 180
-"""A busy machine boots slowly, and here it boots three."""
+"""Startup timeout; a busy host boots three machines slowly."""
 PAGES = (
     (ROOT / "deploy/README.md").read_text(),
     (ROOT / "docs/backups.md").read_text().split("\n## Nightly backups\n")[1].split("\n## ")[0],
@@ -53,7 +53,7 @@ def blocks() -> list[str]:
 
 @pytest.fixture
 async def lab(tmp_path: Path, product: Path) -> AsyncIterator[tuple[dict[str, Machine], Shell]]:
-    """Machines by address, and a shell at the desk, which takes lines and returns what they say."""
+    """The machines by address, and a workstation shell that runs lines and returns their output."""
     if reason := netns.why_not():
         pytest.skip(reason)
     desk = tmp_path / "desk"

@@ -1,10 +1,10 @@
-"""A worker at the queue `jobs`, of which any number may run.
+"""A worker for the queue `jobs`; any number of them may run.
 
     python job_worker.py URL …
 
-A job is a text, and its result the text's SHA-256, with the text as key. The result and the note
-that the job is done are one entry of the log: each job has one result, although workers die over
-their jobs and others do these again, 5 seconds later.
+A job is a text, and its result is the text's SHA-256, keyed by the text. The result and the job's
+completion are one log entry, so each job has exactly one result, even if a worker dies during a job
+and another retries it 5 seconds later.
 """
 
 import sys

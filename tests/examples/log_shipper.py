@@ -1,10 +1,10 @@
-"""A service that sends the lines of a file to the stream `lines`, each of them once.
+"""A service that sends each line of a file to the stream `lines` exactly once.
 
     python log_shipper.py FILE URL …
 
-Lines, and how far the file is sent, are one entry of the log: whatever dies when, the next shipper
-goes on behind the last line. Several may run for one file, and each line is sent by the quickest.
-The file may only grow: begin a new one under a new name.
+The lines and the position in the file are one log entry, so after any crash the next shipper
+resumes after the last line. Several shippers may run for one file; the fastest sends each line. The
+file must be append-only: give a new file a new name.
 """
 
 import socket

@@ -1,10 +1,10 @@
-"""A service that invoices each order once, and keeps what each customer has spent.
+"""A service that invoices each order exactly once, and tracks each customer's total.
 
     python order_service.py URL …
 
-Orders have the customer as key and the amount as value. An invoice, the customer's new total and
-the note that the order is done are one entry of the log: whatever dies when, all of it happened, or
-nothing. Any number of these services may run: one works, and when it ends the next goes on.
+Orders have the customer as key and the amount as value. The invoice, the customer's new total and
+the order's completion are one log entry, so they are atomic under any crash. Any number of
+instances may run: one is active, and another takes over when it stops.
 """
 
 import sys

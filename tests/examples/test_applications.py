@@ -1,4 +1,4 @@
-"""The applications in this folder; `make applications` has them at work for longer."""
+"""Tests of the applications in this folder; `make applications` is the long version."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def application(environ, start_response):
     return both(environ, start_response)
 """,
 }
-"""The files that the guide's reader has already."""
+"""The files that the guide assumes its reader already has."""
 SERVERS = [kind + flag for kind in ("sync", "gthread", "gevent") for flag in ("", " --preload")]
 DEADLINE_S = 120
 
@@ -221,7 +221,7 @@ def test_every_audit_record_is_stored_once_and_every_job_is_done(
     killed = [gunicorn.pid]
 
     def last_worker() -> int:
-        """Return the web process that logged last through its `LogHandler`, of those not killed."""
+        """Return the surviving web process that most recently logged through its `LogHandler`."""
         pids = (int(record.value) for record in log.read("logs", order="desc"))
         return next((pid for pid in pids if pid not in killed), gunicorn.pid)
 

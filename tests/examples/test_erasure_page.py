@@ -1,6 +1,6 @@
-"""The page on erasure: its programs run, and a key is remembered where and as long as it says.
+"""The page on erasure: its programs run, and a key is retained where and as long as documented.
 
-One node is enough, since each compacts its own files. Its clock skips hours when the test says so.
+One node is enough, since each compacts its own files. The test advances its clock by hours.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def node(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 
 def holders(folder: Path, secret: bytes) -> set[str]:
-    """Return the subfolders of `folder` in which a file has the secret."""
+    """Return the subfolders of `folder` in which a file contains the secret."""
     while True:
         try:
             files = [path for path in folder.rglob("*") if path.is_file()]

@@ -1,4 +1,4 @@
-"""The guide to event sourcing, followed from start to end, prints what it shows."""
+"""The event sourcing guide, followed from start to finish, prints the output that it shows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cute_logger.testing import CuteCluster
 PAGE = Path(__file__).parents[2] / "docs" / "event-sourcing.md"
 FILE = re.compile(r"^```python\n(# (\S+)\n.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^ {4}\$ (.*)\n((?: {4}(?!\$).*\n)*)", re.MULTILINE)
-"""A command, and the lines below it, in which `…` stands for anything."""
+"""Matches a command and its output lines, in which `…` matches anything."""
 
 
 def test_event_sourcing_guide_runs_as_documented(cute_cluster: CuteCluster, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The README and the guides show what happens: their sessions, commands and programs are run."""
+"""Run the sessions, commands and programs of the README and the guides, and check their output."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def text_of(page: str) -> str:
 
 
 def commands(page: str) -> Iterator[tuple[str, str]]:
-    """Yield what stands behind each `$`, and the JSON that the page shows below it."""
+    """Yield the command after each `$`, and the JSON that the page shows below it."""
     for block in re.findall(r"(?:^ {4}.*\n)+", text_of(page), re.MULTILINE):
         for part in re.split(r"^ {4}\$ ", block, flags=re.MULTILINE)[1:]:
             command, brace, answer = part.partition("\n    {")
@@ -114,7 +114,7 @@ def type_session(cluster: CuteCluster, page: str) -> None:
 
 
 def shape(answer: str) -> str:
-    """Return a pattern: `…` is anything, a long number any number, and spaces do not count."""
+    """Return a pattern: `…` matches anything, a long number any number, and spaces are ignored."""
     pattern = re.escape("".join(answer.split())).replace("…", ".*")
     return re.sub(r"\d{5,}", r"\\d+", pattern)
 

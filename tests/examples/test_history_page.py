@@ -1,4 +1,4 @@
-"""The page on history: its commands and queries run as they stand there, with equal results."""
+"""The page on history: its commands and queries run as printed, with equal results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The page "Python logging" runs as printed: real servers lose no line that a file has."""
+"""The page "Python logging" runs as printed: real servers deliver every line
+that a log file gets."""
 
 from __future__ import annotations
 
@@ -84,7 +85,7 @@ def close_shop(**_):
     logging.error("shop closes")
 """,
 }
-"""The reader's own code, and a `FileHandler` beside the page's handler."""
+"""Code that the reader supplies, and a `FileHandler` in addition to the page's handler."""
 GUNICORN = "gunicorn wsgi --bind fd://FD --workers 2 --timeout 120"
 SERVERS = {
     "uvicorn": "uvicorn api:app --fd FD",

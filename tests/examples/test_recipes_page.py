@@ -1,4 +1,4 @@
-"""The programs on the page of recipes run as they are printed, and do what it says."""
+"""The programs on the recipes page run as printed, and behave as documented."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ DEADLINE_S = 60
 
 
 class Programs:
-    """Runs programs of the page in a folder of their own."""
+    """Runs the page's programs in a separate folder."""
 
     def __init__(self, url: str, folder: Path) -> None:
         self.url = url.removeprefix("http://")
         self.folder = folder
 
     def run(self, program: str) -> str:
-        """Return what it prints until it ends."""
+        """Run a program to completion, and return its output."""
         with self.started(program) as process:
             printed, _ = process.communicate(timeout=DEADLINE_S)
             assert process.returncode == 0
@@ -52,7 +52,7 @@ class Programs:
     def started(
         self, program: str, variables: Mapping[str, str] | None = None
     ) -> Iterator[subprocess.Popen[str]]:
-        """Run it until the block is left, then kill it."""
+        """Run a program during the block, then kill it."""
         script = program.replace("localhost:8101", self.url)
         with self.command([sys.executable, "-P", "-c", script], variables) as process:
             yield process
@@ -172,7 +172,7 @@ def check_events(log: Client, port: int, server: subprocess.Popen[str]) -> None:
 
 
 def events(port: int, last: int, count: int) -> list[tuple[int, str]]:
-    """Return the first events behind `last`; none while nobody listens at the port."""
+    """Return the first events after `last`; none if the port is not listening yet."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
     try:
         connection.request("GET", "/orders", headers={"Last-Event-ID": str(last)})

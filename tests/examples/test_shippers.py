@@ -1,4 +1,4 @@
-"""The manual's settings for syslog-ng and rsyslog deliver every line, also after odd ones."""
+"""The manual's settings for syslog-ng and rsyslog deliver every line, even after malformed ones."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def wrong(log: Client, record: Record) -> None:
     record.value.encode()  # type: ignore
     record.json(Order).price  # type: ignore
 """
-"""Calls that have to pass, and mistakes that have to be reported."""
+"""Calls that must pass type checking, and mistakes that must be reported."""
 
 
 def examples() -> dict[Path, str]:
@@ -82,7 +82,8 @@ def examples() -> dict[Path, str]:
 
 
 def with_package_imports(path: Path, program: str, paths: list[Path]) -> str:
-    """Point imports of other examples to their page's package; the example's own page is first."""
+    """Rewrite imports of other examples to their page's package,
+    preferring the example's own page."""
 
     def qualified(found: re.Match[str]) -> str:
         indent, keyword, module = found.groups()

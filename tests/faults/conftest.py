@@ -23,7 +23,7 @@ def shared_arena(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Arena]:
 
 @pytest.fixture
 def arena(shared_arena: Arena) -> Iterator[Arena]:
-    """Three running nodes in whole networks and on whole disks; the test sees their network."""
+    """Three running nodes with healthy networks and disks; the test runs in their network."""
     with shared_arena.entered():
         try:
             yield shared_arena

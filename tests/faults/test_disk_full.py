@@ -1,4 +1,4 @@
-"""A disk that runs full is an operating condition, not a failure."""
+"""A full disk is a normal operating condition, not a failure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from support.processes import http
 from support.waiting import DEADLINE_S
 
 LEFT_BYTES = 4 * MIB
-"""Below the reserve of the arena's nodes."""
+"""Free space to leave, which is below the nodes' disk reserve."""
 
 
 async def append(arena: Arena, name: str, stream: str) -> tuple[int, Any]:

@@ -1,4 +1,4 @@
-"""Nothing acknowledged is lost, moved or doubled, whatever is done to the nodes."""
+"""No acknowledged record is lost, moved or duplicated under any fault."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from support.faults import FAULTS
 from support.tracing import why_not as why_no_tracing
 
 GAP_S_MAX = 60.0
-"""Generous, for a machine with other work; `tests/campaigns/chaos.py` measures."""
+"""A generous limit for busy machines; `tests/campaigns/chaos.py` measures the actual gaps."""
 SAMPLE = (
     *("cut off leader", "lose packets", "power off all"),
     *("fail leader's fsync", "hang leader's fsync", "stall followers' fsync"),
     *("fill leader's disk", "jump clocks", "damage log", "damage segment"),
 )
-"""A fault of each family. Nodes are killed and frozen in `tests/cluster/test_crashes.py`."""
+"""One fault of each family. `tests/cluster/test_crashes.py` covers killed and frozen nodes."""
 
 
 @pytest.mark.parametrize("name", sampled(FAULTS, SAMPLE))

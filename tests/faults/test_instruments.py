@@ -1,4 +1,4 @@
-"""The suite can fail: its faults are real, and its checks see what they are there to see."""
+"""The fault suite can fail: its faults are real, and its checks detect violations."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_one_way_partition_lasts_until_healed() -> None:
 
 
 async def test_nodes_that_do_not_fsync_are_caught(tmp_path: Path) -> None:
-    """strace answers every fsync with success and leaves it out: acknowledged records get lost."""
+    """strace skips every fsync and reports success, so acknowledged records get lost."""
     needs(why_not() or tracing.why_not())
     arena = Arena(tmp_path)
     with contextlib.closing(arena), arena.entered():

@@ -1,7 +1,7 @@
-"""From the bytes of a fuzzer to decisions, values and damage.
+"""Turn a fuzzer's bytes into decisions, values and corruptions.
 
-A target that needs more than raw bytes (a checksum that fits, a folder of files) spends its input
-on choices, so that whoever mutates the input mutates what is built from it.
+A target that needs structured input (a valid checksum, a folder of files) derives choices from the
+bytes, so that mutating the input mutates the structure that is built from it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _NESTED_MAX = 6
 
 
 class Choices:
-    """Spends `data` from its beginning; zeros when nothing is left."""
+    """Consumes `data` from the start, and supplies zeros once it is exhausted."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -39,7 +39,7 @@ class Choices:
         return self.take(self.left)
 
     def below(self, count: int) -> int:
-        """Return a number from 0 to before `count`."""
+        """Return a number in `[0, count)`."""
         size = (max(1, count - 1).bit_length() + 7) // 8
         return int.from_bytes(self.take(size), "little") % max(1, count)
 
@@ -50,7 +50,8 @@ class Choices:
         return options[self.below(len(options))]
 
     def number(self) -> int:
-        """Return any number that msgpack can hold: small ones, edges, all others."""
+        """Return any number that msgpack can encode: a small one,
+        a boundary value, or any other."""
         match self.below(4):
             case 0:
                 return self.below(256)
@@ -67,9 +68,8 @@ class Choices:
         return self.binary(size_max).decode("utf-8", "replace")
 
     def value(self, wanted: inspect.Type, depth: int = 0) -> Any:
-        """Return what msgpack or JSON encodes to about a `wanted`; now and then to something
-        else.
-        """
+        """Return a value that encodes to roughly the type `wanted`,
+        or occasionally to another type."""
         if depth > _NESTED_MAX:
             wanted = self.pick(_OTHERS[:_SCALARS])
         elif self.below(24) == 23:
@@ -142,13 +142,13 @@ def type_of(wanted: Any) -> inspect.Type:
 
 
 def packed(choices: Choices, wanted: inspect.Type) -> bytes:
-    """Return msgpack of about a `wanted`, its bytes edited now and then."""
+    """Return msgpack of roughly the type `wanted`, occasionally with edited bytes."""
     data = msgspec.msgpack.encode(choices.value(wanted))
     return edited(data, choices) if choices.below(4) == 3 else data
 
 
 def edited(data: bytes, choices: Choices) -> bytes:
-    """Return `data` with up to four bytes changed, put in or left out."""
+    """Return `data` with up to four bytes changed, inserted or deleted."""
     edits = bytearray(data)
     for _ in range(1 + choices.below(4)):
         at = choices.below(len(edits) + 1)

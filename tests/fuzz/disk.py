@@ -1,4 +1,4 @@
-"""A disk in memory that knows what a parser may ask of it."""
+"""An in-memory disk that checks the size of a parser's reads."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from cute_logger.storage.filesystem import File
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 READ_BYTES_MAX = 4 << 20
-"""More than this may be asked for only where the file has it: a read allocates what it is asked
-for, so a length that was read must be compared with the file first.
-"""
+"""Larger reads must lie within the file. A read allocates the requested size, so a parser must
+check a length field against the file's size first."""
 
 
 class Disk(SimDisk):
@@ -22,7 +21,7 @@ class Disk(SimDisk):
         return _Checked(super().open(path, create=create))
 
     def put(self, path: str, data: bytes) -> None:
-        """Create or replace a file, its folders too."""
+        """Create or replace a file, and create its parent folders."""
         self.make_folder(path.rpartition("/")[0])
         file = self.open(path, create=not self.exists(path))
         file.truncate(0)
@@ -37,7 +36,7 @@ class Disk(SimDisk):
 
 
 class _Checked:
-    """An open file; a `File`."""
+    """An open `File` whose reads are checked."""
 
     def __init__(self, file: File) -> None:
         self._file = file

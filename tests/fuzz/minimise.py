@@ -1,9 +1,9 @@
-"""Choose anew what the repository keeps: the smallest inputs that reach every line the others do.
+"""Minimize the committed corpus to the smallest inputs that cover the same lines.
 
     python tests/fuzz/minimise.py [TARGET …]
 
-Looks at what campaigns left in build/fuzz/<target> and at the kept corpus; `found-…`, which once
-broke something, always stays.
+Considers the inputs that campaigns left in build/fuzz/<target>, and the committed corpus. Inputs
+named `found-…` once exposed a bug, and are always kept.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import Any, TypeAlias
 from run import CORPUS, TARGETS, WORK, load
 
 Step: TypeAlias = tuple[CodeType, int, int]
-"""From one line of a function of the product to another."""
+"""A jump from one line to another within a function of the product."""
 
 KEPT_BYTES_MAX = 12_000
-"""Of one target: all of them together have to stay small."""
+"""Maximum corpus size per target, which keeps the total small."""
 
 
 def reached(target: Callable[[bytes], None], data: bytes) -> set[Step]:

@@ -1,12 +1,12 @@
-"""Long campaigns: each target under atheris, one after the other, and a table of what came out.
+"""Fuzz each target under atheris, one after the other, and print a table of results.
 
     python tests/fuzz/run.py                       every target, FUZZ_SECONDS (600) each
     python tests/fuzz/run.py --seconds 60 bodies   one of them
     python tests/fuzz/run.py --replay FILE bodies  one input, to see what it does
 
-What atheris finds on its way stays in build/fuzz/<target>; `minimise.py` chooses what of it belongs
-in tests/fuzz/corpus/<target>, where `test_corpus.py` replays it. An input that breaks a target ends
-that target's campaign and is left in build/fuzz/<target> as `found-…`.
+The inputs that atheris discovers stay in build/fuzz/<target>. `minimise.py` selects those that go
+to tests/fuzz/corpus/<target>, where `test_corpus.py` replays them. A failing input ends that
+target's campaign, and is saved in build/fuzz/<target> as `found-…`.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ WORK = HERE.parents[1] / "build" / "fuzz"
 
 INPUT_BYTES_MAX = 2048
 SEED_COUNT, SEED_BYTES = 16, 400
-"""Random inputs to begin with: a target that spends its input on choices needs long ones."""
+"""Number and size of the random seed inputs; targets that derive choices need long ones."""
 INPUT_S_MAX = 10
-"""An input that takes more CPU time is a finding: an endless loop, or as good as one."""
+"""CPU time limit per input; exceeding it counts as an endless loop."""
 STALL_S_MAX = 900
-"""As much by the clock, for loops outside of Python; machines stop for minutes now and then."""
+"""Wall time limit per input, for loops in native code; machines sometimes pause for minutes."""
 MEMORY_BYTES_MAX = 256 << 20
-"""Address space on top of what the interpreter and its libraries take."""
+"""Address space allowed in addition to that of the interpreter and its libraries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def load(target: str) -> Callable[[bytes], None]:
 
 
 def fuzz(target: str, options: list[str]) -> None:
-    """In a process of its own: run libFuzzer, which never returns."""
+    """Run libFuzzer, which never returns; call this in a separate process."""
     import atheris  # only campaigns need it
 
     with atheris.instrument_imports(include=["cute_logger"]):

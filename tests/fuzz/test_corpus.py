@@ -1,7 +1,7 @@
-"""Every parser of bytes from a socket or a file, on what fuzzing kept and on changes of it.
+"""Run every parser of socket or file data on the fuzzing corpus, and on mutations of it.
 
-The long form is `make fuzz` (`run.py`). A failure here shows the smallest input that fails; put it
-into `corpus/<target>/found-…` with the repair.
+`make fuzz` (`run.py`) is the long version. A failure here shows the smallest failing input; commit
+it as `corpus/<target>/found-…` with the fix.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from support.extent import extent
 HERE = Path(__file__).parent
 TARGETS = sorted(path.stem for path in (HERE / "targets").glob("*.py"))
 MEMORY_BYTES_MAX = 24 << 20
-"""For inputs of some KB: what a target builds, its disk in memory, a reader's largest window."""
+"""Memory limit for inputs of a few KB: a target's data, its in-memory disk, and a read window."""
 
 Edit: TypeAlias = tuple[int, int, bytes]
-"""Position, bytes left out there, bytes put in."""
+"""An edit: position, number of bytes to delete, and bytes to insert."""
 
 EDITS = st.lists(
     st.tuples(st.integers(0, 4095), st.integers(0, 3), st.binary(max_size=4)), max_size=4
@@ -34,7 +34,7 @@ EDITS = st.lists(
 
 @pytest.fixture(autouse=True)
 def silence() -> Iterator[None]:
-    """What is wrong with an input is logged; this once nobody wants to know."""
+    """Disable logging, because every invalid input would be logged."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)

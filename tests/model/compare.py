@@ -1,4 +1,4 @@
-"""The comparison of a node with the model, by every registered way of reading.
+"""Compare a node with the model, using every registered reader.
 
 One plain read of each partition is checked against the model's bounds; that is the node's *view*.
 Every other reader has to agree with the view exactly. If one does not, and retention or compaction
@@ -81,7 +81,7 @@ async def view_of(run: Run, node: str, log: AsyncClient) -> View:
 
 
 async def _pages_of(log: AsyncClient, partition: Partition) -> list:
-    """Read a whole partition, again if retention or compaction moved its start meanwhile."""
+    """Read a whole partition, retrying if retention or compaction moved its start meanwhile."""
     start = None
     while True:
         try:

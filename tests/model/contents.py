@@ -1,4 +1,4 @@
-"""The records that a run writes, drawn from the awkward strategies."""
+"""The records that a run writes, drawn from the strategies in `support.awkward`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .model import Content, Model, Partition
 
 EPOCH_MS = 1_700_000_000_000
 SPAN_MS = 1_000
-"""Records that bring a timestamp have one within this span, in no order."""
+"""Explicit record timestamps lie within this span, in random order."""
 
 
 def examples(strategy: st.SearchStrategy, count: int, seed: int) -> list:
@@ -69,5 +69,5 @@ class Contents:
 
 
 def stamped(random: Random, content: Content) -> Content:
-    """Return the record with a timestamp, for writers that do not learn the cluster's."""
+    """Return the record with a timestamp, for writers that are not told the cluster's timestamp."""
     return content._replace(timestamp=EPOCH_MS + random.randrange(SPAN_MS))

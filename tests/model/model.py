@@ -32,7 +32,7 @@ def require(holds: object, message: str) -> None:
 
 
 def expect(what: str, got: Any, expected: Any) -> None:
-    """Raise Difference unless both are equal; of two lists, show the first items that differ."""
+    """Raise Difference unless both are equal; for lists, show the first items that differ."""
     if got == expected:
         return
     if isinstance(got, list) and isinstance(expected, list):
@@ -54,7 +54,7 @@ class Content(NamedTuple):
     pairs: Pairs = ()
     timestamp: int | None = None
     headers: Mapping[str, str] | None = None
-    """The headers as a client writes them by hand, if it does; `pairs` is what they mean."""
+    """The raw headers, if the client writes them itself; `pairs` is their decoded form."""
 
     def record(self) -> Record:
         if self.headers is not None:
@@ -82,7 +82,7 @@ class Entry:
 
     row: Row
     write: int
-    """The number of its write; writes appear in the global order by this number."""
+    """The number of the write that appended it; the global order sorts writes by this number."""
     index: int | None
     """Its Raft index. Kafka's responses have none, so the first read supplies it."""
     began_at: float
@@ -95,7 +95,7 @@ class Partition:
     config: dict[str, Any]
     """The settings that differ from the defaults, shared by the partitions of a topic."""
     created_after: int
-    """A Raft index below all its records, and above those of an earlier stream of its name."""
+    """A Raft index below all its records, and above those of any earlier stream with its name."""
     entries: list[Entry] = field(default_factory=list)
     """All records that were ever appended, by offset."""
     start: int = 0
@@ -140,7 +140,8 @@ class Partition:
         self.may_start = max(self.may_start, before)
 
     def allow_removals(self) -> None:
-        """Note what retention and compaction may have removed by now, under today's settings."""
+        """Mark the records that retention and compaction may have removed under
+        the current settings."""
         bounds = [self.may_start]
         if (age_ms := self.retention("ms")) >= 0:
             old = time.monotonic() - age_ms / 1000 + TICK_S  # an append has the last tick's time
@@ -162,7 +163,7 @@ class Partition:
         return {entry.row.key: entry for entry in self.entries}
 
     def is_certain(self, entry: Entry) -> bool:
-        """Tell whether nothing may have removed the record, as of `allow_removals`."""
+        """Return whether the record is certain to still exist, as of `allow_removals`."""
         return entry.row.offset >= self.may_start and not entry.may_be_compacted
 
     def check_kept(self, what: str, rows: Sequence[Row], start: int = 0) -> list[Entry]:
@@ -183,7 +184,7 @@ class PatternGroup(NamedTuple):
     """A group's committed position in the global order."""
 
     prefix: str
-    """Its pattern is this, followed by `*`."""
+    """The group's pattern without its trailing `*`."""
     after: int
     """The committed Raft index."""
     ends: dict[Partition, int]
@@ -193,7 +194,7 @@ class PatternGroup(NamedTuple):
 class Model:
     def __init__(self) -> None:
         self.history: list[Partition] = []
-        """All partitions that there ever were, oldest first."""
+        """All partitions that ever existed, oldest first."""
         self.documents: dict[bytes, Any] = {}
         """The members `id` and `tags` of the record values that have them."""
         self.pattern_groups: dict[str, PatternGroup] = {}
@@ -208,14 +209,15 @@ class Model:
         return [each for each in self.partitions if each.topic == name]
 
     def is_recreated(self, partition: Partition) -> bool:
-        """Tell whether a deleted stream had this name.
+        """Return whether a deleted stream had this name.
 
-        After a lost response, a producer that wrote to that one cannot tell where its batch went.
+        After a lost response, a producer that wrote to the deleted stream cannot tell where its
+        batch went.
         """
         return any(each.is_deleted and each.name == partition.name for each in self.history)
 
     def add_partitions(self, topic: str, count: int, config: dict[str, Any], after: int) -> None:
-        """Give a topic, new or not, `count` partitions in all."""
+        """Extend a new or existing topic to `count` partitions."""
         for number in range(len(self.topic(topic)), count):
             self.history.append(Partition(f"{topic}@{number}" if number else topic, config, after))
 
@@ -225,7 +227,7 @@ class Model:
         index: int | None = None,
         timestamp: int | None = None,
     ) -> None:
-        """Append records; among those of one write, only each partition's order is specified."""
+        """Append records; within one write, only the order inside each partition is specified."""
         write = next(self._writes)
         for partition, content in parts:
             stamp = timestamp if content.timestamp is None else content.timestamp

@@ -1,4 +1,4 @@
-"""Playing one seed from an empty cluster to the comparison of its restored backup."""
+"""Run one seed, from an empty cluster to the comparison of its restored backup."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FAILOVER_SHARE = 0.1
 
 
 def schedule(seed: int, steps: int) -> list[str]:
-    """Return every operation once, and more by weights that differ from seed to seed."""
+    """Return every operation once, plus more drawn with weights that depend on the seed."""
     random, names = Random(seed), sorted(OPERATIONS)
     weights = [OPERATIONS[name].weight * random.choice([0.2, 1, 1, 3]) for name in names]
     chosen = names + random.choices(names, weights, k=max(0, steps - len(names)))
@@ -36,7 +36,7 @@ def schedule(seed: int, steps: int) -> list[str]:
 
 
 async def play(seed: int, folder: Path, steps: int = STEPS) -> Run:
-    """Play a seed and return the run. What it raises has the steps so far as a note."""
+    """Run a seed and return the run. Exceptions carry the steps so far as a note."""
     logging.disable(logging.ERROR)  # gaps, failovers and failed jobs are all intended
     async with aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(total=DEADLINE_S),

@@ -24,13 +24,13 @@ from .contents import Contents
 from .model import Content, Difference, Model, Partition, expect, require
 
 DEADLINE_S = 240.0
-"""The longest that a step or a wait may take, on a busy machine."""
+"""Timeout for a step or a wait, long enough for a busy machine."""
 SETTINGS = (
     *("--retention-period=100ms", "--compaction-period=100ms", "--cache-bytes=1MiB"),
     *("--wal-segment-bytes=1MiB", "--checkpoint-bytes=1MiB", "--kafka-session-timeout=30m"),
 )
 ALARMING = re.compile(r"Traceback| ERROR | CRITICAL |damage")
-"""Log lines that no run may cause: it harms no file."""
+"""Log lines that no run may cause, because runs do not damage the nodes' files."""
 
 
 @dataclass(frozen=True)
@@ -47,8 +47,9 @@ OBSERVERS: list[Callable[[Run], Any]] = []
 def operation(weight: float = 1, *, is_retried: bool = False) -> Callable:
     """Register `async def act(run)`, which changes the cluster and the model alike.
 
-    Every run plays it once, and more often by its `weight`. `is_retried` says that its client
-    retries exactly once, so that the leader may be killed while it is in flight.
+    Every run performs it once, and more often according to its `weight`. `is_retried` means that
+    its client retries with exactly-once semantics, so the leader may be killed while it is in
+    flight.
     """
 
     def register(act: Callable[[Run], Awaitable[None]]) -> Callable:
@@ -73,14 +74,15 @@ class Run:
         self.folder = folder
         self.http = http
         self.random = Random(seed)
-        """The current step's source of choices; timing in one step changes no other's."""
+        """The current step's random generator,
+        so that timing in one step does not affect later steps."""
         self.model = Model()
         self.contents = Contents(seed, self.model)
         self.notes: dict[str, Any] = {}
-        """What an operation keeps for a later step, under a name of its own."""
+        """State that operations keep for later steps, each under its own key."""
         self.steps: list[str] = []
         self.counts = Counter[str]()
-        """How often notable things happened, to show that runs reach them."""
+        """Counts of notable events, which show that runs reach them."""
         self.stall_s = 0.0
         self.cluster: ProcessCluster
         self.log: AsyncClient
@@ -155,7 +157,7 @@ class Run:
         return self.clusters[-1]
 
     async def enter(self, cluster: ProcessCluster) -> None:
-        """Start the cluster, and play the next steps on it."""
+        """Start the cluster, and use it for the next steps."""
         self.cluster = cluster
         cluster.start()
         await self.leader()
@@ -165,7 +167,7 @@ class Run:
             await self._observing.enter_async_context(manager(self))
 
     async def end_observers(self) -> None:
-        """Have the observers check what they saw."""
+        """Stop the observers, which then check what they saw."""
         await self._observing.aclose()
 
     async def leave(self) -> None:
@@ -178,7 +180,7 @@ class Run:
         require(not alarms, "nodes logged:\n" + "\n".join(alarms[:10]))
 
     async def abandon(self, error: BaseException) -> None:
-        """End all that still runs after `error`."""
+        """Stop everything that is still running after `error`."""
         for cluster in self.clusters:
             if cluster.processes:
                 cluster.kill(*cluster.processes)
@@ -190,13 +192,14 @@ class Run:
         return await self.cluster.leader()
 
     def kill(self, *nodes: str) -> None:
-        """Kill nodes as `kill -9` does. Call `read_metrics` first: they die with the process."""
+        """Kill nodes as `kill -9` does. Call `read_metrics` first: metrics are
+        lost with the process."""
         self.cluster.kill(*nodes)
         for node in nodes:
             del self.cluster.processes[node]
 
     async def read_metrics(self, *nodes: str) -> None:
-        """Note the nodes' longest stall, and check that no derived work has failed."""
+        """Record the nodes' longest stall, and check that no derived work has failed."""
         for node in nodes:
             async with self.http.get(f"{self.cluster.url(node)}/metrics") as response:
                 families = text_string_to_metric_families(await response.text())

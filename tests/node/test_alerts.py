@@ -1,6 +1,5 @@
-"""Restarts, imports and new nodes of a healthy cluster raise no alert. Most that trouble raises are
-in tests/cluster/test_troubles.py.
-"""
+"""Restarts, imports and new nodes raise no alert in a healthy cluster. Most alerts for real faults
+are tested in tests/cluster/test_troubles.py."""
 
 from __future__ import annotations
 
@@ -48,7 +47,7 @@ def hears(node: Any, other: Any) -> bool:
 
 
 async def import_for_an_hour(cluster: list[Any]) -> list[Phase]:
-    """It goes on as fast as it began, and a consumer has its work for some hours more."""
+    """Simulate an import at a constant rate, which leaves a consumer hours of backlog."""
     async with AsyncClient([node.config.http_url for node in cluster]) as client:
         await client.create_stream("orders")
         await client.commit_offset("billing", "orders", 0)
@@ -66,7 +65,7 @@ async def import_for_an_hour(cluster: list[Any]) -> list[Phase]:
 async def test_growing_to_five_nodes_and_back_raises_no_alert(
     cluster: list[Any], joining: Callable[..., Any], tmp_path: Path
 ) -> None:
-    """A new node leads, whether Prometheus knows it or not; later both are removed and stopped."""
+    """A new node leads, whether or not Prometheus scrapes it; later both new nodes are removed."""
     names = ["n4", "n5"]
     async with AsyncExitStack() as stack, AsyncClient(cluster[0].config.http_url) as client:
         phases = [Phase(10, await scrape_all(urls_of(cluster)))]
@@ -93,7 +92,7 @@ async def test_growing_to_five_nodes_and_back_raises_no_alert(
 
 
 def known(figures: Scrape) -> Scrape:
-    """What Prometheus sees if nobody has told it of the new nodes."""
+    """Return the metrics that Prometheus sees if the new nodes are not among its targets."""
     return {
         name: value
         for name, value in figures.items()
@@ -110,7 +109,7 @@ async def test_node_reachable_only_by_peers_raises_an_alert(
 
 
 def test_disk_filling_for_hours_raises_an_alert(tmp_path: Path) -> None:
-    """Real nodes take six hours to say so: tests/replication/test_disk_growth.py."""
+    """Real nodes need six hours to report this; see tests/replication/test_disk_growth.py."""
     well = {'cute_ready{instance="n1", job="cute"}': 1.0}
     name = 'cute_disk_full_in_seconds{instance="n1", job="cute"}'
     check_raised(tmp_path, set(), well, well | {name: 80 * 3600.0})
@@ -151,7 +150,7 @@ async def test_alerts_exclude_learners_from_the_majority_and_name_a_lagging_one(
 
 
 def test_fenced_node_raises_an_alert(tmp_path: Path) -> None:
-    """Real nodes say so in tests/cluster/test_second_site.py."""
+    """tests/cluster/test_second_site.py checks that real nodes report this."""
     well = {'cute_ready{instance="n4", job="cute"}': 1.0}
     for metric in ("cute_fenced", "cute_other_cluster_nodes"):
         name = f'{metric}{{instance="n1", job="cute"}}'

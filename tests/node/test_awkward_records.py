@@ -42,7 +42,7 @@ from .conftest import Node
 
 JOBS = "/v1/groups/g/streams/{}/jobs"
 NESTED_LIST = [("tags", "x"), ("tags", "x"), (HEADER_LIST, '[["tags",null],["tags","x"]]')]
-"""Pairs whose lossy mapping looks like a stored one."""
+"""Header pairs whose lossy mapping looks like a stored header list."""
 ODD_TIMES = [{NOT_BEFORE: each} for each in ("2020-01-31T12:00:00Z", *awkward.ODD_HEADER_VALUES)]
 ROWS = st.builds(
     RecordRow,

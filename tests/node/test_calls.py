@@ -1,4 +1,4 @@
-"""How much Python one small append runs: time is noisy, the number of calls is not."""
+"""The number of Python calls for one small append, which is less noisy than its time."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ from cute_logger.storage.batches.record import Record, encode_records
 
 ALONE_MAX = 230
 TOGETHER_MAX = 40
-"""On a cluster of one node, with the turns of its engine. Calls within asyncio do not count."""
+"""Call limit on a single node, including its engine's iterations but not calls within asyncio."""
 DEADLINE_S = 30
-"""On a busy machine the engine turns more often until a record is on disk, but not each time."""
+"""Time allowed for retries: on a busy machine, some appends take extra engine iterations."""
 RECORDS_PATH = "/v1/streams/orders/records"
 BY_HTTP_MAX = [
     (RECORDS_PATH, 1, 95),
     (RECORDS_PATH, 50, 122),
     ("/v1/streams/orders/keys/k", 1, 84),
 ]
-"""Path, concurrent requests and calls: in `node/` and aiohttp; for many requests, in all layers."""
+"""Tuples of path, concurrent requests and call limit. The limit covers `node/` and aiohttp, or all
+layers if there are many requests."""
 FOR_A_BATCH_MAX = 13
-"""To read it."""
+"""Maximum number of calls to read one batch."""
 RECORDS = 200
 OURS = ("cute_logger", "pysyncobj")
 
 
 class Calls:
-    """Counts those of code in these places while it is entered."""
+    """A context manager that counts the calls of code in the given paths."""
 
     def __init__(self, *places: str) -> None:
         self.count = 0
@@ -70,7 +71,7 @@ async def test_an_append_takes_few_calls(node, together, calls_max) -> None:
 
 
 async def _count(node: Any, sequences: range) -> int:
-    """Append a record for each sequence at once; return the calls until all have a receipt."""
+    """Append a record for each sequence concurrently; count the calls until all have a receipt."""
     reader = FrameReader(1 << 20)
     for sequence in sequences:
         batch = pack_rows([b"x" * 1000]).with_stamp((1, 0, sequence))
@@ -109,7 +110,7 @@ async def test_a_request_by_http_takes_few_calls(node, path, together, calls_max
 async def test_a_read_of_many_small_batches_takes_few_calls(
     node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Records that were appended one by one are as many batches."""
+    """Each record that was appended separately is its own batch."""
     # A read lets others in once a millisecond: the slower the machine, the more calls that makes.
     monkeypatch.setattr(pages, "perf_counter", lambda: 0.0)
     await node.create("orders")

@@ -68,7 +68,7 @@ async def test_token_is_reported_while_it_is_in_use_and_expires_soon(
 
 
 class Issued:
-    """A certificate that lasts for `days`; a CA's unless it is for `n1`."""
+    """A certificate that is valid for `days`; a CA certificate unless it is for `n1`."""
 
     def __init__(self, name: str, days: int, by: Issued | None = None, key: Any = None) -> None:
         self.key = key or ec.generate_private_key(ec.SECP256R1())

@@ -20,7 +20,7 @@ ROOT = {"Authorization": "Bearer the-root-token"}
 
 @pytest.fixture(autouse=True)
 def root_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> str:
-    """The root token's file. Whatever waits, waits for longer than a test."""
+    """The root token's file. Also lengthens timeouts, so that any wait would outlast the test."""
     for name in ("_START_S", "_SECOND_CHECK_S", "_DOUBT_S", "LEVEL_TIMEOUT_S"):
         monkeypatch.setattr(freshness, name, 10 * DEADLINE_S)
     monkeypatch.setattr(request, "LEVEL_TIMEOUT_S", 10 * DEADLINE_S)

@@ -1,4 +1,4 @@
-"""Headers that are bytes, null or there several times, as Kafka's clients send them."""
+"""Headers that are binary, null or repeated, as Kafka clients send them."""
 
 from __future__ import annotations
 

@@ -17,9 +17,9 @@ from cute_logger.replication.streams.search import fetched, scan
 
 EVENTS = 20
 CONDITION_CALLS_MAX = 110
-"""Python calls in which the leader checks a condition on a new tag."""
+"""Maximum number of Python calls for the leader to check a condition on a new tag."""
 CALLS_PER_EVENT_MAX = 3.5
-"""Python calls, in the node and the client, for each event of a repeated load."""
+"""Maximum number of Python calls, in the node and the client, per event of a repeated load."""
 
 
 def event(name: str, version: int) -> Record:

@@ -27,7 +27,7 @@ def ports() -> list[int]:
 
 @asynccontextmanager
 async def process(folder: Path, ports: list[int], **options) -> AsyncIterator:
-    """A `cute node` of its own, killed at the end if it has not gone by then."""
+    """A `cute node` process, which is killed at the end if it is still running."""
     http, raft = ports
     flags = f"--id n1 --data {folder} --http 127.0.0.1:{http} --cluster n1=127.0.0.1:{raft}"
     started = await asyncio.create_subprocess_exec(
@@ -48,7 +48,7 @@ async def process(folder: Path, ports: list[int], **options) -> AsyncIterator:
 
 
 async def ended(started) -> tuple[int, list[dict[str, object]]]:
-    """Return the exit status and what was logged."""
+    """Wait for the process to exit, and return its exit status and log lines."""
     async with asyncio.timeout(DEADLINE_S):
         _, logged = await started.communicate()
     return started.returncode, [json.loads(line) for line in logged.splitlines()]

@@ -19,9 +19,9 @@ from .test_node_process import DEADLINE_S, ended, process
 LIMIT = 256
 STREAMS = [f"s{number}" for number in range(LIMIT + 20)]
 INDEXED = STREAMS[1 : LIMIT // 3 + 10]
-"""Open trees would take three descriptors each."""
+"""The indexed streams: enough to exceed the limit, at three descriptors per open tree."""
 VALUE = b"x" * 5000
-"""Larger than the offset index's interval, so that each segment has an index."""
+"""A value larger than the offset index's interval, so that each segment has an index."""
 
 
 def limit_files() -> None:

@@ -1,4 +1,4 @@
-"""A stream of several partitions, as Kafka's tools make them, for those who know it by its name."""
+"""A stream with several partitions, as Kafka tools create it, accessed by its plain name."""
 
 from __future__ import annotations
 

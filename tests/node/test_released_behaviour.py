@@ -1,4 +1,4 @@
-"""Programs and scripts that were written for 0.2.0 keep their meaning."""
+"""Programs and scripts that were written for 0.2.0 still behave the same."""
 
 from __future__ import annotations
 

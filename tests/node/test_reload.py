@@ -1,4 +1,4 @@
-"""New settings for a node that runs."""
+"""Reloading the settings of a running node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .test_tls import certificate_of
 
 
 def settings(node: Any, **changes: Any) -> Callable[[], NodeConfig]:
-    """What a file would say that has these changes."""
+    """Return a loader that acts like a settings file with these changes."""
     return lambda: replace(node.context.config, **changes)
 
 

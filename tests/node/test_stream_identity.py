@@ -1,4 +1,5 @@
-"""A stream that is deleted and made again under its name is another one, and readers are told."""
+"""A stream that is deleted and recreated under the same name is a new stream,
+and readers are told."""
 
 from __future__ import annotations
 
@@ -39,9 +40,9 @@ async def id_of(node) -> str:
 
 
 async def make_again(node) -> tuple[str, str]:
-    """Return the ids before and after; the new stream is the longer one.
+    """Recreate the stream with more records than before; return the old and the new id.
 
-    Both happen in one entry, so that nobody sees that there was none for a moment.
+    Deletion and creation share one entry, so that no reader sees the stream missing.
     """
     before = await id_of(node)
     writes = node.replica.writes
@@ -167,7 +168,7 @@ async def test_client_can_pin_a_stream_id(orders, log) -> None:
 
 
 async def test_browser_does_not_resume_in_the_middle_of_a_recreated_stream(orders) -> None:
-    """It sends the last event's id again by itself; the error takes that back."""
+    """A browser resends the last event's id automatically, so the error event resets that id."""
     headers = {"Accept": "text/event-stream"}
     async with orders.http.get(orders.url(RECORDS), headers=headers) as response:
         assert response.headers["Cute-Stream-Id"] == await id_of(orders)

@@ -1,4 +1,4 @@
-"""A node with certificates: TLS for HTTP and frames alike, new files without a restart."""
+"""A node with certificates: TLS for both HTTP and frames, and reloading without a restart."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def test_plaintext_client_on_a_tls_port_gets_a_clear_error(node) -> None:
 
 
 async def why_unreachable(log: AsyncClient) -> str:
-    """What came of the first attempt; on a busy machine it takes its time."""
+    """Return the error of the first attempt, which may take a while on a busy machine."""
     for timeout in (1, 4, 16):
         with pytest.raises(ClusterUnreachable) as refused:
             await log.produce("orders", b"x", timeout=timeout)
@@ -91,7 +91,7 @@ async def test_client_rejects_a_certificate_from_another_ca(node, tmp_path) -> N
 
 
 async def test_client_trusts_a_ca_added_while_it_runs(node, folder, tmp_path) -> None:
-    """Clients of months get through a change of the CA."""
+    """Long-running clients must survive a change of CA."""
     certified(tmp_path / "new", "n1")
     own = tmp_path / "ca.pem"
     own.write_bytes((folder / "ca.pem").read_bytes())
@@ -197,7 +197,7 @@ async def test_a_node_that_starts_with_an_old_certificate_takes_the_next(
 
 
 async def test_not_yet_valid_certificate_is_used_once_valid(folder, monkeypatch) -> None:
-    """As after a start with a clock that is behind."""
+    """This happens when a node starts with a clock that is behind."""
     monkeypatch.setattr(authority, "CLOCKS_APART", timedelta(seconds=-2))
     certified(folder, "n1")
     found = Certificates(files_of(folder, "n1"), "n1", HOST)
@@ -279,7 +279,8 @@ def test_certificate_error_includes_the_file_path(folder, spoil, told) -> None:
 
 
 async def test_stalled_handshakes_are_evicted(node, folder, monkeypatch) -> None:
-    """The oldest goes first, so that whoever is quick gets in however many knock."""
+    """The oldest is evicted first, so that a fast client connects however
+    many others are stalled."""
     knocking = [await asyncio.open_connection(*node.config.http) for _ in range(260)]
     reader, _ = knocking[0]
     async with asyncio.timeout(60):

@@ -1,4 +1,4 @@
-"""When the bytes of trimmed records leave the disk and new backups, as docs/retention.md says."""
+"""Trimmed records are removed from the disk and from new backups when docs/retention.md says."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What errors and `cute doctor` say of members that have not joined yet."""
+"""Errors and `cute doctor` findings about members that have not joined yet."""
 
 from __future__ import annotations
 

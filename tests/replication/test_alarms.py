@@ -1,4 +1,4 @@
-"""The log says when something goes wrong, once a minute that it still is, and when it is over."""
+"""A problem is logged when it starts, once a minute while it lasts, and when it ends."""
 
 from __future__ import annotations
 

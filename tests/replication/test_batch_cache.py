@@ -1,4 +1,4 @@
-"""Batches in memory: what is found there, and what stays when there is no room for all."""
+"""The batch cache: look-ups, and eviction when it is full."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def make(base_offset: int, count: int = 1, value_bytes: int = 100) -> Batch:
 SIZE = make(0).size
 TAKEN = SIZE + OBJECTS_BYTES
 READ = TAKEN + OBJECTS_BYTES
-"""What a batch takes that was read alone."""
+"""The cache space of a batch that was read on its own."""
 
 
 def offsets(batches: list[Batch] | None) -> list[int] | None:

@@ -1,4 +1,5 @@
-"""A cluster begins with all of its nodes and empty disks, or with somebody's word."""
+"""A cluster bootstraps when all its nodes are present with empty disks,
+or on an operator's order."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from support.waiting import until
 async def restart_without_disks(
     cluster: Cluster, *lost: str, starting: tuple[str, ...] = ()
 ) -> None:
-    """All stop; some come back with empty disks, and the settings that they always had."""
+    """Stop all nodes, and restart some with empty disks and unchanged settings."""
     await cluster.stop()
     for name in lost:
         cluster.folder_of(name).rename(cluster.folder_of(f"{name}.lost"))

@@ -1,4 +1,4 @@
-"""A node that was away for longer than the log is kept fetches a snapshot: what it lacks of it."""
+"""A node that is behind the retained log fetches the parts of a snapshot that it lacks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def said(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def fetched_bytes(caplog: pytest.LogCaptureFixture) -> list[int]:
-    """How many bytes of segments each snapshot took."""
+    """Return the number of segment bytes that each snapshot fetched."""
     return [
         vars(record)["segment_bytes"]
         for record in caplog.records
@@ -60,7 +60,7 @@ async def stop(cluster: Cluster, name: str) -> int:
 
 
 async def log_is_given_up(cluster: Cluster, index: int) -> None:
-    """Wait until no running node holds the entry behind `index` any more."""
+    """Wait until no running node still has the entry after `index`."""
     await until(
         lambda: all(
             node._engine.recovered.wal.first_index > index + 1 for node in cluster.running.values()
@@ -138,7 +138,7 @@ async def test_fetched_snapshot_survives_and_continues_with_the_log(
 async def test_fetch_continues_with_a_new_leader(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader goes while a node fetches from it; what was staged is of use with the next."""
+    """The leader stops during a fetch; the data staged so far is reused with the next leader."""
     monkeypatch.setattr(catchup, "PIECE_BYTES", 10_000)
     cluster = await make_cluster(limits=SHORT_LOG)
     leader = await cluster.leader()
@@ -160,9 +160,8 @@ async def test_fetch_continues_with_a_new_leader(
 async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, trims: bool
 ) -> None:
-    """The others have yet to settle a link, so they keep its side and its stream's trimmed
-    segments. No piece is fetched of what is found here.
-    """
+    """The other nodes have not materialized a segment reference yet, so they keep its staging
+    stream and its stream's trimmed segments. Data that is found locally is not fetched."""
     step, source_of = RunWork.step, catchup.Catchup._source_of
     settling: list[Any] = []
     kept_back: list[catchup.Ask] = []

@@ -1,4 +1,4 @@
-"""What a node that fetches a snapshot asks for, and when."""
+"""The contents and timing of a node's requests while it fetches a snapshot."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Fetch:
 
 @pytest.fixture
 def times(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The time; the last item counts."""
+    """A fake clock: the list's last item is the current time."""
     times = [1000.0]
     monkeypatch.setattr(clock, "now", lambda: times[-1])
     return times
@@ -100,7 +100,7 @@ def test_short_response_ends_the_fetch(folder: DataFolder, times: list[float]) -
 
 
 def fetch_all(fetch: Fetch, times: list[float], late_s: float = 0.0) -> Iterator[float]:
-    """Answer at once what is asked for; timers ring so late. Yields the seconds so far."""
+    """Answer each request at once, with timers firing `late_s` late. Yield the elapsed seconds."""
     started, answered = times[-1], 0
     while sum(each.length for each in fetch.asked) < SIZE:
         for asked in fetch.asked[answered:]:
@@ -121,14 +121,15 @@ def test_fetch_is_rate_limited(folder: DataFolder, times: list[float]) -> None:
 
 
 def test_fetch_pacing_compensates_for_short_delays(folder: DataFolder, times: list[float]) -> None:
-    """At 100 pieces a second a timer that rings 5 ms late each time would cost a third."""
+    """At 100 pieces a second, a timer that always fires 5 ms late would
+    cost a third of the rate."""
     fetch = Fetch(folder, 100 * PIECE_BYTES)
     *_, seconds = fetch_all(fetch, times, late_s=0.005)
     assert seconds < 0.2 + 0.01
 
 
 def small_fetch(folder: DataFolder, count: int) -> tuple[Fetch, list[int]]:
-    """Begin a fetch of one byte from each of `count` streams; also return those written."""
+    """Begin a fetch of one byte from each of `count` streams; also return a list of the writes."""
     fetch, written = Fetch(folder, 1 << 80), list[int]()
     fetch.asked.clear()
     wanted = (
@@ -176,7 +177,7 @@ def test_all_requests_move_to_the_leader_when_a_neighbour_fails(
 def test_busy_fetch_keeps_the_snapshot_unless_its_disk_is_full(
     folder: DataFolder, times: list[float], is_full: bool
 ) -> None:
-    """Verifying a large snapshot takes longer than the leader keeps one that is not read."""
+    """Verifying a large snapshot takes longer than the leader keeps an unread snapshot."""
     fetch = Fetch(folder, 1 << 80)
     fetch.catchup._room_bytes = lambda: 0
     waiting = fetch.catchup._room_for(1) if is_full else (each for each in [Pause(float("inf"))])

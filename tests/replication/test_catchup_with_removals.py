@@ -38,7 +38,7 @@ class Fetch:
         return self.cluster.folder_of(self.leader.id) / "streams" / f"{2:010d}"
 
     async def remove(self) -> None:
-        """Delete one stream and trim the other, up to the removal of their files."""
+        """Delete one stream and trim the other, and wait until their files are removed."""
         await self.leader.writes.delete_stream("chat", timeout_s=60)
         await self.leader.writes.trim("s", 90, timeout_s=60)
         await self.checkpoint()

@@ -1,4 +1,4 @@
-"""A checkpoint that rots under a running node is noticed and written anew."""
+"""A running node detects a corrupted checkpoint, and writes a new one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def flip(path: Path, position: int) -> None:
 
 
 def one_round(folder: Path, measures: Measures, between: Callable[[], None]) -> tuple[int, int]:
-    """Bytes read, and how often another checkpoint was asked for."""
+    """Return the bytes read in one round, and the number of requests for a new checkpoint."""
     renewals: list[None] = []
     scrub = CheckpointScrub(OS_FILES, str(folder), measures, lambda: renewals.append(None))
     scrub.begin()

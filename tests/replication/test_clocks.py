@@ -1,4 +1,4 @@
-"""Stamps go by the majority's clock; log time by no wall clock at all."""
+"""Timestamps follow the majority's clock; log time is independent of wall clocks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ START_MS = 1_700_000_000_000
 
 
 class World:
-    """Node n1 of five, whose own clock and the others' are a day's work to change."""
+    """Node n1 of five, in a simulation where the test can change every node's clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0

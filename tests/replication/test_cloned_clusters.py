@@ -1,4 +1,4 @@
-"""A copy of a cluster's folders, started elsewhere, leaves the cluster alone."""
+"""A copy of a cluster's folders that is started elsewhere does not disturb the original."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.waiting import until
 
 
 def copy_of(cluster: Cluster, folder: Path) -> Cluster:
-    """Its folders as they are now, at other addresses."""
+    """Return a cluster with a copy of the current folders, at other addresses."""
     copy = Cluster(folder, len(cluster.initial_members), cluster.limits, FAST)
     for name in cluster.initial_members:
         shutil.copytree(cluster.folder_of(name), copy.folder_of(name))
@@ -22,7 +22,7 @@ def copy_of(cluster: Cluster, folder: Path) -> Cluster:
 
 @pytest.fixture
 async def original(make_cluster: MakeCluster) -> Cluster:
-    """A cluster that is stopped, and has a record."""
+    """A stopped cluster that has one record."""
     cluster = await make_cluster()
     await cluster.append(b"a")
     await cluster.stop()
@@ -54,7 +54,7 @@ async def test_restore_drill_is_independent_of_the_original_cluster(
 async def test_a_copy_that_dials_the_original_is_turned_away(
     original: Cluster, tmp_path: Path
 ) -> None:
-    """Its settings name the others where those of the original are."""
+    """The copy's settings list the original's addresses for the other nodes."""
     copy = copy_of(original, tmp_path / "copy")
     copy.addresses = {**original.addresses, "n1": ("127.0.0.1", free_ports(1)[0])}
     await original.start()
@@ -75,7 +75,7 @@ async def test_a_copy_that_dials_the_original_is_turned_away(
 
 
 async def test_node_with_a_respelled_address_is_not_a_copy(original: Cluster) -> None:
-    """From IP addresses to names, node by node."""
+    """The addresses change from IP addresses to host names, one node at a time."""
     await original.start()
     for name in ("n3", "n2", "n1"):
         _, port = original.addresses[name]
@@ -90,7 +90,7 @@ async def test_node_with_a_respelled_address_is_not_a_copy(original: Cluster) ->
 async def test_node_at_the_logged_address_displaces_its_copy(
     original: Cluster, tmp_path: Path
 ) -> None:
-    """A copy came first, while the original was down."""
+    """A copy connected first, while the original was down."""
     copy = copy_of(original, tmp_path / "copy")
     copy.addresses = {**original.addresses, "n1": ("127.0.0.1", free_ports(1)[0])}
     await original.start("n2", "n3")

@@ -1,4 +1,4 @@
-"""A node's health keeps its bytes between nodes, and all of it is shown in the cluster's status."""
+"""The encoding of a node's health is stable, and the cluster's status shows all of its fields."""
 
 from __future__ import annotations
 

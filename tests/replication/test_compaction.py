@@ -1,4 +1,4 @@
-"""Compaction through the log: agreed upon in one entry, done by every replica to its own files."""
+"""Compaction is decided in one log entry, and every replica applies it to its own files."""
 
 from __future__ import annotations
 
@@ -54,7 +54,8 @@ DIGEST, BRIDGE = b"d" * 16, b"b" * 16
 
 
 def stream(cleaned_until: int = 0, **config: Any) -> Stream:
-    """Four segments of ten records in 100 bytes each, taken at 0-9, 10-19, 20-29 and 30-39 ms."""
+    """Return four segments of ten records and 100 bytes each, from 0-9,
+    10-19, 20-29 and 30-39 ms."""
     names = {name.replace("_", "."): value for name, value in config.items()}
     made = Stream(7, "s", {"cleanup.policy": "compact"} | names)
     rows = [SegmentRow(base, base + 10, 100, base, base + 9) for base in (0, 10, 20, 30)]
@@ -196,7 +197,8 @@ def test_a_stream_that_is_not_compacted_any_more_stays_as_it_is(applied: Applied
 
 
 def test_checkpoint_keeps_pending_compactions(applied: Applied) -> None:
-    """Until the files are as the list says, and whether or not the node has noticed."""
+    """A compaction is pending until the files match the segment list,
+    whether or not the node noticed."""
     machine = applied.machine
     segments = machine.streams["s"].segments.rows()
     extents = [(row.base_offset, row.size_bytes) for row in segments]
@@ -247,7 +249,7 @@ def test_an_immutable_stream_keeps_everything(applied: Applied) -> None:
 
 
 async def append(cluster: Cluster, key: int, value: bytes | None) -> None:
-    """To an odd key as Kafka's clients do."""
+    """Append a record; for an odd key, use the Kafka batch format."""
     leader, name = await cluster.leader(), b"key %d" % key
     made = Append("t", encode_records([Record(value, name)]), 1, 300)
     if key % 2:
@@ -266,7 +268,8 @@ def stores(tmp_path: Path) -> list[dict[str, bytes]]:
 
 
 async def until_compacted(cluster: Cluster, tmp_path: Path) -> None:
-    """Wait until all nodes have the same files, as the list says, most of them compacted."""
+    """Wait until all nodes have the same files,
+    which match the segment list and are mostly compacted."""
 
     def done() -> bool:
         try:

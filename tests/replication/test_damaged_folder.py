@@ -1,4 +1,4 @@
-"""A node whose files are damaged comes back as one that has none, and gets everything anew."""
+"""A node with damaged files restarts as if it had none, and fetches everything again."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def flip_mark(folder: Path) -> None:
 
 
 async def grown(make_cluster: MakeCluster, *, with_checkpoint: bool) -> tuple[Cluster, str]:
-    """A cluster with records; one of its followers, which is stopped."""
+    """Return a cluster with records, and one of its followers, which is stopped."""
     cluster = await make_cluster(3, limits=LIMITS)
     for first in range(0, len(VALUES), 10):
         await cluster.append(*VALUES[first : first + 10])
@@ -129,7 +129,7 @@ async def test_nodes_all_damaged_at_once_wait_and_keep_their_data(
 
 
 async def test_idle_log_marks_its_end_as_durable(make_cluster: MakeCluster) -> None:
-    """So that a bad last entry is not taken for a write that never ended."""
+    """Otherwise a damaged last entry would be mistaken for a torn write."""
     cluster = await make_cluster(3, limits=LIMITS)
     await cluster.append(*VALUES[:50])
     leader = await cluster.leader()
@@ -160,7 +160,8 @@ async def test_lost_entries_are_sent_again(make_cluster: MakeCluster) -> None:
 
 
 async def test_damaged_old_log_is_bypassed_with_a_snapshot(make_cluster: MakeCluster) -> None:
-    """The leader's old log is bad where a follower that was away goes on: it gets a snapshot."""
+    """The leader's log is damaged where a lagging follower resumes,
+    so the follower gets a snapshot."""
     cluster = await make_cluster(3, limits=Limits(wal_segment_bytes=32 << 10, wal_cache_bytes=1))
     await cluster.append(VALUES[0])
     leader = await cluster.leader()

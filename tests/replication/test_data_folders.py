@@ -34,7 +34,7 @@ async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
 
 
 def as_then(now: dict[str, Any], then: dict[str, Any]) -> Any:
-    """`now` without what later versions added to it."""
+    """Return `now` without the fields that later versions added."""
     known = {name: value for name, value in now.items() if name in then}
     return {
         name: as_then(value, then[name]) if isinstance(value, dict) else value
@@ -104,7 +104,7 @@ async def test_producers_resume_their_sequences(opened: Opened, name: str) -> No
 
 
 def test_torn_folder_has_streams_created_and_deleted_after_the_checkpoint() -> None:
-    """The node says there are two; the files are older, or newer, than that."""
+    """The stream folders on disk differ from the reported streams: some are older, some newer."""
     streams = COMMITTED / "v1-torn" / "streams"
     assert [path.name[-1] for path in sorted(streams.iterdir())] == ["1", "2", "4"]
     assert [info["name"] for info in facts_of("v1-torn")["streams"]] == ["empty", "late", "orders"]

@@ -1,4 +1,4 @@
-"""A stream read downward is the stream read upward, turned around."""
+"""A descending read returns the reverse of an ascending read."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ class Log:
     """Batches with gaps between them, read as a replica reads them."""
 
     def __init__(self, batches: list[tuple[int, int, int]]) -> None:
-        """From (records that compaction removed before it, its records, the size of each)."""
+        """Build the log from tuples of (records compacted away before it,
+        record count, record size)."""
         self.batches: list[Batch] = []
         self.reads = 0
         offset = 0

@@ -1,4 +1,4 @@
-"""A disk that fills for hours says for how long it will do; an import is no trend."""
+"""The disk forecast reports the time left under steady growth, and ignores a one-off import."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., float | None]:
-    """In how many hours 300 GB are gone, after hours in each of which so many were taken."""
+    """A function from the GB used in each hour to the forecast hours until 300 GB are used up."""
 
     def after(taken_gb: Iterable[int], ends: Iterable[tuple[float, float]] = ()) -> float | None:
         now, free_gb = 0.0, 10_000
@@ -64,7 +64,7 @@ def test_disk_forecast_accounts_for_retention(after) -> None:
 
 
 def stream(hours: int, **config: int) -> Stream:
-    """A stream that got a GB of 1,000 records in each of so many hours."""
+    """Return a stream that got 1 GB in 1,000 records in each of `hours` hours."""
     made = Stream(1, "s", {name.replace("_", "."): value for name, value in config.items()})
     made.segments = Segments(
         SegmentRow(1000 * hour, 1000 * hour + 1000, GB, hour * HOUR_MS, (hour + 1) * HOUR_MS)

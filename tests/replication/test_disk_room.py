@@ -1,4 +1,4 @@
-"""Little room on a disk: appends are refused before they are proposed; the rest goes on."""
+"""On a disk that is low on space, appends are refused before they are proposed; the rest works."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ROOMY = 1 << 40
 
 
 class Disks:
-    """How much room each node's disk is said to have."""
+    """The free space that each node's disk is made to report."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.free: dict[str, int] = {}
@@ -155,7 +155,7 @@ BUSY = Limits(
     compaction_bytes_per_s=1 << 30,
 )
 LINK_BYTES = 200_000
-"""The size of a large transaction, and the room of a disk that cannot settle it."""
+"""The size of a large transaction, and the free space of a disk that cannot materialize it."""
 WAITS = "a large transaction is waiting for disk space: stream 's'"
 STANDS = "applying entries is paused until disk space is freed: stream 's'"
 
@@ -163,7 +163,8 @@ STANDS = "applying entries is paused until disk space is freed: stream 's'"
 async def with_link(
     make_cluster: MakeCluster, disks: Disks, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> tuple[Cluster, Replica]:
-    """Return a cluster, and its node without room for a link in `s`: a follower if it has any."""
+    """Return a cluster, and a node that lacks the space to materialize a segment reference in `s`.
+    That node is a follower if the cluster has any."""
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 100)
     monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
     monkeypatch.setattr(capacity, "CHECK_S", 0.05)
@@ -182,7 +183,7 @@ async def with_link(
 
 
 async def compact(cluster: Cluster, stream: str, runs: int) -> None:
-    """Overwrite a key until the leader has done that many more runs."""
+    """Overwrite a key until the leader has done `runs` more compaction runs."""
     leader = await cluster.leader()
     config = {"cleanup.policy": "compact", "segment.bytes": 1, "min.cleanable.dirty.ratio": "0"}
     await leader.writes.alter_stream(stream, config, timeout_s=60)

@@ -1,4 +1,4 @@
-"""A drained node leaves leading to others."""
+"""A drained node leaves leadership to the other nodes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""At the feature level of a released build this one comes to the same state as that one.
+"""At a released build's feature level, this build reaches the same state as that build.
 
-The same entries are applied by both; the checkpoint that this one makes then is read by the other,
-which has to find in it what it has itself.
+Both apply the same entries. The released build then reads this build's checkpoint, which must match
+its own state.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ SETTINGS = {
 
 
 class Life:
-    """Entries as a busy cluster has them, under leaders whose clocks differ."""
+    """A history of entries like a busy cluster's, under leaders whose clocks differ."""
 
     def __init__(self, seed: int, level: int) -> None:
         self.entries: list[bytes] = []

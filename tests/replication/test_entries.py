@@ -1,4 +1,4 @@
-"""What lies in a Raft entry is understood or refused as a whole, and apply never fails."""
+"""A Raft entry is decoded or refused as a whole, and apply never fails."""
 
 from __future__ import annotations
 
@@ -89,7 +89,8 @@ def test_malformed_member_list_is_a_bad_entry(payload: bytes) -> None:
 @pytest.mark.parametrize("setting", ["dedupe.window.ms", "dedupe.max.entries", "segment.bytes"])
 @pytest.mark.parametrize("value", ["much", "", -5, True, 2**64 - 1])
 def test_a_setting_of_any_value_is_applied(setting: str, value: int | str | bool) -> None:
-    """The front end checks settings; what is in the log is applied by every replica for ever."""
+    """The API validates settings, but every replica must always be able to
+    apply what is in the log."""
     applied = Applied()
     applied(CreateStream("s", {setting: value}, applied.now))
     assert applied.append(b"a", key="k").first_offset == 0
@@ -99,7 +100,7 @@ def test_a_setting_of_any_value_is_applied(setting: str, value: int | str | bool
 
 
 def test_extreme_lease_durations_and_clock_jumps_are_applied() -> None:
-    """… and the state can still be kept."""
+    """The state must also still fit in a checkpoint afterwards."""
     applied = Applied()
     applied(CreateStream("s", {}, applied.now))
     for timestamp in (-(2**63), 2**63 - 1) * 2:

@@ -1,4 +1,4 @@
-"""Leader epochs: they only rise, each has an end, and positions in other records are refused."""
+"""Leader epochs only increase and each has an end; a position with an unknown epoch is refused."""
 
 from __future__ import annotations
 

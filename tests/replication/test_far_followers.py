@@ -1,4 +1,4 @@
-"""Followers that lag: what the leader sends them, and whom they ask for a snapshot's segments."""
+"""Lagging followers: what the leader sends them, and where they fetch a snapshot's segments."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ MIB = 1 << 20
 async def with_paced_voter(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Cluster, Replica, str, str]:
-    """A cluster, its leader, a voter that catches up at one byte a second, and the third one."""
+    """Return a cluster, its leader, a voter that catches up at one byte a
+    second, and the third voter."""
     monkeypatch.setattr(leading, "WINDOW_BYTES", MIB // 4)
     monkeypatch.setattr(leading, "BATCH_BYTES", MIB // 16)
     cluster = await make_cluster(limits=Limits(log_catchup_bytes_per_s=1))
@@ -80,7 +81,8 @@ def test_snapshot_source_prefers_or_waits_for_a_nearby_node(
 async def test_a_follower_knows_that_it_is_behind(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The follower keeps hearing the leader, so nothing else would keep clients' reads away."""
+    """The follower keeps hearing from the leader,
+    so nothing else would stop it serving stale reads."""
     cluster, _, slow, _ = await with_paced_voter(make_cluster, monkeypatch)
     status = cluster.running[slow].status
     await until(lambda: any(n.behind_ms for n in status.cluster().nodes if n.id == slow), "a word")
@@ -90,7 +92,8 @@ async def test_a_follower_knows_that_it_is_behind(
 async def test_a_voter_is_not_paced_while_appends_wait_for_it(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
-    """The third voter answers and has all that is committed, but that is of no use."""
+    """The third voter responds and has all committed entries,
+    but that does not help the appends."""
     cluster, leader, slow, other = await with_paced_voter(make_cluster, monkeypatch)
     core, engine = leader._engine.core, cluster.running[other]._engine
     if trouble == "hands over":

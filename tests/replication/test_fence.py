@@ -1,6 +1,6 @@
 """The fence: who may set it, and what a fenced node keeps when it joins the new cluster.
 
-The simulator's mode `sites` has the fence under partitions, restarts and power failures.
+The simulator's mode `sites` tests the fence under partitions, restarts and power failures.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def test_cluster_fences_only_its_predecessors() -> None:
 async def with_copy(
     make_cluster: MakeCluster, *values: bytes, limits: Limits | None = None
 ) -> tuple[Cluster, str]:
-    """A cluster whose learner n4 has these records, and is down; and the cluster's id."""
+    """Return a cluster whose learner n4 has these records and is stopped, and the cluster's id."""
     cluster = await make_cluster(limits=limits)
     await cluster.start_new("n4")
     leader = await cluster.leader()
@@ -123,7 +123,7 @@ async def test_restored_copy_at_a_member_address_fences_nothing(
 async def test_copy_that_fails_over_elsewhere_fences_nothing(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """The copy calls the old nodes, and so does somebody who repeats its words."""
+    """The copy contacts the old nodes, and so does an attacker who replays its messages."""
     cluster, old = await with_copy(make_cluster, b"a")
     await cluster.start_new("elsewhere")
     await cluster.stop("elsewhere")
@@ -149,7 +149,8 @@ async def test_copy_that_fails_over_elsewhere_fences_nothing(
 
 
 async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: MakeCluster) -> None:
-    """n3 has no more than the new cluster, and only in its log. n1 has another last record."""
+    """n3 has only records that the new cluster has, all still in its log.
+    n1's last record differs."""
     shared = [bytes([number]) * 100_000 for number in range(5)]
     cluster, old = await with_copy(make_cluster, *shared)
     await cluster.values("n3")
@@ -187,7 +188,7 @@ async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: M
 async def test_divergent_records_are_identified_within_a_compacted_batch(
     make_cluster: MakeCluster,
 ) -> None:
-    """Imported again, a shared record would undo what the new cluster has for its key since."""
+    """Importing a shared record again would overwrite the new cluster's later value for its key."""
     cluster, old = await with_copy(make_cluster, limits=Limits(compaction_period_s=0.05))
 
     async def append(*keys: int) -> None:

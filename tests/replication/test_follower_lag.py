@@ -1,4 +1,4 @@
-"""The leader says how much would be lost if only one follower were left."""
+"""The leader reports how much data would be lost if only one follower survived."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def with_learner(make_cluster: MakeCluster, limits: Limits | None = None) 
 
 
 async def test_every_leader_knows_what_a_silent_learner_lacks(make_cluster: MakeCluster) -> None:
-    """Also beyond the log that is kept, and after each voter was restarted."""
+    """This also holds beyond the retained log, and after each voter has restarted."""
     began = time.monotonic()
     cluster = await with_learner(make_cluster, SMALL_LOG)
     leader = await cluster.leader()
@@ -71,7 +71,7 @@ async def test_every_leader_knows_what_a_silent_learner_lacks(make_cluster: Make
 async def test_a_voter_that_crashed_does_not_take_old_entries_for_new(
     make_cluster: MakeCluster,
 ) -> None:
-    """Its checkpoint is older than the cut, so it commits the entries since then once more."""
+    """The voter's checkpoint predates the partition, so it commits the later entries again."""
     cluster = await with_learner(make_cluster)
     await cluster.crash("n4")
     await cluster.append(b"lost")

@@ -1,4 +1,4 @@
-"""A majority is lost for ever: one node's data becomes a new cluster."""
+"""After the permanent loss of a majority, one node's data becomes a new cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def look_at(cluster: Cluster, name: str) -> Survey:
 
 
 async def crashed(make_cluster: MakeCluster, *values: bytes) -> Cluster:
-    """A cluster that has these records, after kill -9; n3 lacks the last one."""
+    """Return a cluster with these records after `kill -9`; n3 lacks the last record."""
     cluster = await make_cluster(limits=Limits(checkpoint_s=0.05), timing=FAST)
     for value in values[:-1]:
         await cluster.append(value)
@@ -86,7 +86,7 @@ async def test_one_nodes_data_becomes_a_new_cluster(make_cluster: MakeCluster) -
 
 
 def numbers_given(cluster: Cluster, count: int) -> set[tuple[str, int]]:
-    """The producers' ids and leases that n1's data would give next; it stays as it is."""
+    """Return the producer ids and leases that n1's data would issue next, without changing it."""
     config = ReplicaConfig("n1", str(cluster.folder_of("n1")), cluster.addresses["n1"], {})
     with closing(open_folder(config, OS_FILES)) as recovered:
         machine = recovered.machine
@@ -98,7 +98,7 @@ def numbers_given(cluster: Cluster, count: int) -> set[tuple[str, int]]:
 async def test_identifiers_issued_by_the_old_cluster_are_not_reused(
     make_cluster: MakeCluster,
 ) -> None:
-    """Clients of its last hours go on, and who is new must not be taken for one of them."""
+    """The old cluster's latest clients keep running, and must not be confused with new clients."""
     cluster = await crashed(make_cluster, b"a", b"b")
     since = numbers_given(cluster, 1000)
     force_n1(cluster)
@@ -116,7 +116,7 @@ async def test_leases_continue_above_any_the_old_cluster_could_have_issued(
 
 
 async def test_omitted_node_becomes_a_former_member(make_cluster: MakeCluster) -> None:
-    """Its key is no node's any more."""
+    """The omitted node's key is no longer accepted as a member's."""
     cluster = await crashed(make_cluster, b"a", b"b")
     cluster.initial_members.remove("n3")
     del cluster.addresses["n3"]
@@ -128,7 +128,7 @@ async def test_omitted_node_becomes_a_former_member(make_cluster: MakeCluster) -
 
 
 def test_learners_and_drained_nodes_keep_their_roles() -> None:
-    """A learner may be far away. The founder votes, whatever it was."""
+    """A learner may be remote. The recovering node becomes a voter, whatever its previous role."""
     before = Config.of(
         [
             Member("n1", "a", 1, is_voter=False, disk_id="old"),
@@ -147,7 +147,7 @@ def test_learners_and_drained_nodes_keep_their_roles() -> None:
 
 
 async def test_forced_recovery_can_be_undone(make_cluster: MakeCluster) -> None:
-    """What was replaced is complete: the lost disks came back after all."""
+    """The saved copy is complete, in case the lost disks come back after all."""
     cluster = await crashed(make_cluster, b"a", b"b", b"c")
     folder, before = cluster.folder_of("n1"), look_at(cluster, "n1")
     kept = folder / force_n1(cluster).kept_in
@@ -168,7 +168,8 @@ async def test_forced_recovery_requires_the_cluster_id(make_cluster: MakeCluster
 
 
 async def test_kafkas_members_join_again_and_its_producers_abort(make_cluster: MakeCluster) -> None:
-    """Also one without an open transaction here: the first parts of its next one may be lost."""
+    """This includes a producer with no open transaction here,
+    whose next one may have lost writes."""
     cluster = await make_cluster(timing=FAST)
     await cluster.append(b"a")
     leader = await cluster.leader()

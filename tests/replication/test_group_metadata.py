@@ -1,4 +1,4 @@
-"""The rosters of Kafka's groups in the replicated state, and the commits that apply judges."""
+"""Kafka group metadata in the replicated state, and how apply validates commits against it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def applied() -> Applied:
 
 
 def put(generation: int, *members: str, name: str = "g", removed: Any = None) -> PutGroup:
-    """Return a group's command; a member is static if its id is `instance-number`."""
+    """Return a group metadata command; a member is static if its id is `instance-number`."""
     rows = {
         each: MemberRow(each, each[0] if "-" in each else None, "", "", 1, 1, {"": b""})
         for each in members

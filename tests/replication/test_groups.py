@@ -1,4 +1,4 @@
-"""Consumer groups: what is committed stays, and an older lease commits nothing."""
+"""Consumer groups: committed offsets are durable, and an outdated lease cannot commit."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
-"""Conditions on keys, judged when a command is proposed: by what was applied, what is under way,
-and what goes into the same entry.
-"""
+"""Conditions on keys are checked when a command is proposed, against applied commands, those in
+flight, and those in the same entry."""
 
 from __future__ import annotations
 
@@ -46,7 +45,7 @@ def append(
 
 
 class Leader:
-    """A state machine with a queue before it, and one condition: nobody else writes key `k`."""
+    """A state machine with a command queue, and one condition: no other writer changes key `k`."""
 
     def __init__(self) -> None:
         self.applied = Applied()
@@ -75,7 +74,7 @@ class Leader:
         return outcome
 
     def propose(self) -> int:
-        """Take the next entry; how many commands are in it."""
+        """Propose the next entry, and return its number of commands."""
         taken = self.queue.take()
         if taken is None:
             return 0
@@ -219,7 +218,7 @@ def test_condition_is_rechecked_on_a_recreated_stream(leader: Leader) -> None:
 
 
 def refuse(leader: Leader, command: AppendBatch) -> list[Any]:
-    """Queue a command that is too much for the disks."""
+    """Queue a command for which the disks have no space."""
     outcome: list[Any] = []
     full = DiskFull("no room")
     guard = UnlessDuplicate(

@@ -25,7 +25,7 @@ STEP_MS = 1_000
 
 
 class Leader:
-    """Applies what `IdleDeletions` proposes, and is its clock."""
+    """A fake leader that applies the commands of `IdleDeletions`, and provides its clock."""
 
     def __init__(self, applied: Applied) -> None:
         self.applied = applied

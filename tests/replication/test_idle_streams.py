@@ -1,4 +1,4 @@
-"""The setting `delete.idle.ms`: what apply deletes, what keeps a stream, and what readers see."""
+"""The setting `delete.idle.ms`: which streams are deleted or kept, and what readers see."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ def applied() -> Applied:
 
 
 def is_deleted(applied: Applied) -> bool:
-    """Apply the leader's deletion, which must do what the leader expects."""
+    """Apply the leader's deletion, and check that its outcome is the one
+    that the leader expects."""
     is_due = [*due_deletions(applied.machine, applied.now)] == ["s"]
     outcome = applied(DeleteStream("s", 0, if_idle=True))
     assert outcome is None if is_due else isinstance(outcome, ConditionFailed)

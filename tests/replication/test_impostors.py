@@ -1,4 +1,4 @@
-"""Between nodes a certificate says who speaks: exactly that node, and nobody else."""
+"""Between nodes, a certificate identifies exactly one node."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ LOOKALIKES: dict[str, tuple[str, list[x509.GeneralName]]] = {
 
 @pytest.fixture(params=[*LOOKALIKES, "another node's", "another CA's", "none"])
 def impostor(request: pytest.FixtureRequest, folder: Path) -> TlsFiles | None:
-    """The certificate of somebody who would like to be n2."""
+    """The certificate of an attacker who tries to impersonate n2."""
     if request.param == "none":
         return None
     if request.param == "another node's":

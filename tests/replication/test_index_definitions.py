@@ -1,4 +1,4 @@
-"""Which indexes there are is replicated: made, altered, dropped, kept, and the same everywhere."""
+"""Index definitions are replicated: created, altered, dropped and persisted alike on all nodes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_another_definition_is_another_index(applied: Applied) -> None:
 
 
 def test_concurrent_create_does_not_replace_an_index_on_another_source(applied: Applied) -> None:
-    """Two programs may ask at the same time: the log decides. Below level 6 it did not."""
+    """Two programs may create it concurrently, so apply decides. Below level 6 it did not check."""
     applied(create("i"))
     other = msgspec.structs.replace(create("i", "header:h"), replaces=False)
     refusal = applied(other)

@@ -1,4 +1,4 @@
-"""Whatever happens to a stream and its indexes, a search finds what a look at all records finds."""
+"""After any changes to a stream and its indexes, a search returns the same as a full scan."""
 
 from __future__ import annotations
 

@@ -457,7 +457,8 @@ else:
     print(len(files.kept_filters(ref)))
     files.keep_filter(ref, SegmentFilter(0, end))
 """
-"""Prints how much it finds indexed, then covers the records without finding any of their values."""
+"""A script that prints how much is indexed, then marks the records as
+indexed without any values."""
 
 
 @KINDS

@@ -1,4 +1,4 @@
-"""The indexer's work: what it builds, when it rests, what it gives up."""
+"""The indexer: what it builds, when it pauses, and what it abandons."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_runs_are_merged_in_parts(count: int, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("length", [10, 1000, 2000])
 def test_merge_parts_of_short_runs_are_bounded(length: int) -> None:
-    """LMDB keeps the pages of its largest transaction: one with half of the entries cost 300 MB."""
+    """LMDB keeps the pages of its largest transaction; one with half of the entries used 300 MB."""
     rng = Random(length)
     runs = [sorted(rng.randbytes(8) for _ in range(length)) for _ in range(300_000 // length)]
     assert max(len(part) for part, _ in in_parts(runs)) <= 2 * PART_ENTRIES
@@ -90,7 +90,7 @@ def test_indexer_follows_appends(node: Indexed) -> None:
 def test_unreadable_index_folder_is_retried(
     node: Indexed, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Too many open files, say: the node serves all the same."""
+    """The cause may be too many open files, for example; the node keeps serving."""
     fill(node, 20)
     node.define("i", "btree", "key")
     node.crash()
@@ -122,7 +122,7 @@ def test_built_index_is_not_rebuilt(node: Indexed) -> None:
 def test_tree_built_from_other_records_is_not_trusted(
     node: Indexed, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A cluster that lost what was committed has others at the same offsets."""
+    """A cluster that lost committed records has different ones at the same offsets."""
     fill(node, 20)
     node.define("i", "btree", "key")
     node.settle()

@@ -1,4 +1,5 @@
-"""Jobs in the state machine: each record to one worker, to another one if the first is silent."""
+"""Jobs in the state machine: each record goes to one worker,
+or to another if that one times out."""
 
 from __future__ import annotations
 
@@ -40,7 +41,7 @@ RECORDS = 10
 
 class JobFeed(GroupFeed):
     def offer(self, *keys: int, start: int = 0, delays: dict[int, int] | None = None) -> Any:
-        """Records with these keys, from offset `start` on."""
+        """Offer records with these keys as jobs, starting at offset `start`."""
         rows = [(at, key, (delays or {}).get(at, 0)) for at, key in enumerate(keys, start)]
         number = self.machine.streams["s"].id
         return self(OfferJobs("g", "s", number, start, start + len(keys), rows, self.now))
@@ -61,7 +62,7 @@ class JobFeed(GroupFeed):
 
 @pytest.fixture
 def feed() -> JobFeed:
-    """Ten records, of which all are offered, without keys."""
+    """A feed with ten records without keys, all offered as jobs."""
     made = JobFeed()
     made.append(*[b"%d" % number for number in range(RECORDS)])
     made.offer(*[0] * RECORDS)
@@ -332,7 +333,7 @@ def test_transaction_cannot_both_complete_a_job_and_reset_its_queue(feed: JobFee
 
 
 def random_step(rng: Random, taken: TakenJobs | None, read_to: int) -> Callable[[JobFeed], Any]:
-    """Something that workers or the leader may do next; time passes with it."""
+    """Perform a random action of a worker or the leader, and advance the time."""
     lease = taken.lease if taken else None
     offsets = [offset for offset, _ in taken.jobs if rng.random() < 0.7] if taken else []
     count, delay_ms, is_tried = rng.randrange(6), rng.randrange(900), rng.random() < 0.5
@@ -358,7 +359,7 @@ def random_step(rng: Random, taken: TakenJobs | None, read_to: int) -> Callable[
 
 
 def test_checkpoint_has_the_full_job_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever workers do, a node that starts from a checkpoint goes on as the others do."""
+    """After any worker actions, a node that starts from a checkpoint behaves like the others."""
     monkeypatch.setattr(jobs, "ROWS_PER_SECTION", 3)
     for seed in range(extent(100, 300)):
         rng = Random(seed)
@@ -393,7 +394,8 @@ def test_stale_queue_entries_do_not_accumulate(feed: JobFeed) -> None:
 
 
 def test_long_queue_of_one_key_is_trimmed_from_its_head() -> None:
-    """Taking the head off a list moves all the rest: seconds for 200,000 jobs, inside of apply."""
+    """Removing a list's head moves all other items,
+    which stalls apply for seconds at 200,000 jobs."""
     feed = JobFeed()
     feed.append(*[b"x"] * 200)
     feed.offer(*[7] * 200)

@@ -1,6 +1,5 @@
-"""What Kafka's clients need of the replicated state: their sequences, transactions, partitions and
-committed offsets.
-"""
+"""The replicated state for Kafka clients: sequences, transactions,
+partitions and committed offsets."""
 
 from __future__ import annotations
 
@@ -52,7 +51,7 @@ def register(applied: Applied, name: str | None = None, **fields: Any) -> Any:
 
 
 def send(applied: Applied, stamp: tuple[int, int, int], count: int = 1, stream: str = "s") -> Any:
-    """The receipt of a batch of Kafka's, or its refusal."""
+    """Apply a Kafka batch, and return its receipt or its refusal."""
     body = kafka_batch([(1, None, b"v", [])] * count)
     append = applied.batch(*[b"v"] * count, stream=stream, producer=stamp, codec=CODEC_KAFKA)
     return applied(type(append)(**{**fields_of(append), "body": body}))
@@ -162,7 +161,8 @@ def test_no_transaction_appears_committed_or_continues_after_a_fork(applied: App
 
 
 def test_each_cluster_gives_kafkas_producers_ids_of_its_own(applied: Applied) -> None:
-    """Also to a name that it inherits: the old cluster may have given that id's next epoch."""
+    """This includes inherited names: the old cluster may already have issued
+    that id's next epoch."""
     applied.machine.cluster_id = "old"
     old, _ = register(applied, "till", is_kafka=True)
     assert register(applied, "till", is_kafka=True) == (old, 1)

@@ -1,4 +1,4 @@
-"""Copies of records that a node has set aside expire, or `cute doctor` names them."""
+"""Leftover copies of records on a node either expire or are reported by `cute doctor`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Limits of the replicated state: per owner, told before they stop anybody, and by name."""
+"""Limits of the replicated state apply per owner, warn before they refuse,
+and are named in errors."""
 
 from __future__ import annotations
 

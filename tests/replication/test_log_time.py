@@ -1,4 +1,4 @@
-"""Windows and ages are measured in time that only passes, whatever wall clocks say."""
+"""Windows and ages are measured in monotonic log time, regardless of wall clocks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What apply decides: dedupe first, then limits, then conditions; and the same on every replica."""
+"""Apply checks for duplicates, then limits, then conditions, identically on every replica."""
 
 from __future__ import annotations
 
@@ -260,7 +260,7 @@ def test_snapshot_restores_all_state_that_apply_uses(applied: Applied) -> None:
 def test_a_snapshot_lacks_settings_that_are_altered_while_it_is_written(
     applied: Applied, monkeypatch: pytest.MonkeyPatch, has_bug: bool
 ) -> None:
-    """Seeds meet this too rarely, so the deliberate bug is tried here."""
+    """The simulator hits this case too rarely, so the injected bug is tested here."""
     if has_bug:
         MUTATIONS["settings altered meanwhile are in the checkpoint"].break_it(monkeypatch)
     taken = snapshot.Snapshot(applied.machine)

@@ -1,4 +1,4 @@
-"""Nodes come, go, move and lose their disks while the cluster works."""
+"""Nodes join, leave, move and lose their disks while the cluster is running."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.waiting import until
 
 
 async def add(cluster: Cluster, name: str, role: str = "voter", timeout_s: float = 10) -> None:
-    """Ask again if the leader changed meanwhile: the same call waits for what was begun."""
+    """Add a member, retrying if the leader changes; a retry waits for the change already begun."""
     for _ in range(3):
         leader = await cluster.leader()
         term = leader.status.term
@@ -267,7 +267,8 @@ async def test_an_empty_disk_under_an_old_id_counts_only_after_it_has_caught_up(
 
 
 async def test_empty_disk_cannot_help_elect_a_leader(make_cluster: MakeCluster) -> None:
-    """One node knows nothing, one lost its disk: they are a majority, and must not lead."""
+    """An outdated node and a node that lost its disk form a majority,
+    but must not elect a leader."""
     cluster = await make_cluster(timing=FAST)
     leader = await cluster.leader()
     slow, lost = (name for name in cluster.running if name != leader.id)
@@ -339,7 +340,8 @@ async def test_all_restart_with_the_members_that_the_log_knows(
 async def test_long_absent_node_finds_its_cluster(
     make_cluster: MakeCluster,
 ) -> None:
-    """It comes back knowing only nodes that are gone but one, and a stranger leads."""
+    """The node returns when only one member that it knows is left,
+    and the leader is unknown to it."""
     cluster = await make_cluster()
     sleeper, *rest = (n for n, node in cluster.running.items() if not node.status.is_leader)
     leader = (await cluster.leader()).id
@@ -359,7 +361,7 @@ async def test_long_absent_node_finds_its_cluster(
 async def test_nodes_absent_together_find_their_cluster(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They hear each other, and know nobody else who is still there."""
+    """They can reach each other, but know none of the other current members."""
     monkeypatch.setattr(reports, "LEADERLESS_S", 1.0)
     cluster = await make_cluster()
     await cluster.start_new("n4")
@@ -379,7 +381,7 @@ async def test_nodes_absent_together_find_their_cluster(
 
 
 async def test_node_never_joins_another_cluster(make_cluster: MakeCluster) -> None:
-    """A node that knows its cluster is not heard by another one, nor hears it."""
+    """A node that knows its cluster exchanges no messages with another cluster."""
     cluster = await make_cluster(1)
     await cluster.start_new("n2")
     await cluster.running.pop("n2").stop()

@@ -1,4 +1,4 @@
-"""Whatever a frame carries, it is a message of ours or a BadFrame."""
+"""Any frame decodes to a known message or raises BadFrame."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kafka's transactions in the replicated state: parts are held, and written by the commit."""
+"""Kafka transactions in the replicated state: writes are buffered, and appended on commit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is heard, by what the log says of the members."""
+"""Admission of peers, based on the member list in the log."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ALL = Config.of(Member(name, name, 0, disk_id="") for name in ("n0", "n1", "n2")
 
 @pytest.fixture
 def members() -> Members:
-    """Those of n1, which has appended at 7 that n0 goes."""
+    """The members as n1 knows them, after it has appended the removal of n0 at index 7."""
     members = Members("n1", "", Config(()))
     members.add(2, ALL)
     members.mark_applied(2)
@@ -27,7 +27,7 @@ def hello(node: str, members_index: int) -> Hello:
 
 
 def test_leader_omitted_only_by_an_uncommitted_member_list_is_accepted(members: Members) -> None:
-    """It would overwrite that list, and cannot if it is turned away."""
+    """That leader would overwrite the uncommitted list, but cannot if it is rejected."""
     members.hear("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 2), members) is None
     before = members.changes
@@ -76,7 +76,7 @@ def test_older_member_list_restores_no_removed_node(members: Members) -> None:
 
 
 def test_leaderless_node_accepts_an_unknown_node(members: Members) -> None:
-    """All that it knew may have been replaced while it was away."""
+    """All members that the node knew may have been replaced while it was down."""
     members.is_leaderless = True
     assert why_refused(hello("n9", 8), members) is None
     assert why_refused(hello("n9", 6), members) is not None

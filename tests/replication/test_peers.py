@@ -19,7 +19,7 @@ NEVER_S = (3600.0, 3600.0)
 
 
 class Connected:
-    """An `Inbox` that knows to whom there are connections now."""
+    """An `Inbox` that tracks which peers are currently connected."""
 
     def __init__(self) -> None:
         self.peers: set[str] = set()

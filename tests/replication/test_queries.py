@@ -1,6 +1,5 @@
-"""Queries find what a look at every record finds, whatever the indexes cover; and they find it
-from index entries, without reading the records that they pass over.
-"""
+"""Queries return the same as a full scan, whatever the indexes cover. They use index entries, and
+do not read the records that they skip."""
 
 from __future__ import annotations
 
@@ -192,7 +191,7 @@ def test_the_indexer_takes_over_what_searches_have_decoded(node: Indexed, monkey
 
 @pytest.fixture
 def committed(node: Counting, monkeypatch) -> Counting:
-    """A node whose trees have all of its records, and all of their pages in memory."""
+    """A node whose index trees cover all of its records, with all of their pages in memory."""
     monkeypatch.setattr(mapped, "page_faults", lambda: 0)
     define_all(node)
     node.append(*[event("E", ["all", f"half{n % 2}", f"own{n}"]) for n in range(100)])

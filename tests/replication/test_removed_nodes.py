@@ -1,6 +1,5 @@
-"""Whoever has the key of a node that was removed gets nothing and moves nothing, whatever it says
-of itself.
-"""
+"""The key of a removed node cannot be used to read or change anything,
+whatever its holder claims."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ from support.replicas import FAST, Cluster, MakeCluster
 from support.waiting import until
 
 FUTURE = 10**9
-"""A term, and an index, that nobody has come to."""
+"""A term and index that no node has reached."""
 QUESTIONS = (
     RepairRead(1, 1, 0, 1 << 20),
     SnapshotRead(2, 1, None, 0, 0, 1 << 20),
@@ -49,7 +48,7 @@ FORGERIES = (
 
 
 class Thief:
-    """A removed node that says it has a newer list of members, and is in it."""
+    """A removed node that claims to have a newer member list that includes itself."""
 
     def __init__(self, cluster: Cluster, name: str, messages: tuple[Message, ...]) -> None:
         address = cluster.addresses[name]
@@ -60,7 +59,7 @@ class Thief:
         members.add(FUTURE, Config.of(everybody))
         self.peers.follow(members)
         self.got: list[object] = []
-        """What nodes told it."""
+        """The messages that it has received from nodes."""
         self._messages = messages
 
     def connected(self, peer: str) -> None:
@@ -77,7 +76,7 @@ class Thief:
     def still_receiving(self, peer: str) -> None: ...
 
     async def knocks(self, cluster: Cluster) -> None:
-        """Return when all nodes that run have turned it away, or one has let it in."""
+        """Wait until all running nodes have rejected this node, or one has accepted it."""
         self.peers.refused_by.clear()
         await until(
             lambda: self.got or self.peers.refused_by.keys() >= cluster.running.keys(),
@@ -120,7 +119,7 @@ async def test_key_of_a_removed_node_grants_no_access(
 async def test_a_removal_holds_after_a_crash_without_a_leader(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only a checkpoint tells a node that starts alone that the removal was committed."""
+    """A node that starts alone learns only from a checkpoint that the removal was committed."""
     monkeypatch.setattr(reports, "LEADERLESS_S", 0.1)
     cluster = await make_cluster(4, timing=FAST, limits=Limits(checkpoint_s=3600))
     leader = await cluster.leader()

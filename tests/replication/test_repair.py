@@ -1,4 +1,4 @@
-"""Bytes that rot on one node are put right from the others while all of them serve."""
+"""Corrupted bytes on one node are repaired from the others while all nodes keep serving."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of
 from support.waiting import until
 
 ON_READ = Limits(cache_bytes=1 << 10, scrub_bytes_per_s=0)
-"""Reads come from the disk, and nobody looks for damage unasked."""
+"""Limits with which reads go to the disk, and background scrubbing is off."""
 SCRUBBED = dataclasses.replace(ON_READ, scrub_bytes_per_s=64 << 20, scrub_pause_s=0.05)
 VALUES = [b"%04d" % number * 100 for number in range(300)]
 
@@ -34,7 +34,8 @@ def soon_again(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def filled(make_cluster: MakeCluster, limits: Limits) -> Cluster:
-    """A cluster whose stream has some ten segments on every node; a half came as Kafka's do."""
+    """Return a cluster whose stream has about ten segments on every node,
+    half in Kafka's format."""
     cluster = await make_cluster(limits=limits)
     leader = await cluster.leader()
     await leader.writes.alter_stream("s", {"segment.bytes": 15_000}, timeout_s=60)
@@ -80,7 +81,7 @@ def follower(cluster: Cluster, leader: Replica) -> str:
 
 
 async def repaired(cluster: Cluster, right: Sequence[bytes]) -> None:
-    """Wait until all files are as they were."""
+    """Wait until all files have their original contents again."""
 
     def is_right() -> bool:
         no_damage = all(
@@ -95,7 +96,7 @@ async def repaired(cluster: Cluster, right: Sequence[bytes]) -> None:
 async def test_reader_gets_correct_bytes_from_corrupt_files(
     make_cluster: MakeCluster, who: str
 ) -> None:
-    """Two places in one sealed segment, one right behind the other, and one in the active one."""
+    """Two adjacent ranges are damaged in one sealed segment, and one in the active segment."""
     cluster = await filled(make_cluster, ON_READ)
     leader = await cluster.leader()
     name = leader.id if who == "leader" else follower(cluster, leader)

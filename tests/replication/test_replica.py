@@ -1,4 +1,4 @@
-"""Three real replicas: what is acknowledged is everywhere, whoever leads and whoever was away."""
+"""Three real replicas: acknowledged records reach every node, across failovers and outages."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ async def test_a_body_over_the_limit_is_refused_before_it_is_proposed(
 async def test_undecodable_command_is_refused_before_it_is_proposed(
     make_cluster: MakeCluster,
 ) -> None:
-    """In the log it would stop every node, again and again."""
+    """In the log, such a command would crash every node at every restart."""
     cluster = await make_cluster(1)
     leader = await cluster.leader()
     await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
@@ -261,7 +261,7 @@ async def test_too_many_writes_in_flight_are_throttled_temporarily(
 async def test_a_long_replay_is_not_repeated_at_the_next_start(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that is killed again and again never lives to its periodic checkpoint."""
+    """A node that is killed repeatedly never reaches its periodic checkpoint."""
     monkeypatch.setattr(checkpoints, "LONG_REPLAY", 20)
     cluster = await make_cluster(1, limits=Limits(checkpoint_s=3600))
     for _ in range(30):
@@ -350,7 +350,8 @@ async def test_node_of_a_foreign_cluster_is_rejected(make_cluster: MakeCluster) 
 
 
 async def send_to_all(cluster: Cluster, noise: bytes) -> None:
-    """Say `noise` to every raft port and wait until each hangs up, or drops it as incomplete."""
+    """Send `noise` to every Raft port, and wait until each disconnects or
+    drops it as incomplete."""
     for host, port in cluster.addresses.values():
         reader, writer = await asyncio.open_connection(host, port)
         writer.write(noise)

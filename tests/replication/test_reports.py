@@ -1,4 +1,4 @@
-"""What nodes say of themselves reaches all others, and who says nothing is silent."""
+"""Each node's status report reaches all others, and a node that sends none counts as silent."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ INITIAL_MEMBERS = Config.of(Member(name, name, 0) for name in ("n1", "n2"))
 
 
 class World:
-    """Nodes that are connected, and hear each other's reports a little later."""
+    """Connected nodes that receive each other's reports after a short delay."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
         monkeypatch.setattr(clock, "now", lambda: self.now)
         self.broken: set[str] = set()
         self.led_at = self.now
-        """When a leader was heard last."""
+        """The time when a leader was last heard from."""
         self.members: dict[str, Members] = {}
         self.posted: list[tuple[str, str, Report]] = []
-        """From, to, what."""
+        """Reports as (sender, receiver, report)."""
         self.nodes = {name: self._node(name, free) for name, free in (("n1", 10), ("n2", 20))}
 
     def _node(self, name: str, disk_free_bytes: int) -> Reports:
@@ -125,7 +125,7 @@ def test_node_learns_the_membership_from_a_peer(world: World) -> None:
 
 
 def test_node_detects_a_long_absence_of_a_leader(world: World) -> None:
-    """Members that are there may know no more than this one, or run a build that tells no list."""
+    """The reachable members may know no more than this node, or run a build that sends no list."""
     n1 = world.members["n1"]
     world.introduce()
     world.pass_time(LEADERLESS_S - REPORT_S)

@@ -1,4 +1,4 @@
-"""Old records go: chosen by the leader, removed on every replica alike, and their disk is freed."""
+"""Retention: the leader selects old records, and every replica removes them and frees the space."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ VALUE = bytes(1000)
 
 
 def stream(log_start_offset: int = 0, **config: Any) -> Stream:
-    """Four segments of ten records in 100 bytes each, taken at 0-9, 10-19, 20-29 and 30-39 ms."""
+    """Return four segments of ten records and 100 bytes each, from 0-9,
+    10-19, 20-29 and 30-39 ms."""
     made = Stream(7, "s", {name.replace("_", "."): value for name, value in config.items()})
     rows = [SegmentRow(base, base + 10, 100, base, base + 9) for base in (0, 10, 20, 30)]
     made.segments = Segments(rows)
@@ -98,7 +99,8 @@ def stores(tmp_path: Path) -> dict[str, dict[str, bytes]]:
 
 
 async def until_freed(cluster: Cluster, tmp_path: Path, segments: int) -> None:
-    """Wait until all nodes hold the same bytes, as many as they say, in so many files."""
+    """Wait until all nodes have the same bytes,
+    of the size that they report, in `segments` files."""
 
     def freed() -> bool:
         try:

@@ -1,4 +1,4 @@
-"""Searches: work is bounded by what records expand to, and bounds are exact around the cut."""
+"""A search's work is bounded by decompressed size, and ranges are exact for truncated values."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MIB = 1 << 20
 
 
 class Metered(Indexed):
-    """Counts the work between two changes of thread, on the loop and in jobs."""
+    """Counts the work between two thread switches, on the loop and in jobs."""
 
     parses = 0
     _parsed = _unpacked = 0

@@ -1,4 +1,4 @@
-"""What a search reads and takes apart, and what it leaves alone."""
+"""The batches that a search reads and decodes, and those that it skips."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The sections of a checkpoint make a state, or are refused before anything is opened by them."""
+"""A checkpoint's sections restore a state, or are refused before any file
+that they name is opened."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ HOUR_MS = 3_600_000
 
 
 def feed(**config: Any) -> Applied:
-    """A machine with the stream `s`, its settings written with _ for the dots."""
+    """Return a state machine with the stream `s`; setting names use _ in place of dots."""
     applied = Applied()
     named = {name.replace("_", "."): value for name, value in config.items()}
     applied(CreateStream("s", named, applied.now))

@@ -1,4 +1,4 @@
-"""The loop waits for a job up to a time; its result comes once, in one of two ways."""
+"""The loop waits for a job until a timeout; the result is delivered once, in one of two ways."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_hung_job_blocks_the_loop_no_longer_than_the_limit(
 async def test_job_ending_at_the_timeout_is_reported_once(
     thread: SerialExecutor,
 ) -> None:
-    """A race. One job in a hundred is not waited for at all, and one until it has ended."""
+    """Tests a race. One job in a hundred has no wait at all, and one is awaited until it ends."""
     rng = random.Random(1)
     heard: list[int] = []
     late = 0

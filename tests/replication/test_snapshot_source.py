@@ -1,4 +1,4 @@
-"""What a leader sends of a segment that compaction has replaced, and its checkpoint still names."""
+"""Serving a segment that compaction has replaced, but that the leader's checkpoint still lists."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def source(tmp_path: Path) -> Iterator[Source]:
 
 @pytest.fixture
 def replaced(source: Source, tmp_path: Path) -> Path:
-    """A segment of two batches that no log has any more."""
+    """A segment of two batches that is no longer part of any log."""
     folder = tmp_path / "streams" / "0000000007"
     folder.mkdir()
     body = encode_records([Record(b"value", key=b"key")])
@@ -71,7 +71,7 @@ def test_replaced_segment_is_sent_while_intact(source: Source, replaced: Path) -
 
 
 def test_damaged_replaced_segment_triggers_a_newer_snapshot(source: Source, replaced: Path) -> None:
-    """A follower would fetch it for ever and refuse it each time: it is nobody's to mend."""
+    """A follower would fetch and refuse it forever, because no node can repair it."""
     data = bytearray(replaced.read_bytes())
     data[-1] ^= 1
     replaced.write_bytes(data)

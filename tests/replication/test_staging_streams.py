@@ -1,4 +1,5 @@
-"""Large Kafka transactions in the replicated state: side streams, links, and when a side goes."""
+"""Large Kafka transactions in the replicated state: staging streams,
+their removal, and references."""
 
 from __future__ import annotations
 
@@ -43,7 +44,8 @@ COUNT = len(LARGE)
 
 @pytest.fixture
 def till(monkeypatch: pytest.MonkeyPatch) -> Till:
-    """Its open transaction has three batches for `s` in a side of two segments, and one for `t`."""
+    """A producer whose open transaction has three batches for `s` in a staging stream of two
+    segments, and one batch for `t`."""
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 3_000)
     monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 5_000)
     made = Till(GroupFeed())
@@ -144,7 +146,8 @@ def test_staging_stream_is_removed_with_its_last_linked_record(till: Till) -> No
 
 
 def test_compaction_ends_at_the_first_link(till: Till) -> None:
-    """Else a tombstone could go whose older value is behind the link."""
+    """Otherwise a tombstone could be removed while a segment reference still
+    hides its older value."""
     till.feed.append(b"before")
     till.end()
     till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))
@@ -203,7 +206,7 @@ def test_leader_bounds_staging_streams_by_count_and_disk_space(
 def test_transactions_that_fill_the_memory_together_do_not_wait_for_each_other(
     till: Till, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None of them could commit before its last batch is taken."""
+    """None of them could commit before its last batch is accepted."""
     lower(monkeypatch, "kafka_transactions", 10_000)
     tills = [Till(till.feed, f"till {number}") for number in range(10)]
     assert [each.send(0, *LARGE) for each in tills] == [None] * 10
@@ -227,7 +230,7 @@ def test_one_transaction_proceeds_when_all_staging_streams_are_taken(
 
 
 def test_node_without_space_to_materialize_keeps_applying(till: Till, monkeypatch) -> None:
-    """Else it would never apply the trim or the deletion that makes room."""
+    """Otherwise the node would never apply the trim or deletion that frees space."""
     monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
     till.end()
     assert [settle(till), settle(till)] == [True, True]

@@ -1,4 +1,4 @@
-"""TLS: what is sent arrives whole, however it is cut; who gives up leaves no connection."""
+"""TLS: data arrives intact however it is split, and an aborted peer leaks no connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Contexts: TypeAlias = tuple[ssl.SSLContext, ssl.SSLContext]
 
 
 class Wire(asyncio.Transport):
-    """Keeps what was written until somebody carries it to the other end."""
+    """A transport that buffers written data until the test delivers it to the other end."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Buffered(Pieces, asyncio.BufferedProtocol):
 
 
 def carry(wire: Wire, to: TlsProtocol) -> None:
-    """In pieces of any size, one after the other."""
+    """Deliver the buffered data in pieces of random size."""
     while wire.written:
         size = min(random.choice((1, 30, 1500, 20_000)), len(wire.written))
         room = to.get_buffer(size)
@@ -80,7 +80,7 @@ def contexts(tmp_path: Path) -> Contexts:
 
 
 def linked(ends: list[Pieces], contexts: Contexts) -> tuple[list[TlsProtocol], list[Wire]]:
-    """A server and a client that have shaken hands, each with what it writes to."""
+    """Return a server and a client that have completed the handshake, each with its transport."""
     loop, wires = asyncio.get_running_loop(), [Wire(), Wire()]
     links = [
         TlsProtocol(loop, ends[0], contexts[0], loop.create_future(), server_side=True),

@@ -1,4 +1,4 @@
-"""Short jobs share switches to a worker thread."""
+"""Short jobs are batched to share one switch to a worker thread."""
 
 from __future__ import annotations
 

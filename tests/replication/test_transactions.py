@@ -1,4 +1,4 @@
-"""Transactions: all of it or nothing, once, and the same on every replica."""
+"""Transactions are atomic, applied once, and identical on every replica."""
 
 from __future__ import annotations
 
@@ -217,7 +217,7 @@ histories = st.lists(st.tuples(pauses, commands), max_size=30)
 
 
 def feed_one(feed: GroupFeed, step: Any) -> Any:
-    """Feed a step of a history; commands get the time of the feed."""
+    """Apply one step of a history; commands get the feed's current time."""
     if isinstance(step, Command):
         fields = {name: getattr(step, name) for name in step.__struct_fields__}
         return feed(type(step)(**fields | {"timestamp": feed.now}))
@@ -278,7 +278,7 @@ def test_transaction_applies_entirely_or_not_at_all(history: Any) -> None:
 def check_commit(
     feed: GroupFeed, commit: CommitOffset, newest: dict[Any, int], *, is_last: bool = True
 ) -> None:
-    """It was done, so it carried the newest lease of its place or none."""
+    """Check that an applied commit carried the newest lease of its group and stream, or none."""
     place = (commit.group, commit.stream)
     assert commit.lease in (None, newest.get(place))
     if is_last:

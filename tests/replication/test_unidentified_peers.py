@@ -1,4 +1,4 @@
-"""What a node does with whom it does not know yet, and with addresses that make no sense."""
+"""A node's handling of peers that are not identified yet, and of invalid addresses."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ def peers_of(*others: Member, node: str = "a", port: int = 1) -> Peers:
 
 
 async def test_unidentified_peer_has_a_small_frame_limit() -> None:
-    """A frame's size is only believed to a node: of strangers there may be many at a time."""
+    """Only an identified node's frame size is trusted: there may be many
+    unidentified peers at once."""
     link, transport = Inbound(peers_of(Member("b", "127.0.0.1", 1))), Transport()
     link.connection_made(transport)
     receive(link, struct.pack("<IQ", 1 << 20, 0))
@@ -60,7 +61,7 @@ async def test_unidentified_peer_has_a_small_frame_limit() -> None:
 
 
 async def test_identified_node_may_send_large_messages() -> None:
-    """Its hello is longer than what strangers usually send, and messages may be of megabytes."""
+    """Its hello is longer than unidentified peers usually send, and messages may have megabytes."""
     peers, inbox = peers_of(Member("b", "127.0.0.1", 1)), Inbox()
     peers.listen_for(inbox)
     link, transport = Inbound(peers), Transport()
@@ -80,7 +81,7 @@ async def test_identified_node_may_send_large_messages() -> None:
 
 @pytest.mark.parametrize("host", ["a" * 64, "a\0b", ".."])
 async def test_invalid_address_is_dialled_again_when_it_changes(host: str) -> None:
-    """A member that moved to an impossible address is found once it says a better one."""
+    """A member that moved to an invalid address is reached once it announces a valid one."""
     ports = free_ports(2)
     peers = peers_of(Member("b", host, 1), port=ports[0])
     other = peers_of(Member("a", "127.0.0.1", ports[0]), node="b", port=ports[1])
@@ -94,7 +95,7 @@ async def test_invalid_address_is_dialled_again_when_it_changes(host: str) -> No
 
 
 async def test_oldest_unidentified_connection_is_evicted_first() -> None:
-    """Whoever connects and says nothing must not keep a node out."""
+    """Idle unidentified connections must not keep a node from connecting."""
     peers = peers_of(Member("b", "127.0.0.1", 1))
     transports = [Transport() for _ in range(descriptor_shares().strangers + 1)]
     links = [Inbound(peers) for _ in transports]

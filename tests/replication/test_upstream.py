@@ -1,4 +1,4 @@
-"""pysyncobj must be the code this package was proven with."""
+"""The installed pysyncobj must be the code that this package was tested with."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ ACTIVE = "streams/0000000002/00000000000000000222"
 
 
 def verify(folder: Path) -> tuple[list[Finding], list[Finding], Verification]:
-    """Return damages and remarks."""
+    """Verify the folder, and return the damage and the remarks found."""
     with StoppedFolder.open(str(folder)) as stopped:
         verification = Verification(stopped)
         findings = list(verification.run())
@@ -139,7 +139,7 @@ def test_a_segment_that_is_short_or_missing_is_damage(clean: Path, name: str) ->
 
 
 def test_another_streams_segment_does_not_pass(clean: Path, torn: Path) -> None:
-    """Each batch is sound by itself; only the chain, or its end, tells."""
+    """Each batch is valid by itself; only the digest chain, or its end, shows the mismatch."""
     theirs = (torn / f"{SEALED}.log").read_bytes()
     (clean / f"{SEALED}.log").write_bytes(theirs)
     damages, _, _ = verify(clean)
@@ -190,11 +190,11 @@ def test_another_format_is_refused(clean: Path) -> None:
 
 
 class TestStaged:
-    """Another node's snapshot, on its way in."""
+    """Verification of another node's snapshot that is staged but not installed."""
 
     @pytest.fixture
     def fetched(self, clean: Path, tmp_path: Path) -> Path:
-        """A new node that has fetched everything, and not committed it."""
+        """A new node that has fetched a whole snapshot, but has not committed it."""
         with DataFolder.open(str(tmp_path / "n2"), "n2") as folder:
             Wal.open(folder.wal_folder).close()
             staging = Staging(OS_FILES, folder)

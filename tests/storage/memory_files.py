@@ -1,4 +1,4 @@
-"""A disk in memory that can lose power: it knows what was synced and what was not."""
+"""An in-memory disk that tracks unsynced writes and can simulate a power loss."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Choose = Callable[[int, int], int]
 
 
 class PowerLost(Exception):
-    """The machine stopped; the step it was about to take has not happened."""
+    """The power failed before the current step took effect."""
 
 
 def keep_nothing(low: int, high: int) -> int:
@@ -26,12 +26,12 @@ def keep_all(low: int, high: int) -> int:
 
 @dataclass(eq=False)
 class _Node:
-    """A file's bytes, whatever its names."""
+    """A file's contents, independent of its names."""
 
     data: bytearray = field(default_factory=bytearray)
     durable: bytes = b""
     unsynced: list[tuple[int, bytes]] = field(default_factory=list)
-    """(position, bytes written), or (size, b"") for a truncation."""
+    """Unsynced changes: (position, bytes written), or (size, b"") for a truncation."""
 
     def apply(self, position: int, data: bytes) -> None:
         if data:
@@ -41,7 +41,7 @@ class _Node:
             self.data[position:] = bytes(max(0, position - len(self.data)))
 
     def after_crash(self, choose: Choose) -> _Node:
-        """Keep what is durable and any first part of the bytes written since, maybe with a hole."""
+        """Keep the durable bytes and a random prefix of later writes, possibly with a hole."""
         node = _Node(bytearray(self.durable))
         left = choose(0, sum(len(data) for _, data in self.unsynced))
         for position, data in self.unsynced:
@@ -62,7 +62,7 @@ class _Node:
 
 
 _Change = dict[str, _Node | None]
-"""Names that come or go (None) at once."""
+"""An atomic change of directory entries; None removes a name."""
 
 
 class MemoryFile:
@@ -109,13 +109,14 @@ class _Lock:
 
 
 class MemoryFiles:
-    """Names change in order; a crash keeps those synced and any first part of the changes since."""
+    """An in-memory file system. A crash keeps the synced names and a prefix
+    of later name changes."""
 
     def __init__(self) -> None:
         self.steps = 0
-        """Changes made to the disk so far."""
+        """Number of changes made to the disk so far."""
         self.steps_max: int | None = None
-        """The power fails before the step that would pass this."""
+        """The power fails before the step that would exceed this count."""
         self._names: dict[str, _Node] = {}
         self._durable_names: dict[str, _Node] = {}
         self._unsynced: list[_Change] = []
@@ -128,7 +129,8 @@ class MemoryFiles:
         self.steps += 1
 
     def crash(self, choose: Choose) -> MemoryFiles:
-        """Return the disk as the next start finds it; `choose` decides what of the rest is kept."""
+        """Return the disk as the next start finds it;
+        `choose` decides which unsynced changes survive."""
         after = MemoryFiles()
         after._folders = set(self._folders)
         names = dict(self._durable_names)

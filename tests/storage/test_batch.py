@@ -1,4 +1,4 @@
-"""A batch's bytes are fixed, and every wrong one is noticed."""
+"""A batch's byte format is stable, and any corrupted byte is detected."""
 
 from __future__ import annotations
 

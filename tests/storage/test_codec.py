@@ -167,7 +167,7 @@ except UnpacksTooLarge:
 
 @packing
 def test_bomb_takes_little_native_memory(codec: int) -> None:
-    """What the libraries allocate in C is not traced: a process of its own tells."""
+    """Native allocations are not traced, so a separate process measures the memory."""
     _, small = pack(codec, bytes(100))
     answer = subprocess.run(
         [sys.executable, "-c", RESIDENT, str(codec), bytes(small).hex()],

@@ -1,6 +1,5 @@
-"""Compaction: the newest record of each key stays, where it was, as it was; a crash at any step
-leaves the old segments or the new ones.
-"""
+"""Compaction keeps each key's newest record unchanged at its offset. A crash at any step leaves
+either the old segments or the new ones."""
 
 from __future__ import annotations
 
@@ -46,7 +45,8 @@ def record(key: int | None, value: bytes | None = b"v", timestamp: int | None = 
 
 
 def fill(log: Log, keys: list[int | None], *, per_batch: int = 2, rolls_each: int = 5) -> None:
-    """Append a record per key, some to a batch, some batches to a segment."""
+    """Append one record per key, with `per_batch` per batch and
+    `rolls_each` batches per segment."""
     for number, at in enumerate(range(0, len(keys), per_batch)):
         records = [record(key, b"%d" % (at + n)) for n, key in enumerate(keys[at : at + per_batch])]
         log.append_records(records, timestamp=1000 + number)
@@ -55,7 +55,7 @@ def fill(log: Log, keys: list[int | None], *, per_batch: int = 2, rolls_each: in
 
 
 def newest(records: list[StoredRecord], below: int) -> list[StoredRecord]:
-    """What is to be left of a log that was compacted below an offset."""
+    """Return the records that must remain after compacting below the offset `below`."""
     last = {each.key: each.offset for each in records if each.offset < below}
     return [
         each
@@ -229,7 +229,7 @@ def test_a_new_segment_may_be_compacted_again(tmp_path: Path) -> None:
 
 
 def test_digest_after_a_compacted_segment_detects_a_divergent_history(tmp_path: Path) -> None:
-    """What follows a compacted segment carries the digest of a batch that is gone."""
+    """The batch after a compacted segment carries the digest of a batch that was removed."""
     folder = tmp_path / "log"
     with Log.open(str(folder), CONFIG) as log:
         fill(log, [n % 7 for n in range(100)])
@@ -348,7 +348,7 @@ records_of_a_batch = st.lists(
 def test_rewrite_keeps_the_records_selected_by_the_bitmap(
     shapes: list[tuple[list[Record], int]], first: bytes, second: bytes
 ) -> None:
-    """Twice, since what was rewritten once may be rewritten again."""
+    """Rewrites twice, because a rewritten segment may be rewritten again."""
     chain, offset, batches = b"c" * 16, 7, list[Batch]()
     for records, timestamp in shapes:
         batches.append(batch_of(records, offset, timestamp, chain))
@@ -415,11 +415,11 @@ def test_keys_of_any_length_are_distinguished() -> None:
 
 
 class Stopped(Exception):
-    """The process is no more."""
+    """Simulates the death of the process."""
 
 
 class CountingFiles(OsFileSystem):
-    """Counts what changes the disk, and stops before a step."""
+    """Counts the operations that change the disk, and stops before a given one."""
 
     def __init__(self, steps_max: int) -> None:
         self.steps_left = steps_max

@@ -136,7 +136,7 @@ def test_folder_reports_free_disk_space(tmp_path: Path) -> None:
 def test_created_parent_folders_are_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a power loss takes a new data folder, with all that was fsynced inside of it."""
+    """Otherwise a power loss could remove a new data folder, with all fsynced files in it."""
     synced = set()
     monkeypatch.setattr(filesystem, "_sync_names", lambda fd: synced.add(os.fstat(fd).st_ino))
     OS_FILES.make_folder(str(tmp_path / "new" / "deep" / "data"))

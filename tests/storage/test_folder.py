@@ -82,7 +82,7 @@ def test_the_lock_ends_with_a_killed_process(tmp_path: Path) -> None:
 
 class TestRefused:
     def refused(self, path: Path, node_id: str = "a") -> str:
-        """Return why the folder is refused, having seen that the lock is free again."""
+        """Return why the folder is refused, and check that its lock is released."""
         for _ in range(2):
             with pytest.raises(WrongFormat) as caught:
                 DataFolder.open(str(path), node_id)
@@ -162,7 +162,7 @@ class TestDamagedMarks:
 
 
 def grown(path: Path, text: str) -> str:
-    """A folder with some data; returns its disk id."""
+    """Create a folder with some data, and return its disk id."""
     with DataFolder.open(str(path), "a") as folder:
         (path / "checkpoint").write_text(text)
         (path / "wal" / "1.wal").write_text(text)

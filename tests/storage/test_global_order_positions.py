@@ -1,4 +1,4 @@
-"""Compaction keeps the place of each record in the one order, however often batches are merged."""
+"""Compaction keeps each record's position in the global order, however often batches are merged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values are taken from records and ordered; nothing that a client sends raises."""
+"""Extracting and ordering index values; no client input raises an exception."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kafka's batches: taken as they come, read by all, and given back."""
+"""Kafka batches are stored unchanged, readable by all clients, and returned as they were sent."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from support.kafka_batches import PACKED, SOME, forged, kafka_batch
 
 
 def kept(data: bytes, base_offset: int = 40) -> Batch:
-    """In the log."""
+    """Return the Kafka batch as the log stores it."""
     count = parse_kafka_batch(data).count
     batch = build_batch(
         data,

@@ -1,4 +1,4 @@
-"""Compaction takes records out of Kafka's batches, and leaves the others as they were sent."""
+"""Compaction removes records from Kafka batches, and leaves the other records as they were sent."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def rewritten(*batches: tuple[Batch, bytes]) -> list[Batch]:
 
 
 def seen(batches: list[Batch]) -> list[Seen]:
-    """What Kafka's clients read."""
+    """Return the records as a Kafka client reads them."""
     found: list[Seen] = []
     for batch in batches:
         read = DefaultRecordBatch(b"".join(kafka_parts(batch)))

@@ -1,4 +1,4 @@
-"""LMDB's pages are as large as the machine's: 16 KiB on Apple's and some others with ARM."""
+"""LMDB uses the machine's page size, which is 16 KiB on Apple's and some other ARM machines."""
 
 from __future__ import annotations
 

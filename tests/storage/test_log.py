@@ -1,4 +1,4 @@
-"""A log gives back what was appended, across segments, and promises nothing it did not sync."""
+"""A log returns what was appended, across segments, and reports only synced data as durable."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ALL = 10**9
 
 
 def batch(offset: int, body_size: int = 104, count: int = 1) -> Batch:
-    """Return a batch of 200 bytes, unless told otherwise."""
+    """Return a batch, of 200 bytes by default."""
     return build_batch(
         bytes(body_size), count=count, base_offset=offset, timestamp=offset, max_timestamp=offset
     )
@@ -51,7 +51,7 @@ def stores(folder: Path) -> list[str]:
 
 
 class WatchedDisk(OsFileSystem):
-    """The real disk, with a list of what was synced, a count of what was read, and a limit."""
+    """The real disk, with a list of synced files, read counters, and a limit on free space."""
 
     def __init__(self) -> None:
         self.synced: list[str] = []
@@ -547,7 +547,7 @@ def test_a_missing_sealed_segment_is_damage_when_it_is_read(tmp_path: Path) -> N
 
 
 class LogAgainstList(RuleBasedStateMachine):
-    """The log behaves as a list of batches does, whatever is done in whatever order."""
+    """Checks that the log behaves like a list of batches, for any sequence of operations."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,9 +1,9 @@
-"""A log that dies at any byte it writes, whatever it was doing, is a prefix of what it was given.
+"""After a crash at any written byte of any operation, a log holds a prefix of its appends.
 
-The model is a list of batches. Compaction makes others of the first of them; which records must be
-in these a second model says, of records. A *kill* leaves what was written, up to any byte of the
-write that was under way. A *power loss* may also take any end of what was not synced, and new files
-whose names were not.
+The model is a list of batches. Compaction rewrites the first of them, and a second model, of
+records, specifies what those must contain. A *kill* keeps what was written, up to any byte of the
+write in progress. A *power loss* may also drop any suffix of the unsynced data, and new files whose
+names were not synced.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ FAR = 10**12
 
 
 class Died(Exception):
-    """The process is no more."""
+    """Simulates the death of the process."""
 
 
 class DyingDisk(OsFileSystem):
-    """The real files, of a process that dies when it has written so many bytes more."""
+    """Real files for a process that dies after writing a given number of further bytes."""
 
     def __init__(self) -> None:
         self.bytes_left = FAR
         self.durable: dict[str, int] = {}
-        """Length of each file that a power loss keeps."""
+        """Each file's length after a power loss."""
         self.new: list[str] = []
-        """Files whose names it does not."""
+        """Files whose names a power loss does not keep."""
 
     def open(self, path: str, *, create: bool = False) -> File:
         file = super().open(path, create=create)
@@ -109,13 +109,14 @@ class LogThatDies(RuleBasedStateMachine):
         self.start = 0
         self.cleaned_until = 0
         self.state = LogState()
-        """What the last sync returned."""
+        """The result of the last sync."""
         self.is_known_durable = False
         self.log = self.opened()
 
     @initialize(is_known_durable=st.booleans())
     def begin(self, is_known_durable: bool) -> None:
-        """A log is opened with a checkpoint's word always, or never."""
+        """Choose whether the log is always opened with a checkpoint's known
+        durable state, or never."""
         self.is_known_durable = is_known_durable
         if is_known_durable:
             self.log.close()
@@ -179,7 +180,7 @@ class LogThatDies(RuleBasedStateMachine):
 
     @rule(share=st.floats(0, 1))
     def trim(self, share: float) -> None:
-        """And make a checkpoint of it, before the files go."""
+        """Trim, and take a checkpoint before the files are removed."""
         before = self.start + int(share * (self.end - self.start))
         self.log.trim(before)
         self.start = max(self.start, before)
@@ -188,7 +189,7 @@ class LogThatDies(RuleBasedStateMachine):
 
     @rule()
     def compact(self) -> None:
-        """And make a checkpoint of it, before the files go."""
+        """Compact, and take a checkpoint before the files are removed."""
         before = self.records()
         self.cleaned_until = compact(self.log, cleaned_until=self.cleaned_until)
         self.take(compacted(before, self.cleaned_until))
@@ -197,7 +198,7 @@ class LogThatDies(RuleBasedStateMachine):
 
     @rule(share=st.floats(0, 1))
     def die_while_compacting(self, share: float) -> None:
-        """At any byte of what is written: some segments are the old ones, some the new."""
+        """Die at any written byte of a compaction, which leaves a mix of old and new segments."""
         before, end = self.records(), self.end
         self.disk.bytes_left = int(share * (self.log.size_bytes + 100))
         with suppress(Died):
@@ -207,7 +208,7 @@ class LogThatDies(RuleBasedStateMachine):
         self.recover_from(before, end)
 
     def recover_from(self, before: list[StoredRecord], end: int) -> None:
-        """Open again: what is gone is what compaction may take."""
+        """Reopen the log, and check that only records that compaction may remove are missing."""
         self.recover(at_least=end)
         self.model = self.log.read(self.log.first_offset, ALL, below_start=True)
         left = self.records()
@@ -220,13 +221,14 @@ class LogThatDies(RuleBasedStateMachine):
         return [r for b in self.model for r in b.records() if r.offset >= self.start]
 
     def take(self, wanted: list[StoredRecord]) -> None:
-        """The log holds these records, in which batches ever: that is the model from now on."""
+        """Check that the log holds these records in any batching,
+        and adopt its batches as the model."""
         self.model = self.log.read(self.log.first_offset, ALL, below_start=True)
         assert self.records() == wanted
 
     @rule(shapes=shapes, share=st.floats(0, 1))
     def die_while_appending(self, shapes: list[tuple[int, int]], share: float) -> None:
-        """At any byte of all that the append writes, the room in the index included."""
+        """Die at any byte that an append writes, including the space allocated in the index."""
         new, end = self.batches(shapes), self.end
         self.disk.bytes_left = int(share * (sum(each.size for each in new) + 100))
         try:
@@ -263,10 +265,9 @@ class LogThatDies(RuleBasedStateMachine):
         self.recover(at_least=self.state.log_end_offset)
 
     def recover(self, at_least: int) -> None:
-        """Open again. By its files alone the log is a prefix of the list, at least so long, and the
-        list is that from then on. With a checkpoint it is what that says; a journal, which here is
-        the list, brings the rest.
-        """
+        """Reopen the log. Without a checkpoint it must be a prefix of the model that reaches
+        `at_least`, and becomes the new model. With a checkpoint it must match that, and the rest is
+        replayed from the model, which stands in for the write-ahead log."""
         self.disk.bytes_left = FAR
         if self.is_known_durable:
             self.log = self.opened(self.state)

@@ -1,4 +1,4 @@
-"""After a crash or on a bad disk: torn tails are cut, damage is told, nothing good is lost."""
+"""Log recovery: torn tails are truncated, damage is reported, and no valid data is lost."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SMALL = LogConfig(segment_bytes_max=1000, index_interval_bytes=200)
 ALL = 10**9
 SIZE = 200
 SECOND_BATCH_BITS = range(SIZE * 8, 2 * SIZE * 8, extent(7, 1))
-"""The sample has a bit of every byte, and every place within a byte."""
+"""Bits to flip; the sample covers every byte, and every bit position within a byte."""
 
 
 def batch(offset: int, body_size: int = SIZE - 96) -> Batch:
@@ -56,7 +56,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 def assert_goes_on(folder: Path, end: int) -> None:
-    """The log holds offsets 0 … end, takes more, and still does so when it is opened again."""
+    """Check that the log holds offsets 0 … end and accepts appends, also after reopening."""
     with Log.open(str(folder), SMALL) as log:
         assert log.log_end_offset == end
         assert log.read(0, ALL) == batches(0, end)

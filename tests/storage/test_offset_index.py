@@ -1,4 +1,4 @@
-"""The offset index finds the nearest entry, and drops what makes no sense."""
+"""The offset index finds the nearest entry, and drops invalid entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""More trees than may be open: they are closed and opened again, and lose nothing."""
+"""Trees beyond the limit of open ones are closed and reopened without losing data."""
 
 from __future__ import annotations
 

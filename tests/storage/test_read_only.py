@@ -1,4 +1,4 @@
-"""Who only looks changes nothing, whatever is asked for."""
+"""Read-only access never changes any file."""
 
 from __future__ import annotations
 

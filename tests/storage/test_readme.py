@@ -1,4 +1,4 @@
-"""What the library's page shows is what happens."""
+"""The examples in the storage library's README behave as shown."""
 
 from __future__ import annotations
 

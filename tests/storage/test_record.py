@@ -1,4 +1,4 @@
-"""Records become bytes and come back; bytes that are no records are refused cheaply."""
+"""Records round-trip through their encoding, and invalid bytes are refused cheaply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damaged batches are put right from another copy, in place, and nothing else is ever written."""
+"""Damaged batches are repaired in place from another copy, and nothing else is ever written."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ALL = 10**9
 
 
 def chained(count: int, seed: int = 1) -> list[Batch]:
-    """Batches of 96 to 396 bytes, some of several offsets, each with the digest before."""
+    """Return batches of 96 to 396 bytes, some with several offsets, chained by their digests."""
     rng, made, offset, chain = random.Random(seed), list[Batch](), 0, bytes(16)
     for _ in range(count):
         made.append(
@@ -52,7 +52,7 @@ BATCHES = chained(COUNT)
 
 
 class Copies:
-    """A log, what its files should be, and a second one as a source of copies."""
+    """A log, the expected contents of its files, and a second log as a source of copies."""
 
     def __init__(self, root: Path) -> None:
         self.folder = root / "log"
@@ -72,7 +72,7 @@ class Copies:
         )
 
     def rot(self, batch: Batch, byte: int = 50, count: int = 1) -> DamagedBatch:
-        """Flip bits in a batch; returns the damage it is."""
+        """Flip bits in a batch, and return the expected damage."""
         base = max(each for each, _ in self.state.segments if each <= batch.base_offset)
         path = self.folder / f"{base:020d}.log"
         before = [each for each in BATCHES if base <= each.base_offset < batch.base_offset]
@@ -99,7 +99,7 @@ def data_from(offset: int, count: int = COUNT) -> bytes:
 
 
 def damage_in(log: Log) -> list[DamagedBatch]:
-    """What a walk from one end to the other comes upon, each repaired before it goes on."""
+    """Verify the whole log, repairing each damaged range as it is found; return those ranges."""
     found = []
     at = VerifyCursor(log.first_offset)
     while at.offset < log.log_end_offset:
@@ -173,7 +173,7 @@ def test_a_walk_over_a_sound_log_finds_nothing(copies: Copies) -> None:
 
 
 class TestBadCopies:
-    """Nothing is written for a copy that does not belong there."""
+    """A copy that does not match the damaged range causes no write."""
 
     @pytest.fixture(autouse=True)
     def rotten(self, copies: Copies) -> None:
@@ -273,7 +273,7 @@ def test_both_of_two_damaged_ranges_are_reported(copies: Copies) -> None:
 
 
 class TestTheIndex:
-    """A wrong index is no damage."""
+    """A wrong offset index does not count as damage."""
 
     def wrong(self, copies: Copies, entry: int) -> None:
         """Make an entry of the first segment's index wrong, before the log opens that segment."""
@@ -307,7 +307,7 @@ class TestTheIndex:
         assert copies.is_right()
 
     def test_index_pointing_at_damage_is_not_wrong(self, copies: Copies) -> None:
-        """One entry per batch: each damaged batch is where an entry points."""
+        """The index has one entry per batch, so an entry points at each damaged batch."""
         folder = copies.folder.with_name("dense")
         config = LogConfig(index_interval_bytes=1)
         with Log.open(str(folder), config) as log:
@@ -398,7 +398,7 @@ def test_trimmed_data_still_in_its_file_is_repaired_too(copies: Copies) -> None:
 
 
 def test_divergent_batch_with_valid_crc_is_repaired(copies: Copies) -> None:
-    """As a disk leaves it that put a block of an older life there: only the chain tells."""
+    """A disk left a stale block of an earlier history there; only the digest chain detects it."""
     base, _ = copies.state.segments[1]
     first = next(number for number, each in enumerate(BATCHES) if each.base_offset == base)
     for number in (5, first, first - 1):
@@ -435,7 +435,7 @@ class TestARangeOfASegment:
 
 
 class BadSectors(OsFileSystem):
-    """A disk some of whose blocks cannot be read until they are written again."""
+    """A disk with bad blocks, which cannot be read until they are written again."""
 
     def __init__(self, path: str, positions: Sequence[int]) -> None:
         self.path = path

@@ -1,4 +1,4 @@
-"""A segment reads the same whatever became of its index, and never returns a wrong byte."""
+"""A segment's reads do not depend on the state of its index, and never return a wrong byte."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_every_offset_is_found(folder: Path, batches: list[Batch]) -> None:
 
 
 def test_one_batch_is_right_or_damaged_whichever_byte_is_wrong(tmp_path: Path) -> None:
-    """The headers of the batches before it are believed unchecked."""
+    """The headers of the preceding batches are trusted without a check."""
     batches = [batch(BASE + 2 * number, count=2) for number in range(3)]
     segment = Segment.create(OS_FILES, str(tmp_path), BASE, INTERVAL)
     segment.append(batches)
@@ -144,7 +144,7 @@ def cut_in_half(data: bytes) -> bytes:
 
 
 def shift_positions(data: bytes) -> bytes:
-    """Return entries that ascend as they should and are all wrong."""
+    """Return entries that are in ascending order but all wrong."""
     words = [int.from_bytes(data[i : i + 8], "little") + 1 for i in range(0, len(data), 8)]
     return b"".join(word.to_bytes(8, "little") for word in words)
 
@@ -155,7 +155,7 @@ def shift_offsets(data: bytes) -> bytes:
 
 
 def far_away(data: bytes) -> bytes:
-    """Return entries that point behind the end of the store, but for the last."""
+    """Return entries that point beyond the end of the store, except the last."""
     words = [int.from_bytes(data[i : i + 8], "little") | 2**31 for i in range(0, len(data) - 8, 8)]
     return b"".join(word.to_bytes(8, "little") for word in words) + data[-8:]
 

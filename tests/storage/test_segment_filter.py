@@ -1,4 +1,4 @@
-"""Filters never deny what is there, seldom claim what is not, and are used only as written."""
+"""Bloom filters have no false negatives and few false positives, and are used only if intact."""
 
 from __future__ import annotations
 

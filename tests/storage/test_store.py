@@ -1,4 +1,4 @@
-"""A store gives back batches in whatever chunks it reads, and says where they go wrong."""
+"""A store returns the same batches for any read size, and reports the position of damage."""
 
 from __future__ import annotations
 

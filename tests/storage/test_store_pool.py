@@ -1,4 +1,4 @@
-"""The pool of descriptors: bounded, invisible to reads, and never closing an unsynced file."""
+"""The file descriptor pool is bounded, transparent to reads, and never closes an unsynced file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The search of a batch for text finds what a check of every record's value finds."""
+"""Scanning a batch for text finds the same records as checking each value."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Time index: the first batch at or after a time, whatever became of the files."""
+"""The time index finds the first batch at or after a time, whatever the state of its files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ folders = itertools.count()
 
 
 def fill(log: Log, timestamps: list[int], appended: int = 0) -> None:
-    """Append a batch for each, as a node does at the time `appended`."""
+    """Append a batch for each timestamp, as a node does at the time `appended`."""
     for timestamp in timestamps:
         batch = build_batch(
             encode_records([Record(b"v" * 30, timestamp=timestamp)]),

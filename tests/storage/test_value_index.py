@@ -1,4 +1,4 @@
-"""The tree on disk: what is in it, what it outlives, and what is begun anew."""
+"""The on-disk index tree: its contents, the failures it survives, and when it is rebuilt."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def open_index(path: Path) -> Iterator[type[ValueIndex]]:
-    """Open the index of `path`; all are closed in the end."""
+    """A function that opens the index at `path`; all indexes are closed after the test."""
     opened: list[ValueIndex] = []
 
     def open_it(identity: bytes = b"me", *, backfill: bool = False) -> ValueIndex:
@@ -168,7 +168,7 @@ def test_parts_that_a_crash_left_are_counted_once(open_index) -> None:
 
 
 def pages(data: bytes, flag: int) -> Iterator[int]:
-    """Positions of the pages of a kind: 1 branch, 2 leaf."""
+    """Yield the positions of the pages of one kind: 1 for branch pages, 2 for leaf pages."""
     for position in range(8192, len(data), 4096):
         if int.from_bytes(data[position + 10 : position + 12], "little") == flag:
             yield position

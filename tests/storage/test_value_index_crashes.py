@@ -1,8 +1,8 @@
-"""An index's tree after a kill, or a power loss, at every write that its making took.
+"""An index tree after a kill or a power loss at every write of its construction.
 
-LMDB writes past our `FileSystem`. strace records what a process that builds an index writes; any
-beginning of it has to open as a whole, and after a power loss also what was synced with none, one,
-or all but one of the writes behind it.
+LMDB bypasses our `FileSystem`, so strace records the writes of a process that builds an index.
+Every prefix of them must open as a consistent tree. For a power loss, so must the synced writes
+plus none, one, or all but one of the later writes.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class Write(NamedTuple):
 
 class Event(Enum):
     SYNC = 1
-    """All before it is durable."""
+    """Marks a sync: all earlier writes are durable."""
     BACKFILL_ENDED = 2
-    """The mark is gone, and with it the distrust of a tree that has seen a power loss."""
+    """Marks the end of the backfill; from then on the tree is trusted after a power loss."""
 
 
 Step = Write | Event
@@ -82,7 +82,8 @@ def written(steps: Sequence[Step]) -> bytes:
 
 
 def reopened(folder: Path, data: bytes) -> int:
-    """Open a tree that consists of `data`, go on with it, and return how far it had come."""
+    """Open a tree whose file contains `data`, continue building it,
+    and return its earlier progress."""
     folder.mkdir()
     (folder / "data.mdb").write_bytes(data)
     index = open_index(str(folder))
@@ -114,7 +115,7 @@ def test_kill_at_any_write_keeps_committed_entries(steps: list[Step], tmp_path: 
 def test_a_power_loss_at_any_write_undoes_one_commit_at_most(
     steps: list[Step], tmp_path: Path
 ) -> None:
-    """A back-fill is not trusted after one, which `test_value_index.py` has."""
+    """A backfill is not trusted after a power loss; `test_value_index.py` covers that."""
     live_from = steps.index(Event.BACKFILL_ENDED)
     came_to = set()
     for count in range(live_from, len(steps) + 1):

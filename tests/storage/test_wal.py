@@ -382,7 +382,7 @@ class TestSegments:
 
 class TestDrop:
     def open_with_segments(self, folder: str) -> Wal:
-        """Entries 1 … 20; 4 in each segment of 5."""
+        """Open a log with entries 1 … 20, in five segments of four entries."""
         wal = Wal.open(folder, segment_bytes_max=1100)
         for term in range(1, 21):
             append(wal, 1, term=term, size=200)
@@ -453,7 +453,7 @@ class TestDrop:
 
 
 class TestBootRule:
-    """The checkpoint is right; a log that ends before it, or strayed from it, is emptied."""
+    """The checkpoint takes precedence: a log that ends before it or diverges from it is emptied."""
 
     @pytest.mark.parametrize(("after", "after_term"), [(11, 1), (1000, 3), (10, 2), (4, 2)])
     def test_a_log_that_does_not_fit_is_emptied(

@@ -32,7 +32,7 @@ from .memory_files import Choose, MemoryFiles, PowerLost, keep_all, keep_nothing
 from .wals import flush
 
 append = partial(wals.append, size=13)
-"""Three bytes of padding behind each."""
+"""Appends entries that are each followed by three bytes of padding."""
 
 
 def segment(folder: Path, sequence: int = 1) -> Path:
@@ -51,7 +51,8 @@ class TestTornTail:
     def make(
         self, folder: Path
     ) -> tuple[int, list[int], list[tuple[list[Entry], int, str | None]]]:
-        """Write two flushes; return where the second begins, its frames' ends and states."""
+        """Write two flushes; return the start of the second,
+        and its frames' end positions and states."""
         wal = Wal.open(str(folder))
         wal.set_hard_state(1, "a")
         append(wal, 3)
@@ -151,7 +152,7 @@ class TestTornTail:
 
 class TestRot:
     def make(self, folder: Path) -> tuple[int, int]:
-        """Write two flushes; return where the frames begin and where the second flush does."""
+        """Write two flushes; return the start of each frame, and the start of the second flush."""
         wal = Wal.open(str(folder))
         wal.set_hard_state(1, "a")
         append(wal, 2)
@@ -216,7 +217,7 @@ class TestRot:
 
 
 class TestHeaderThatMakesNoSense:
-    """Its checksum is right: a bug wrote it, or somebody did."""
+    """A header that is invalid despite a valid checksum, as a bug or tampering would leave it."""
 
     def opened(self, folder: Path, payload: bytes) -> Damaged:
         wal = Wal.open(str(folder))
@@ -423,7 +424,7 @@ def test_a_segment_found_at_start_keeps_its_name_although_the_roll_was_not_finis
 
 @dataclass(frozen=True)
 class State:
-    """The model: what the log is after some number of changes."""
+    """The model: the log's expected contents after some number of changes."""
 
     base: int
     base_term: int
@@ -446,7 +447,7 @@ class State:
 
 
 class WalMachine(RuleBasedStateMachine):
-    """A Wal on a disk that loses power, beside a list of the states it went through."""
+    """A Wal on a disk that loses power, compared with a list of the states that it went through."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -510,7 +511,7 @@ class WalMachine(RuleBasedStateMachine):
 
     @rule(ahead=st.integers(0, 10))
     def install(self, ahead: int) -> None:
-        """A checkpoint from elsewhere: durable first, then the log is opened with it."""
+        """Install another node's checkpoint: make it durable first, then open the log with it."""
         s = self.state
         self.checkpoint = (s.last_index + ahead, s.term_at(s.last_index) + 1)
         self.restart()

@@ -1,4 +1,4 @@
-"""A scan of the write-ahead log sees what recovery sees, and judges bad frames alike."""
+"""A scan of the write-ahead log agrees with recovery, also about bad frames."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from .wals import flush
 
 
 def written(folder: Path) -> None:
-    """A log with everything in it: entries, votes, truncations, a reset, several files."""
+    """Write a log with every kind of content: entries, votes, truncations,
+    a reset, several files."""
     wal = Wal.open(str(folder), segment_bytes_max=600)
     wal.set_hard_state(1, "n1")
     for index in range(1, 21):

@@ -1,4 +1,4 @@
-"""Segment files that the log has given up, and writes over as later segments."""
+"""Segment files that the log has released, and reuses for later segments."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ append = partial(wals.append, size=100)
 
 
 def fill(wal: Wal, segments: int, *, term: int = 1) -> None:
-    """Write three entries to each of so many segments of a log that rolls with every flush."""
+    """Write three entries to each of `segments` segments of a log that rolls on every flush."""
     for _ in range(segments):
         append(wal, 3, term=term)
         flush(wal)
@@ -140,7 +140,7 @@ def test_each_reuse_of_a_file_has_a_new_seed(folder: Path) -> None:
 
 
 def test_file_name_restored_by_a_power_loss_never_has_other_contents() -> None:
-    """Entry 2 is truncated and written again, so a start looks into the segment that held it."""
+    """Entry 2 is truncated and written again, so recovery reads the segment that held it."""
     for steps in range(10):
         for choose in (keep_nothing, keep_all):
             disk = MemoryFiles()
@@ -168,7 +168,7 @@ def test_file_name_restored_by_a_power_loss_never_has_other_contents() -> None:
 
 
 class _Racing(MemoryFiles):
-    """Something happens as soon as somebody has opened the file `at`."""
+    """A file system that runs an action as soon as the file `at` has been opened."""
 
     at = ""
     happens: Callable[[], None]

@@ -1,4 +1,4 @@
-"""What the write-ahead log's tests do all the time."""
+"""Helpers for the tests of the write-ahead log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def flush(wal: Wal) -> None:
 
 
 def append(wal: Wal, count: int, *, term: int = 1, size: int = 10) -> None:
-    """Entries say their term and index."""
+    """Append entries whose payloads contain their term and index."""
     for _ in range(count):
         index = wal.last_index + 1
         wal.append(index, term, f"{term}/{index}".encode().ljust(size, b"."))

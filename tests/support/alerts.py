@@ -1,4 +1,4 @@
-"""Which alerts Prometheus would raise, by the figures of real nodes."""
+"""Evaluate which alerts Prometheus would raise for the metrics of real nodes."""
 
 from __future__ import annotations
 
@@ -26,16 +26,17 @@ USED: Final = frozenset(re.findall(r"\bcute_\w+", RULES.read_text()))
 BEFORE_MINUTES: Final = 10
 
 Scrape: TypeAlias = dict[str, float]
-"""Values by series, as `cute_term{instance="n1", job="cute"}`."""
+"""Metric values by series name, such as `cute_term{instance="n1", job="cute"}`."""
 
 
 async def scrape(cluster: ProcessCluster) -> Scrape:
-    """Ask all nodes for what the rules go by, as Prometheus does."""
+    """Scrape the metrics that the alert rules use from all nodes, as Prometheus does."""
     return await scrape_all({name: cluster.url(name) for name in cluster.http}, cluster.trust)
 
 
 async def scrape_all(urls: Mapping[str, str], trust: ssl.SSLContext | bool = True) -> Scrape:
-    """Ask the nodes at these addresses. It is the moment 0: promtool's clock begins there."""
+    """Scrape the nodes at these URLs. The current time counts as 0,
+    where promtool's clock starts."""
     figures: Scrape = {}
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session:
         for node, url in urls.items():
@@ -61,12 +62,12 @@ def _series(name: str, labels: dict[str, str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """Nodes are asked every minute, and say this."""
+    """A period during which nodes are scraped every minute and report these metrics."""
 
     minutes: int
     figures: Scrape
     slopes: Scrape = field(default_factory=dict)
-    """How much some of the figures change every minute."""
+    """The change per minute of some metrics."""
 
 
 def check_raised(
@@ -78,11 +79,11 @@ def check_raised(
     hours: int = 1,
     goes_on: str | None = None,
 ) -> None:
-    """Fail unless these alerts, and no others, are raised within some hours; a test's last step,
-    because it is skipped where promtool is missing.
+    """Fail unless exactly these alerts are raised within `hours`. Call this last in a test, because
+    it skips the test if promtool is missing.
 
-    Nodes say what they said `before` for ten minutes, then what they said `after`. The metric that
-    `goes_on` changes every minute as much as between the two.
+    Nodes report `before` for ten minutes, then `after`. The metric `goes_on` keeps changing every
+    minute by the difference between the two.
     """
     slopes = {
         name: after[name] - before[name]
@@ -100,10 +101,8 @@ def check_raised(
 
 
 def check_history(folder: Path, alerts: set[str], *phases: Phase, look_minutes: int = 1) -> None:
-    """Fail unless these alerts, and no others, are raised in the course of these phases; a test's
-    last step, because it is skipped where promtool is missing. Rules are looked at every
-    `look_minutes`.
-    """
+    """Fail unless exactly these alerts are raised during these phases. Call this last in a test,
+    because it skips the test if promtool is missing. Rules are evaluated every `look_minutes`."""
     if shutil.which("promtool") is None:
         pytest.skip("all but the alerts was looked at: there is no promtool")
     minutes = sum(phase.minutes for phase in phases)
@@ -126,7 +125,7 @@ def check_history(folder: Path, alerts: set[str], *phases: Phase, look_minutes: 
 
 
 def _values(name: str, phase: Phase) -> str:
-    """In promtool's own notation."""
+    """Return a series' values during a phase, in promtool's notation."""
     if name not in phase.figures:
         return f"stale _x{phase.minutes - 1}" if phase.minutes > 1 else "stale"
     return f"{phase.figures[name]:f}{phase.slopes.get(name, 0):+f}x{phase.minutes - 1}"

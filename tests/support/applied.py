@@ -1,4 +1,4 @@
-"""A state machine without a cluster around it."""
+"""A standalone state machine, without a cluster."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from cute_logger.storage.batches.record import Record, encode_records
 
 
 def lower(patch: pytest.MonkeyPatch, name: str, most: int) -> None:
-    """Let there be no more than `most` of what has the limit `name`."""
+    """Lower the limit `name` to `most`."""
     patch.setitem(LIMITS, name, replace(LIMITS[name], most=most, most_before=most))
 
 
 class Applied:
-    """A state machine fed through the encoded commands, as committed entries reach it."""
+    """A state machine that is fed encoded commands, in the same way as committed entries."""
 
     def __init__(self, level: int = NEWEST_LEVEL) -> None:
         self.machine = StateMachine(BatchCache(1 << 20), 1 << 20)
@@ -30,7 +30,8 @@ class Applied:
         self.term = 1
 
     def __call__(self, *commands: Command) -> Any:
-        """The result of one entry; of its only command if it is one."""
+        """Apply one entry, and return its results;
+        for a single command, return that command's result."""
         told: list[Command] = [Tick(self.now)] if self.machine.feature_level >= 2 else []
         payload = memoryview(encode_commands([*told, *commands]))
         results = self.machine.apply(self.machine.applied_index + 1, self.term, payload)[

@@ -1,4 +1,4 @@
-"""Three real nodes, each in its own network and on its own disk, and faults done to them."""
+"""Three real nodes, each with its own network namespace and disk, for fault injection."""
 
 from __future__ import annotations
 
@@ -32,17 +32,18 @@ SETTINGS: Final = (
     *("--checkpoint-period", "1s"),
     *("--disk-reserve", "8MiB"),
 )
-"""Small files and many checkpoints, so that a fault meets all of them."""
+"""Small files and frequent checkpoints, so that a fault hits every kind of file operation."""
 SEGMENT_BYTES: Final = 64 * 1024
 
 
 def why_not() -> str | None:
-    """Why there can be no arena on this machine; None if there can."""
+    """Return the reason why an arena cannot run on this machine, or None."""
     return netns.why_not() or disks.why_not()
 
 
 class Arena:
-    """Closing it removes processes, namespaces, mounts and loop devices, whatever went wrong."""
+    """The nodes with their networks and disks.
+    Closing always removes processes, namespaces, mounts and loop devices."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -77,7 +78,7 @@ class Arena:
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
-        """Be where clients are."""
+        """Enter the clients' network namespace."""
         with self.network.entered():
             yield
 
@@ -88,7 +89,7 @@ class Arena:
         return self.cluster.processes[name].poll() is None
 
     def lose_power(self, *names: str) -> None:
-        """Take the power from the nodes named at the same moment, and bring their disks back."""
+        """Cut the power of the named nodes at the same moment, then remount their disks."""
         for name in names:
             self.disks[name].lose_power()
         self.cluster.kill(*names)
@@ -96,7 +97,7 @@ class Arena:
             self.disks[name].remount()
 
     def inject(self, name: str, calls: str, action: str) -> Injection:
-        """Interfere with a node's system calls until `stop_injecting`."""
+        """Inject faults into a node's system calls until `stop_injecting`."""
         log = self.folder / f"{name}.strace"
         self.injections[name] = Injection(self.cluster.processes[name].pid, calls, action, log)
         return self.injections[name]
@@ -106,7 +107,7 @@ class Arena:
             self.injections.popitem()[1].stop()
 
     async def exit_code(self, name: str, deadline_s: float) -> int | None:
-        """Wait for the end of the process; None if it still runs at the deadline."""
+        """Wait for the process to exit; return its exit code, or None at the deadline."""
         process = self.cluster.processes[name]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
@@ -120,7 +121,7 @@ class Arena:
             return (await client.cluster()).term
 
     def repair(self) -> None:
-        """Undo every fault, and start the nodes that do not run."""
+        """Undo every fault, and start the nodes that are not running."""
         self.stop_injecting()
         self.network.heal()
         for name in NAMES:
@@ -133,7 +134,7 @@ class Arena:
 
     @contextlib.asynccontextmanager
     async def loaded(self) -> AsyncIterator[Load]:
-        """A load on a stream of its own; on leaving it has gone on for a while and ended."""
+        """Yield a load on a new stream; on exit, let it run a little longer and then stop it."""
         await self.cluster.leader()
         stream = next(self._streams)
         async with AsyncClient(self.cluster.urls) as client:
@@ -151,7 +152,8 @@ class Arena:
                 await running
 
     async def violations(self, load: Load) -> list[Violation]:
-        """Compare what all nodes serve, once all follow one leader, with what clients were told."""
+        """Wait for a leader, then compare all nodes' records with the
+        responses that clients got."""
         await self.cluster.leader()
         served = await load.served_by(*self.cluster.urls)
         by_node = dict(zip(NAMES, served, strict=True))

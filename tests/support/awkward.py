@@ -56,7 +56,7 @@ ODD_MSGPACK = [
     b"\x91" * 70 + b"\x01",
     b"\x91" * 3_000 + b"\x01",
 ]
-"""The same for msgpack."""
+"""Msgpack items that some encoder writes and some decoder rejects or misreads."""
 ODD_HEADER_LISTS = [
     r'[["tags","\ud83d"],["tags","x"]]',
     r'[["\ud83d","a"],["tags","x"]]',
@@ -88,7 +88,7 @@ ODD_HEADER_VALUES = [
     "0001-01-01T00:00:00+23:59",
     "9999-12-31T23:59:59-23:59",
 ]
-"""Header values that are awkward as an array, a number or a time."""
+"""Header values that are hard to parse as an array, a number or a time."""
 BOM = b"\xef\xbb\xbf"
 
 texts = st.sampled_from(

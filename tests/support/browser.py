@@ -1,4 +1,4 @@
-"""Chromium, as it is installed on this machine."""
+"""The Chromium that is installed on this machine."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import pytest
 PROGRAM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The headless shell is the same engine without the browser's UI, at a third of the CPU time."""
 ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
-"""The mark of a file whose tests share a browser, which lives on one event loop."""
+"""The marker for a file whose tests share a browser, and therefore one event loop."""
 
 
 def missing() -> str | None:
-    """Say what there is to install; None if nothing is missing."""
+    """Return what must be installed, or None if nothing is missing."""
     try:
         import playwright  # noqa: F401
     except ImportError:
@@ -26,7 +26,7 @@ def missing() -> str | None:
 
 @asynccontextmanager
 async def chromium(*options: str) -> AsyncIterator[Any]:
-    """A running browser, as playwright has it, with options of its command line."""
+    """Yield a running Playwright browser, started with these command-line options."""
     from playwright.async_api import async_playwright
 
     async with async_playwright() as playwright:

@@ -1,6 +1,6 @@
-"""Earlier releases, to run beside this build: what upgrades are tested with.
+"""Earlier releases, which run beside this build in upgrade tests.
 
-`tests/builds` has what a node and a client of each need, made by
+`tests/builds` has the node and client code of each release, created by
 
     git archive --prefix=cute_logger/ COMMIT client node replication storage \
         ':!*.md' ':!replication/sim' ':!node/cli/bench*' | xz -9e

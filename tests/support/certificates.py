@@ -1,4 +1,4 @@
-"""Certificates for nodes, and for those who would like to be taken for one."""
+"""Certificates for nodes, and for attackers who impersonate one."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ HOST = "127.0.0.1"
 
 
 def certified(folder: Path, *nodes: str, host: str = HOST, days: float = 365) -> Authority:
-    """Put a certificate for each node into the folder, and the CA's if there is none.
+    """Create a certificate for each node in the folder, and the CA's if there is none.
 
-    It has ended if `days` is below 0.
+    The certificates are expired if `days` is negative.
     """
     folder.mkdir(exist_ok=True)
     authority, is_new = opened(folder)
@@ -42,13 +42,13 @@ def files_of(folder: Path, node: str) -> TlsFiles:
 
 
 def settings_of(folder: Path, node: str) -> dict[str, str]:
-    """The settings of a node's TLS, by name."""
+    """Return a node's TLS settings, by name."""
     files = files_of(folder, node)
     return {"tls_cert": files.cert, "tls_key": files.key, "tls_ca": files.ca}
 
 
 def sign(folder: Path, name: str, common_name: str, names: Iterable[x509.GeneralName]) -> TlsFiles:
-    """Have the folder's CA certify whatever somebody asks for, as `NAME.pem`."""
+    """Sign a certificate with arbitrary names by the folder's CA, and save it as `NAME.pem`."""
     ca = x509.load_pem_x509_certificate((folder / "ca.pem").read_bytes())
     ca_key = load_pem_private_key((folder / "ca-key.pem").read_bytes(), None)
     assert isinstance(ca_key, ec.EllipticCurvePrivateKey)

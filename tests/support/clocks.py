@@ -1,4 +1,4 @@
-"""Wall clocks of processes, which jump."""
+"""Shifting the wall clocks of processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _SITE: Final = Path(__file__).parent / "shifted_clock"
 
 
 class Clock:
-    """The wall clock of the processes that begin with `prefix`."""
+    """The wall clock of the processes whose commands start with `prefix`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -18,11 +18,11 @@ class Clock:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """The beginning of a command that runs a Python."""
+        """The command prefix that makes a Python process use this clock."""
         return ("env", f"PYTHONPATH={_SITE}", f"CLOCK_SHIFT_FILE={self._path}")
 
     def jump(self, shift_ms: int) -> None:
-        """Show the true time and `shift_ms` from now on."""
+        """Set the clock to the true time plus `shift_ms`."""
         new = self._path.with_suffix(".new")
         new.write_text(str(shift_ms))
         os.replace(new, self._path)

@@ -35,7 +35,7 @@ def _environment(variables: dict[str, str]) -> dict[str, str]:
 
 
 async def start_cute(*arguments: str, **variables: str) -> asyncio.subprocess.Process:
-    """Start `cute` with pipes for everything and no CUTE_ variables but these."""
+    """Start `cute` with all standard streams piped, and only the given CUTE_ variables."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell has what it starts in the background ignore interrupts, and what that starts.
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -50,7 +50,7 @@ async def start_cute(*arguments: str, **variables: str) -> asyncio.subprocess.Pr
 
 
 async def cute(*arguments: str, stdin: bytes = b"", **variables: str) -> Finished:
-    """Run `cute` to its end."""
+    """Run `cute` to completion."""
     process = await start_cute(*arguments, **variables)
     try:
         async with asyncio.timeout(2 * DEADLINE_S):
@@ -64,10 +64,11 @@ async def cute(*arguments: str, stdin: bytes = b"", **variables: str) -> Finishe
 
 
 async def cute_here(*arguments: str, stdin: bytes | None = None, **variables: str) -> Finished:
-    """Run `cute` in this process, a tenth of the work of a process of its own.
+    """Run `cute` in this process, at a tenth of the cost of a separate process.
 
-    Nothing else may print meanwhile. A command that takes signals, as `tail`, cannot run here, and
-    log messages go to pytest, not to `stderr`. Without `stdin` the command has `sys.stdin`.
+    Nothing else may print meanwhile. A command that handles signals, such as `tail`, cannot run
+    here, and log messages go to pytest, not to `stderr`. Without `stdin`, the command reads
+    `sys.stdin`.
     """
     printed, told = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True), io.StringIO()
     threads_before = {*threading.enumerate()}

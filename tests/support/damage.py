@@ -1,7 +1,7 @@
-"""Bits that change on the disk of one stopped node.
+"""Bit flips on the disk of one stopped node.
 
-It repairs itself: it starts, becomes ready and serves everything right, without an operator. Either
-it had no need of the damaged bytes, or the others made them good.
+The node must recover without an operator: it starts, becomes ready and serves correct data. Either
+it did not need the damaged bytes, or it repaired them from the other nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Damage: TypeAlias = Callable[[Arena, Load, str], Awaitable[None]]
 
 
 def flip_random_bit(folder: Path, pattern: str) -> None:
-    """Change one bit of one of the files that hold anything."""
+    """Flip one bit in a random non-empty file."""
     path = random.choice([each for each in folder.rglob(pattern) if each.stat().st_size])
     position = random.randrange(path.stat().st_size)
     with path.open("r+b") as file:
@@ -36,12 +36,12 @@ def flip_random_bit(folder: Path, pattern: str) -> None:
 
 
 def _newest(data: Path, pattern: str) -> Path:
-    """The newest of the folders: the stream of the load is the last that was made."""
+    """Return the newest matching folder; the load's stream was the last to be created."""
     return max(data.glob(pattern)) if pattern else data
 
 
 async def flip_bit(arena: Arena, load: Load, name: str, *, folder: str, pattern: str) -> None:
-    """Flip a bit of the stopped node `name` and see it repaired."""
+    """Flip a bit on the disk of the stopped node `name`, and check that it is repaired."""
     flip_random_bit(_newest(arena.cluster.data_of(name), folder), pattern)
     logged = len(arena.cluster.log_of(name))
     await _start_and_serve(arena, load, name)
@@ -50,7 +50,7 @@ async def flip_bit(arena: Arena, load: Load, name: str, *, folder: str, pattern:
 
 
 async def tear_log(arena: Arena, load: Load, name: str) -> None:
-    """Garbage behind the newest log file's end, as of a write that was under way."""
+    """Append garbage to the newest log file, as a torn write would."""
     newest = max((arena.cluster.data_of(name) / "wal").glob("*.wal"))
     with newest.open("ab") as file:
         file.write(random.randbytes(random.randrange(1, 4096)))
@@ -58,7 +58,7 @@ async def tear_log(arena: Arena, load: Load, name: str) -> None:
 
 
 async def _start_and_serve(arena: Arena, load: Load, name: str) -> None:
-    """The node serves all that is acknowledged, byte for byte."""
+    """Start the node, and check that it serves all acknowledged records byte for byte."""
     arena.cluster.start(name)
     assert await _is_ready(arena, name), f"{name} ended\n{arena.cluster.log_of(name)[-2000:]}"
     right, *others = await load.served_by(*arena.cluster.urls)

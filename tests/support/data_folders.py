@@ -48,7 +48,7 @@ def commit(name: str, folder: Path, facts: object) -> None:
 
 
 def facts_of(name: str) -> Any:
-    """Return what the node said it held."""
+    """Return the contents that the node reported when the folder was made."""
     return json.loads((COMMITTED / f"{name}.json").read_text())
 
 
@@ -59,7 +59,7 @@ def flip(path: Path, position: int, bit: int = 4) -> None:
 
 
 def contents(folder: Path) -> dict[str, tuple[int, bytes]]:
-    """Return every file there with its time of change and its bytes."""
+    """Return every file in the folder with its modification time and its bytes."""
     files = sorted(path for path in folder.rglob("*") if path.is_file())
     return {
         str(path.relative_to(folder)): (path.stat().st_mtime_ns, path.read_bytes())

@@ -1,4 +1,4 @@
-"""Disks that lose power or run full: ext4 on a file, mounted through a loop device.
+"""Disks that lose power or fill up: ext4 on a file, mounted through a loop device.
 
 The journal is committed every 300 s and replaced files are not flushed early, so that only what was
 fsynced survives `lose_power`, as on a machine with much memory.
@@ -28,7 +28,7 @@ _OWNED: Final = re.compile(rf" (?=(\S+/{_PREFIX}-(\d+)) )")
 
 
 def why_not() -> str | None:
-    """Why there can be no such disks here; None if there can."""
+    """Return the reason why such disks are unavailable here, or None."""
     if os.geteuid() != 0:
         return "loop devices need root"
     for program in ("mount", "umount", "mkfs.ext4"):
@@ -45,7 +45,7 @@ def why_not() -> str | None:
 
 
 class Disk:
-    """`folder` is made for it. Raises CalledProcessError if the system refuses."""
+    """A loop-mounted disk, for which `folder` is created. Raises CalledProcessError on failure."""
 
     def __init__(self, folder: Path, size_bytes: int, options: str = _FORGETFUL) -> None:
         _sweep()
@@ -59,7 +59,7 @@ class Disk:
         self._mount()
 
     def lose_power(self) -> None:
-        """Keep what was fsynced and drop everything else; whoever writes from now on gets EIO."""
+        """Keep what was fsynced and drop everything else; later writes fail with EIO."""
         descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.ioctl(descriptor, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
@@ -67,12 +67,12 @@ class Disk:
             os.close(descriptor)
 
     def remount(self) -> None:
-        """Switch it on again: nobody may have a file open; the file system replays its journal."""
+        """Remount the disk, which replays its journal. No file on it may be open."""
         _run("umount", str(self.root))
         self._mount()
 
     def fill(self, leave_bytes: int = 0) -> None:
-        """Take all the room there is, or all but `leave_bytes`."""
+        """Fill all free space except `leave_bytes`."""
         descriptor = os.open(self.root / _FILLER, os.O_WRONLY | os.O_CREAT)
         try:
             size, step = os.fstat(descriptor).st_size, 16 * MIB
@@ -98,7 +98,7 @@ class Disk:
         (self.root / _FILLER).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Unmount, whatever state it is in; the loop device goes with it."""
+        """Unmount the disk in any state, which also releases the loop device."""
         if os.path.ismount(self.root):
             done = subprocess.run(["umount", str(self.root)], check=False, capture_output=True)
             if done.returncode != 0:
@@ -110,7 +110,7 @@ class Disk:
 
 
 def _sweep() -> None:
-    """Unmount what processes left that were killed."""
+    """Unmount the disks that killed processes left behind."""
     for root, owner in _OWNED.findall(Path("/proc/self/mountinfo").read_text()):
         if not os.path.exists(f"/proc/{owner}"):
             subprocess.run(["umount", root], check=False, capture_output=True)

@@ -1,4 +1,4 @@
-"""The fast door by hand: a client of frames, and a node that plays what a test wants."""
+"""The framed protocol at a low level: a raw client, and a scripted node."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class DoorEnd:
 
 @asynccontextmanager
 async def door(address: tuple[str, int], preamble: bytes = PREAMBLE) -> AsyncIterator[DoorEnd]:
-    """Connect to a node and say `preamble`."""
+    """Connect to a node and send `preamble`."""
     reader, writer = await asyncio.open_connection(*address)
     try:
         writer.write(preamble)
@@ -85,7 +85,7 @@ Play = Callable[[DoorEnd, Frame], Awaitable[None]]
 
 
 class ScriptedDoor:
-    """A node that has nothing but a door."""
+    """A scripted node that speaks only the framed protocol."""
 
     def __init__(self, play: Play, *, greets: bool = True) -> None:
         self.greets = greets

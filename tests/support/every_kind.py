@@ -1,4 +1,4 @@
-"""A node with streams of every kind that people come to see on its page."""
+"""A node with every kind of stream that the web UI can show."""
 
 from __future__ import annotations
 
@@ -12,16 +12,14 @@ from cute_logger.client import AsyncClient, Record
 from .processes import http
 
 LONG: Final = "a-name-as-long-as-it-may-be." * 8 + "x" * 25
-"""249 characters."""
+"""A stream name of the maximum length, 249 characters."""
 GROUPS: Final = 150
-"""Of `indexed`: more than a view shows at once."""
+"""Number of groups on the stream `indexed`: more than a view shows at once."""
 JOBS: Final = [f"mail {number}" for number in range(8)]
 
 
 async def fill(url: str, token: str) -> str:
-    """Make the streams; the node asks for tokens, `token` is its root's. Return another one, which
-    may read `jobs*`.
-    """
+    """Create the streams with the root token `token`. Return a new token that may read `jobs*`."""
 
     async def ask(method: str, path: str, body: Any = None) -> Any:
         headers = {"Authorization": f"Bearer {token}"}
@@ -69,7 +67,7 @@ async def fill(url: str, token: str) -> str:
 
 
 async def _kafka(address: str, token: str) -> None:
-    """A topic of three partitions, with headers as Kafka's clients may have them."""
+    """Create a topic of three partitions, with the kinds of headers that Kafka clients send."""
     access = {
         "bootstrap_servers": address,
         "security_protocol": "SASL_PLAINTEXT",

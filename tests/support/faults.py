@@ -1,7 +1,7 @@
-"""Every kind of fault, as one strike against an arena under load, healed at the end.
+"""Every kind of fault, each as a *strike* on an arena under load that is healed at the end.
 
-A strike calls `load.strike()` at the moment from which the write gap counts, and returns once all
-nodes run again. What it asserts is the node's own duty; what the records say is judged afterwards.
+A strike calls `load.strike()` when the write gap starts to count, and returns once all nodes run
+again. It asserts only the node's own behaviour; the records are checked afterwards.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .tracing import SYNCS, WRITES
 Strike: TypeAlias = Callable[[Arena, Load], Awaitable[None]]
 
 HOLD_S: Final = 1.5
-"""Longer than the longest election timeout: a node that is alone has tried to become leader."""
+"""Fault duration: above the longest election timeout, so an isolated node starts an election."""
 EXIT_DISK_FAILED: Final = 70
 EXIT_S: Final = 10.0
 STOP_S: Final = 60.0
@@ -40,14 +40,14 @@ class Fault:
     name: str
     strike: Strike
     takes_all: bool = False
-    """Nothing can be acknowledged before the restart: the gap counts from there."""
+    """Whether the fault stops all nodes. If so, the write gap is measured from their restart."""
     needs_tracing: bool = False
     gap_s_median_max: float | None = None
     gap_s_max: float | None = None
 
 
 async def _hold(load: Load) -> None:
-    """Leave the fault on until writes go on and everybody has noticed."""
+    """Keep the fault active until writes resume and all nodes have noticed it."""
     await load.goes_on()
     await asyncio.sleep(max(0.0, load.struck_at + HOLD_S - load.seen.now()))
 
@@ -97,30 +97,31 @@ async def _cut(arena: Arena, load: Load, *ways: tuple[str, str]) -> None:
 
 
 async def cut_off_leader(arena: Arena, load: Load) -> None:
-    """The others do not hear it, and it does not hear them; clients reach all."""
+    """Partition the leader from the other nodes in both directions;
+    clients still reach all nodes."""
     await _cut(arena, load, *arena.network.both_ways(await arena.cluster.leader()))
 
 
 async def mute_leader(arena: Arena, load: Load) -> None:
-    """Its packets to the others are lost, theirs arrive."""
+    """Drop the leader's packets to the other nodes, but not theirs to the leader."""
     await _cut(arena, load, *arena.network.ways_from(await arena.cluster.leader()))
 
 
 async def deafen_leader(arena: Arena, load: Load) -> None:
-    """The others' packets to it are lost, its own arrive."""
+    """Drop the other nodes' packets to the leader, but not the leader's to them."""
     leader = await arena.cluster.leader()
     await _cut(arena, load, *(way[::-1] for way in arena.network.ways_from(leader)))
 
 
 async def cut_bridge(arena: Arena, load: Load) -> None:
-    """The leader and a follower are cut apart; the third node sees both."""
+    """Partition the leader from one follower; the third node still reaches both."""
     leader = await arena.cluster.leader()
     other = random.choice(arena.followers(leader))
     await _cut(arena, load, *arena.network.both_ways(leader, other))
 
 
 async def lose_packets(arena: Arena, load: Load) -> None:
-    """Each node loses 10 to 20 % of what the others send it."""
+    """Drop 10 to 20 % of the packets between nodes."""
     load.strike()
     for name in NAMES:
         arena.network.lose(random.uniform(0.1, 0.2), *arena.network.ways_from(name))
@@ -143,7 +144,7 @@ async def power_off_all(arena: Arena, load: Load) -> None:
 
 
 async def _fail_calls(arena: Arena, load: Load, name: str, calls: str) -> None:
-    """From some call on the disk refuses: the node ends at once, and the others go on."""
+    """Make a node's disk calls fail with EIO; it must exit at once, and the others continue."""
     injection = arena.inject(name, calls, "error=EIO:when=1+")
     load.strike()
     code = await arena.exit_code(name, STOP_S)
@@ -176,7 +177,7 @@ async def fail_writes(arena: Arena, load: Load) -> None:
 
 
 async def slow_leaders_fsync(arena: Arena, load: Load) -> None:
-    """Every fsync takes 0.2 s more: no reason for more than one election."""
+    """Delay each of the leader's fsyncs by 0.2 s, which may cause at most one election."""
     leader = await arena.cluster.leader()
     term = await arena.term()
     arena.inject(leader, SYNCS, f"delay_exit={SLOW_FSYNC_US}")
@@ -188,7 +189,7 @@ async def slow_leaders_fsync(arena: Arena, load: Load) -> None:
 
 
 async def hang_leaders_fsync(arena: Arena, load: Load) -> None:
-    """An fsync of the leader's does not return for long: another node leads before it does."""
+    """Hang an fsync on the leader; another node must take over before it returns."""
     leader = await arena.cluster.leader()
     arena.inject(leader, SYNCS, f"delay_exit={HUNG_FSYNC_US}")
     load.strike()
@@ -198,9 +199,8 @@ async def hang_leaders_fsync(arena: Arena, load: Load) -> None:
 
 
 async def stall_followers_fsync(arena: Arena, load: Load) -> None:
-    """Every fsync of a majority takes longer than a leader waits for a word: it leads all the same,
-    and what is acknowledged is late.
-    """
+    """Delay every fsync of a majority beyond the leader's timeout for responses. The leader must
+    keep its role, although acknowledgements are late."""
     leader = await arena.cluster.leader()
     term = await arena.term()
     for name in arena.followers(leader):
@@ -213,7 +213,7 @@ async def stall_followers_fsync(arena: Arena, load: Load) -> None:
 
 
 async def _fill(arena: Arena, load: Load, *names: str) -> None:
-    """Nothing fits on the disks; some time later there is room again."""
+    """Fill the disks completely, and free the space again after a while."""
     load.strike()
     for name in names:
         arena.disks[name].fill()
@@ -241,7 +241,8 @@ async def fill_majority(arena: Arena, load: Load) -> None:
 
 
 async def _until_clocks_agree(url: str) -> None:
-    """Nodes tell their clocks once a second: what a strike before this one left may still count."""
+    """Wait until the clocks agree. Nodes report them once a second,
+    so an earlier jump may linger."""
     async with asyncio.timeout(STOP_S), AsyncClient([url]) as client:
         while True:
             offsets_ms = [node.clock_offset_ms for node in (await client.cluster()).nodes]
@@ -251,7 +252,8 @@ async def _until_clocks_agree(url: str) -> None:
 
 
 async def jump_clocks(arena: Arena, load: Load) -> None:
-    """Every node's wall clock jumps, the leader's ahead and then back; most are right each time."""
+    """Shift each node's wall clock, the leader's ahead and then back;
+    a majority is always right."""
     leader = await arena.cluster.leader()
     ahead, back = arena.followers(leader)
     await _until_clocks_agree(arena.cluster.url(leader))

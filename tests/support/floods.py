@@ -1,4 +1,4 @@
-"""What strangers send to bring a node down, each kind from a process of its own.
+"""Denial-of-service floods against a node, each kind sent from a separate process.
 
 python -m support.floods KIND HOST PORT runs until it is killed.
 """
@@ -36,28 +36,27 @@ from .door import append, batch
 from .processes import http
 
 STREAM: Final = "flooded"
-"""Exists, with a MiB of records."""
+"""An existing stream with 1 MiB of records."""
 TINY: Final = "tiny"
-"""Exists, with 200,000 records of a byte."""
+"""An existing stream with 200,000 one-byte records."""
 MIB: Final = 1 << 20
 _RECORDS: Final = f"/v1/streams/{STREAM}/records"
 
 
 @dataclass(frozen=True, slots=True)
 class Flood:
-    """So many connections send `begin`, and then `more` again and again. In the place of one that
-    is closed comes another.
-    """
+    """A number of connections that each send `begin`, and then `more` repeatedly. A closed
+    connection is replaced by a new one."""
 
     connections: int
     begin: bytes = b""
     more: bytes = b""
     pause_s: float = 1.0
-    """Before each `more`."""
+    """Delay before each `more`."""
     reads: bool = True
-    """Takes what is answered."""
+    """Whether the flood reads the responses."""
     speaks_tls: bool = False
-    """Without a certificate."""
+    """Whether the flood uses TLS, without a client certificate."""
 
 
 def _get(path: str, *headers: str) -> bytes:
@@ -69,7 +68,7 @@ _EVENTS: Final = "Accept: text/event-stream"
 
 
 def _post(body: bytes, content_type: str = "application/json", size: int | None = None) -> bytes:
-    """An append; one that claims to have `size` bytes never ends."""
+    """Return an append request; with `size`, it declares that length and never completes."""
     head = (
         f"POST {_RECORDS} HTTP/1.1\r\nHost: localhost\r\nContent-Type: {content_type}\r\n"
         f"Content-Length: {len(body) if size is None else size}\r\n\r\n"
@@ -82,7 +81,7 @@ def _append(count: int) -> bytes:
 
 
 def _bomb() -> bytes:
-    """A batch of some KB that unpacks to 64 MiB."""
+    """Return a batch of a few KB that decompresses to 64 MiB."""
     codec, body = pack(CODEC_ZSTD, bytes(64 * MIB))
     batch = build_batch(body, codec=codec, count=1, base_offset=0, timestamp=0, max_timestamp=0)
     return _post(bytes(batch.data), "application/vnd.cute.batch")
@@ -100,7 +99,7 @@ def _tiny_elements() -> bytes:
 
 
 def _empty_log_records() -> bytes:
-    """An OTLP request of some KB with four million log records."""
+    """Return an OTLP request of a few KB with four million log records."""
     body = protobuf_field(1, protobuf_field(2, protobuf_field(2, b"") * 4_000_000))
     return _gzipped(body, "application/x-protobuf", "/v1/logs")
 
@@ -141,7 +140,7 @@ FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "small frames": lambda: Flood(100, PREAMBLE, _frames(), 0),
     "noise": lambda: Flood(100, b"\x16\x03\x01" + bytes(100)),
 }
-"""Made when needed: some are large."""
+"""Functions that build each flood on demand, because some floods are large."""
 
 RAFT_FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "silence between nodes": lambda: Flood(3000),
@@ -149,19 +148,18 @@ RAFT_FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "frames too long": lambda: Flood(100, FRAME_HEAD.pack(FRAME_BYTES_MAX, 0), bytes(MIB), 0),
     "hellos of strangers": lambda: Flood(100, b"".join(encode_frame(_HELLO)), pause_s=0.1),
 }
-"""For the port on which nodes listen to each other, in the clear."""
+"""Floods for the Raft port without TLS."""
 RAFT_TLS_FLOODS: Final[Mapping[str, Callable[[], Flood]]] = {
     "handshakes that stop": lambda: Flood(3000, b"\x16\x03\x01\x10\x00\x01", b"x"),
     "noise between nodes": lambda: Flood(100, b"\x16\x03\x01" + bytes(100)),
     "no certificate": lambda: Flood(100, speaks_tls=True),
 }
-"""For the same port, if it speaks TLS."""
+"""Floods for the Raft port with TLS."""
 
 
 async def prepare(url: str, trust: ssl.SSLContext | bool = True) -> None:
-    """Make the streams: those that floods know, and an honest client's, which has enough to fill
-    the node's caches.
-    """
+    """Create the streams that floods use, and a legitimate client's stream with enough data to
+    fill the node's caches."""
     for stream in (STREAM, TINY, "honest"):
         assert (await http("PUT", f"{url}/v1/streams/{stream}", json={}, ssl=trust))[0] == 201
     large = {"records": [{"value": "v" * 1000}] * 1000}
@@ -172,7 +170,7 @@ async def prepare(url: str, trust: ssl.SSLContext | bool = True) -> None:
 
 
 async def _connect(flood: Flood, host: str, port: int) -> None:
-    """One of the connections, and those that follow it."""
+    """Run one connection of the flood, and reconnect whenever it is closed."""
     while True:
         end = socket.socket()
         end.setblocking(False)
@@ -196,7 +194,7 @@ def _trusting() -> ssl.SSLContext:
 
 
 async def _send(flood: Flood, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Returns, or raises OSError, when the node has closed the connection."""
+    """Send until the node closes the connection, then return or raise OSError."""
     async with asyncio.TaskGroup() as group:
         if flood.reads:
             taking = group.create_task(_take(reader))
@@ -225,7 +223,7 @@ async def _main(kind: str, host: str, port: int) -> None:
 
 @contextmanager
 def flooded(kind: str, host: str, port: int) -> Iterator[None]:
-    """Send this until the end of the block."""
+    """Run a flood of this kind during the block."""
     command = [sys.executable, "-m", "support.floods", kind, host, str(port)]
     process = subprocess.Popen(command, cwd=Path(__file__).parents[1], stdout=subprocess.PIPE)
     try:

@@ -48,8 +48,8 @@ MESSAGE_BYTES: Final = 1 << 18
 READY: Final = b"ready"
 PR_SET_CHILD_SUBREAPER: Final = 36
 RESTART_S: Final = 0.5
-"""A restart takes as long as the imports would, or a killed leader could return before the others
-have elected a new one."""
+"""Minimum duration of a restart, as long as the imports would take. Otherwise a killed leader could
+return before the others have elected a new one."""
 
 
 @contextmanager

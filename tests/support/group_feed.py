@@ -1,4 +1,4 @@
-"""A state machine that is fed what consumer groups do, and copies of it by snapshot."""
+"""A state machine that is fed consumer group commands, and can be copied by snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.applied import Applied
 
 
 class GroupFeed(Applied):
-    """Streams `s` and `t`; the group is `g` and the stream `s` where nothing else is said."""
+    """A state machine with the streams `s` and `t`; the defaults are group `g` and stream `s`."""
 
     def __init__(self, level: int = NEWEST_LEVEL) -> None:
         super().__init__(level)
@@ -59,7 +59,7 @@ class GroupFeed(Applied):
         return position.offset if position is not None else None
 
     def copy(self) -> Self:
-        """Another one, made from a snapshot of this one."""
+        """Return a copy that is restored from a snapshot of this state machine."""
         other = type(self).__new__(type(self))
         Applied.__init__(other)
         other.now = self.now
@@ -68,7 +68,7 @@ class GroupFeed(Applied):
 
 
 def saved(machine: StateMachine) -> list[bytes]:
-    """The checkpoint's sections: all that is replicated."""
+    """Return the checkpoint's sections, which contain all replicated state."""
     logs = {
         stream.id: LogState(
             stream.log_start_offset,

@@ -1,4 +1,4 @@
-"""An index that is built in steps; `python -m support.growing_index FOLDER` takes them all."""
+"""An index that is built in steps; `python -m support.growing_index FOLDER` runs all steps."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import ValueIndex
 
 BACKFILLED = (300, 600)
-"""Where the commits of the back-fill end …"""
+"""The end offsets of the backfill's commits."""
 LIVE = (700, 800)
-"""… and those behind it."""
+"""The end offsets of the commits after the backfill."""
 
 
 def open_index(folder: str, *, backfill: bool = False) -> ValueIndex:
@@ -18,7 +18,7 @@ def open_index(folder: str, *, backfill: bool = False) -> ValueIndex:
 
 
 def grow(index: ValueIndex, end: int) -> None:
-    """Add the records up to `end`, ten values in turn."""
+    """Add the records up to `end`, cycling through ten values."""
     entries = [entry(b"\5%03d\0\0" % (n % 10), n) for n in range(index.through, end)]
     index.add(sorted(entries), end, (1, end))
 

@@ -34,7 +34,7 @@ class ManualJobs:
 
 
 def watch_of(stream: Stream, value: bytes, start: int = 0, source: Source = KEYS) -> Watch:
-    """Return the watch for no record with `value` from `start` on, none of which is checked."""
+    """Return an unchecked watch for the condition that no record from `start` on has `value`."""
     watch = Watch(stream)
     watch.checked_to = start
     watch.add(Excluded(Query([[Term(source, [text(value)])]]), start))

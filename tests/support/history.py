@@ -1,4 +1,4 @@
-"""What clients were told, checked against what the nodes serve."""
+"""The responses that clients got, checked against the records that nodes serve."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.waiting import DEADLINE_S
 
 @dataclass
 class History:
-    """Appends unique values through all nodes, without end, and remembers every answer."""
+    """Continuously appends unique values through all nodes, and records every response."""
 
     urls: list[str]
     stream: str
@@ -23,11 +23,11 @@ class History:
     refused: set[bytes] = field(default_factory=set)
     unknown: set[bytes] = field(default_factory=set)
     given_up: int = 0
-    """Appends whose outcome their client did not learn."""
+    """Number of appends whose outcome their client did not learn."""
     _numbers: itertools.count[int] = field(default_factory=itertools.count)
 
     async def run(self, writers: int, timeout_s: float) -> None:
-        """Append until cancelled; each writer has one append under way."""
+        """Append until cancelled; each writer has one append in flight."""
         async with AsyncClient(self.urls) as client:
             await asyncio.gather(*(self._write(client, timeout_s) for _ in range(writers)))
 
@@ -53,7 +53,8 @@ class History:
                 await asyncio.sleep(0.01)
 
     def check(self, served: list[bytes | None]) -> None:
-        """Every acknowledged value once, at its offset; no refused value; nothing twice."""
+        """Check that acknowledged values are at their offsets,
+        refused ones absent, and none duplicated."""
         for value, receipt in self.acknowledged.items():
             assert served[receipt.first_offset] == value
         assert len(served) == len(set(served)), "a value is there twice"
@@ -62,7 +63,7 @@ class History:
 
 
 async def served_by(url: str, stream: str) -> list[bytes | None]:
-    """All values of the stream as the node at `url` serves them, after all acknowledged ones."""
+    """Return the stream's values from the node at `url`, including all acknowledged so far."""
     values: list[bytes | None] = []
     async with AsyncClient([url]) as client:
         while True:
@@ -77,7 +78,8 @@ async def served_by(url: str, stream: str) -> list[bytes | None]:
 
 @contextlib.asynccontextmanager
 async def load_on(cluster: ProcessCluster) -> AsyncIterator[History]:
-    """Appends through our client: not one of them fails, and all nodes serve each once."""
+    """Append with our client during the block;
+    none may fail, and all nodes must serve each once."""
     async with AsyncClient(cluster.urls) as client:
         await client.create_stream("load")
     history = History(cluster.urls, "load")

@@ -13,7 +13,7 @@ TICK_S = 1e-3
 
 
 class AtOnce:
-    """A Runtime whose jobs are done when they are asked for."""
+    """A Runtime that runs each job as soon as it is submitted."""
 
     def wall_ms(self) -> int:
         return 0
@@ -45,7 +45,7 @@ class AtOnce:
 
 
 class InTurn(AtOnce):
-    """A Runtime whose jobs wait until the test has them done."""
+    """A Runtime whose jobs wait until the test runs them."""
 
     def __init__(self) -> None:
         self._waiting: list[Callable[[], None]] = []
@@ -68,7 +68,7 @@ class InTurn(AtOnce):
 
 
 class Ringing(AtOnce):
-    """A Runtime whose timers ring when the test has them ring."""
+    """A Runtime whose timers fire when the test triggers them."""
 
     def __init__(self) -> None:
         self.timers: list[tuple[float, Callable[[], None]]] = []

@@ -83,7 +83,7 @@ class Indexed:
         self.searches = Searches(self.indexer, self)
 
     def crash(self) -> None:
-        """What is only in memory is lost."""
+        """Simulate a crash, which loses everything that is only in memory."""
         self.index_files.close()
 
     def turn(self, count: int = 1) -> None:
@@ -92,7 +92,7 @@ class Indexed:
             self.indexer.poll(self.now, is_synced=True)
 
     def settle(self) -> None:
-        """Until there is nothing to do."""
+        """Run the background work until none is left."""
         self.turn(200)
 
     # ---- commands
@@ -112,7 +112,7 @@ class Indexed:
         self._write()
 
     def append_kafka(self, data: bytes) -> None:
-        """Append a batch as one of Kafka's clients has sent it."""
+        """Append a batch as a Kafka client sent it."""
         batch = self.applied.batch(*[b""] * parse_kafka_batch(data).count)
         self.applied(msgspec.structs.replace(batch, body=data, codec=CODEC_KAFKA))
         self._write()
@@ -122,7 +122,7 @@ class Indexed:
         self._write()
 
     def seal(self) -> None:
-        """End the newest segment."""
+        """Seal the newest segment."""
         self.applied(EndSegment("s", self.stream.id, self.stream.next_offset, self.applied.now))
         self._write()
 
@@ -167,7 +167,7 @@ class Indexed:
     # ---- searches
 
     def find(self, index: str, asked: Asked, limit: int = 3) -> list[int]:
-        """Offsets of all pages."""
+        """Return the offsets from all pages of a search."""
         offsets: list[int] = []
         cursor: str | None = None
         while True:
@@ -187,7 +187,7 @@ class Indexed:
                 return offsets
 
     def query(self, asked: AskedQuery, limit: int = 3) -> list[int]:
-        """Offsets of all pages of a search by query."""
+        """Return the offsets from all pages of a search by query."""
         offsets: list[int] = []
         cursor: str | None = None
 
@@ -203,7 +203,7 @@ class Indexed:
                 return offsets
 
     def first_match(self, items: AskedItems, after: int) -> int | None:
-        """Offset of the record that breaks a condition."""
+        """Return the offset of the first record that violates a condition."""
         query, end = self.searches.query(self.stream, items).as_condition(), self.stream.next_offset
         return drive(self.searches.first_match(self.stream, query, range(after + 1, end)))
 
@@ -211,7 +211,7 @@ class Indexed:
         return drive(self.searches.newest(self.stream, key, as_of))
 
     def find_key(self, key: bytes) -> int | None:
-        """Offset of the newest record of the key."""
+        """Return the offset of the key's newest record."""
         try:
             return self.newest(key).offset
         except UnknownKey:
@@ -252,7 +252,7 @@ class Indexed:
 
 
 def drive(work: Coroutine[Any, Any, T]) -> T:
-    """Return what it returns; it never has to wait."""
+    """Run a coroutine that never has to wait, and return its result."""
     try:
         work.send(None)
     except StopIteration as end:

@@ -30,7 +30,7 @@ from support.applied import Applied
 from support.in_turn import AtOnce, InTurn
 
 HERE, THERE = 20, 60
-"""What the node has applied, and what the snapshot covers."""
+"""The node's applied index, and the snapshot's index."""
 SEGMENT_BYTES = 16 << 10
 CONFIG = ReplicaConfig("n1", "/data", ("n1", 0), {}, limits=Limits(wal_segment_bytes=1 << 20))
 
@@ -44,7 +44,7 @@ def payload(index: int) -> memoryview:
 
 
 def grown(seed: int, last: int) -> tuple[SimDisk, Recovered]:
-    """A node that has applied, written and checkpointed entries 1 … last."""
+    """Return a node that has applied, written and checkpointed entries 1 … last."""
     disk = SimDisk(Random(seed))
     disk.is_usable = True
     node = recover(CONFIG, disk)
@@ -89,7 +89,7 @@ def read_all(disk: SimDisk, path: str, start: int = 0) -> bytes:
 
 
 def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, LocalExtent]]:
-    """A node that is behind and has everything staged."""
+    """Return a lagging node that has staged a whole snapshot."""
     source, leader = grown(seed, THERE)
     disk, node = grown(seed, HERE)
     staging = Staging(disk, node.folder)
@@ -111,7 +111,7 @@ def values(node: Recovered) -> list[bytes | None]:
 
 
 def is_whole(node: Recovered, index: int) -> bool:
-    """Is this the state after entry `index`, files and all?"""
+    """Return whether the node's state and files are exactly those after entry `index`."""
     expected = [b"%06d" % number * 200 for number in range(2, index + 1)]
     return (
         node.machine.applied_index == index
@@ -128,7 +128,7 @@ def catchup_of(
     send: Callable[[Any], object],
     on_fetched: Callable[[], None] = lambda: None,
 ) -> Catchup:
-    """What fetches a snapshot for the node, as fast as it likes."""
+    """Return a snapshot fetcher for the node, without a rate limit."""
     return Catchup(
         Staging(disk, node.folder),
         node.stream_files,
@@ -140,7 +140,7 @@ def catchup_of(
 
 
 def fetch(disk: SimDisk, node: Recovered) -> None:
-    """Fetch the same snapshot as `fetched` has, what is staged of it excepted."""
+    """Fetch the same snapshot as `fetched`, except the parts that are already staged."""
     source, leader = grown(0, THERE)
     path = checkpoint.path_in(leader.folder.path)
     runtime, asked, done = InTurn(), deque[SnapshotRead](), list[bool]()

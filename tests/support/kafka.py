@@ -1,4 +1,4 @@
-"""Kafka's protocol by hand, as a client that may do anything."""
+"""A low-level Kafka client that can send any request."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class KafkaEnd:
         self.writer = writer
 
     def send(self, name: str, version: int | None = None, /, **fields: Any) -> tuple[Message, int]:
-        """Return what `answer` wants to know."""
+        """Send a request, and return the value to pass to `answer`."""
         message = BY_NAME[name]
         version = message.newest if version is None else version
         self.writer.writelines(bytes_of(message, version, "test", fields))
@@ -52,7 +52,7 @@ class KafkaEnd:
 
 @asynccontextmanager
 async def kafka(address: tuple[str, int], software: str | None = None) -> AsyncIterator[KafkaEnd]:
-    """Connect; with `software`, as a client library of that name."""
+    """Connect to a node; with `software`, identify as the client library of that name."""
     reader, writer = await asyncio.open_connection(*address)
     try:
         end = KafkaEnd(reader, writer)
@@ -66,7 +66,7 @@ async def kafka(address: tuple[str, int], software: str | None = None) -> AsyncI
 def batch(
     *values: bytes, producer: tuple[int, int, int] = (-1, -1, -1), is_transactional: bool = False
 ) -> bytes:
-    """Return a batch as a client makes it. `producer`: its id, epoch and sequence."""
+    """Return a batch as a client builds it; `producer` is an id, epoch and sequence."""
     builder = DefaultRecordBatchBuilder(2, 0, is_transactional, *producer, batch_size=1 << 24)
     for number, value in enumerate(values):
         assert builder.append(number, 1_700_000_000_000, None, value, [])
@@ -81,12 +81,12 @@ def one(topics: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def of(topic: str, **partition: Any) -> list[dict[str, Any]]:
-    """Return what a request says of the first partition of a topic."""
+    """Return a request's topic list, with these fields for the topic's first partition."""
     return [{"name": topic, "partitions": [{"index": 0} | partition]}]
 
 
 async def raise_level(node: Any) -> None:
-    """Let the fixture `old_node` go on to the newest feature level."""
+    """Upgrade the fixture `old_node` to the newest feature level."""
     engine.NEWEST_LEVEL = node.replica.writes._engine.level = NEWEST_LEVEL
     await node.create("raised")  # any command makes the leader look
     await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)

@@ -1,4 +1,4 @@
-"""Kafka's record batches as clients send them, right and wrong ones."""
+"""Valid and invalid Kafka record batches, as clients send them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cute_logger.storage.batches.compression import zstd
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
 
 Given = tuple[int | None, bytes | None, bytes | None, list[tuple[str, bytes | None]]]
-"""Timestamp, key, value, headers."""
+"""A record: timestamp, key, value, headers."""
 SOME: Sequence[Given] = [
     (1_700_000_000_000, b"k", b"apples", []),
     (1_700_000_000_300, None, b"pears" * 50, [("a", b"x"), ("b", None)]),
@@ -35,7 +35,7 @@ def kafka_batch(
     *,
     is_transactional: bool = False,
 ) -> bytes:
-    """As a client of Kafka's makes it; its producer is an id, epoch and sequence."""
+    """Return a batch as a Kafka client builds it; `producer` is an id, epoch and sequence."""
     producer_id, epoch, sequence = producer
     builder = DefaultRecordBatchBuilder(
         magic=2,
@@ -52,7 +52,7 @@ def kafka_batch(
 
 
 def forged(data: bytes, *, records: bytes | None = None, **fields: int) -> bytes:
-    """Another batch with a right length and checksum."""
+    """Return a modified batch with a valid length and checksum."""
     places = {"attributes": (21, ">h"), "last_offset_delta": (23, ">i"), "count": (57, ">i")}
     made = bytearray(data if records is None else data[:KAFKA_HEADER_SIZE] + records)
     for name, number in fields.items():

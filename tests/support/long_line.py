@@ -1,4 +1,4 @@
-"""A program that passes frames between two tap devices, each after a delay: a line between sites.
+"""Forward frames between two tap devices with a delay, to simulate a link between sites.
 
     python long_line.py TAP TAP SECONDS
 
@@ -17,7 +17,7 @@ from contextlib import suppress
 TUNSETIFF = 0x400454CA
 IFF_TAP_NO_PI = 0x1002
 FRAMES_MAX = 10_000
-"""Frames under way; more are dropped, as by a router."""
+"""Maximum number of frames in flight; further ones are dropped, as by a router."""
 
 
 def attach(name: str) -> int:

@@ -1,4 +1,4 @@
-"""Stands before a node, passes requests on, and loses answers."""
+"""A proxy that forwards requests to a node, and drops responses."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import Self
 
 
 class LossyProxy:
-    """While `lose` is positive, the answer to a request that begins with `target` is not passed on:
-    the connection is cut once the node has answered, and after `meanwhile`.
-    """
+    """While `lose` is positive, drops the response to a request that begins with `target`: once the
+    node has responded, it runs `meanwhile` and cuts the connection."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The loss of the first site and the way back, under load, as the runbook has them."""
+"""The loss of the first site and the failback, under load, following the runbook."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class Ack(NamedTuple):
 
 @dataclass
 class Story:
-    """One run. Whatever must hold on any machine is asserted; times are only noted."""
+    """One run of the scenario. Machine-independent properties are asserted;
+    times are only recorded."""
 
     sites: TwoSites
     book: Runbook
@@ -74,7 +75,7 @@ class Story:
             await asyncio.sleep(APPEND_EVERY_S)
 
     async def _appends(self, seconds: float = 0.0) -> None:
-        """Wait for that long, and for some more appends."""
+        """Wait for `seconds`, and then for a few more appends."""
         await asyncio.sleep(seconds)
         wanted = len(self.acks) + 3
 
@@ -95,7 +96,8 @@ class Story:
         return float(max(await until(told, "a leader that knows how far the learner is")))
 
     async def _read_nearby(self) -> None:
-        """A client whose first address is the far one moves its subscription and reads here."""
+        """Check that a client whose first address is remote moves its
+        subscription and reads nearby."""
         far, near = (self.sites.cluster.url(name) for name in (FAR, "n1"))
         async with AsyncClient([far, near]) as log, aclosing(log.tail(STREAM)) as records:
 
@@ -126,7 +128,7 @@ class Story:
         self.figures["catch-up after the cut, s"] = time.monotonic() - healed_at
 
     async def _burn(self) -> tuple[float, float]:
-        """Lose the line, then the site. Return what the metric said last, and the time."""
+        """Cut the link, then lose the site. Return the lag metric's last value, and the time."""
         self.sites.cut()
         await self._appends(1.0)
         said_s = await self._behind_s()
@@ -153,7 +155,8 @@ class Story:
         strays = 0
 
         async def are_fenced() -> bool:
-            """Meanwhile a new client tries the address that stands first."""
+            """Return whether the old nodes are fenced;
+            meanwhile a new client tries the first address."""
             nonlocal strays
             url, body = (
                 f"{cluster.url('n1')}/v1/streams/bulk/records",

@@ -1,9 +1,8 @@
-"""Machines and containers with this machine's own system in them.
+"""Machines and containers that run this host's own operating system.
 
-What is installed here is installed there, below a layer that takes what is written, and the product
-with its libraries is in `/opt/cute`, as the deployment pages have it. A *machine* boots systemd; a
-*container* runs one command, as an engine would. Each has the network of a namespace (`netns.py`),
-or none but loopback.
+They see the host's installed files under a writable overlay, with the product and its libraries in
+`/opt/cute`, as on the deployment pages. A *machine* boots systemd; a *container* runs one command,
+as a container engine would. Each uses a network namespace (`netns.py`), or only loopback.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from packaging.requirements import Requirement
 ROOT: Final = Path(__file__).parents[2]
 PACKAGES: Final = ("client", "common", "node", "replication", "storage", "testing")
 PYTHON: Final = f"/usr/bin/python{sys.version_info.major}.{sys.version_info.minor}"
-"""The system's own: others live in folders that a hardened service does not see."""
+"""The system's Python; other installations are in folders that a hardened service cannot see."""
 STOP_TIMEOUT_S: Final = 60
 
 
 def why_not() -> str | None:
-    """Why there can be no machine here; None if there can."""
+    """Return the reason why machines cannot run here, or None."""
     if os.geteuid() != 0:
         return "a machine in a container needs root"
     for program in ("systemd-nspawn", "nsenter"):
@@ -44,7 +43,7 @@ def why_not() -> str | None:
 
 @contextmanager
 def installed(layer: Path) -> Iterator[Path]:
-    """Have the product in `/opt/cute` below `layer`, in memory."""
+    """Install the product in `/opt/cute` below `layer`, on a tmpfs."""
     _run("mount", "-t", "tmpfs", "product", str(layer))
     try:
         _install(layer / "opt/cute")
@@ -86,12 +85,11 @@ def _installed_paths(name: str, extra: str = "") -> Iterator[Path]:
 
 
 class Machine:
-    """From `build` to `remove`; `root` is its `/`."""
+    """A machine that exists from `build` until `remove`; `root` is its `/`."""
 
     def __init__(self, disk: Path, product: Path, network: str | None = None) -> None:
-        """`disk`: an empty folder. `product`: what `installed` yields. `network`: the file
-        of a namespace.
-        """
+        """Take an empty folder `disk`, the `product` that `installed` yields,
+        and the path of a `network` namespace."""
         self.root = disk / "root"
         self._disk = disk
         self._product = product
@@ -110,7 +108,7 @@ class Machine:
         _run("mount", "-t", "overlay", "machine", "-o", options, str(self.root))
 
     def boot(self, service: str) -> None:
-        """Begin to start this service and what it needs."""
+        """Boot the machine into this service and its dependencies, without waiting."""
         self._start("--boot", f"systemd.unit={service}")
 
     def start_container(
@@ -121,7 +119,7 @@ class Machine:
         environment: Mapping[str, str],
         mounts: Mapping[Path, str],
     ) -> None:
-        """Run one command on a root that cannot be written, without any capability."""
+        """Run one command with a read-only root and no capabilities."""
         for target in mounts.values():
             (self.root / target[1:]).mkdir(parents=True, exist_ok=True)
         self._start(
@@ -145,7 +143,7 @@ class Machine:
 
     @property
     def console(self) -> str:
-        """What it has printed."""
+        """Return the machine's console output."""
         return (self._disk / "console").read_text(errors="replace")
 
     def run(self, *command: str) -> str:
@@ -155,7 +153,7 @@ class Machine:
         return (done.stdout + done.stderr).strip()
 
     def init(self) -> str:
-        """The process that is number 1 on the machine; 0, which nobody enters, before it boots."""
+        """Return the host's pid of the machine's init process; before boot, the invalid pid 0."""
         assert self._container is not None
         process = self._container.pid
         return Path(f"/proc/{process}/task/{process}/children").read_text().strip() or "0"

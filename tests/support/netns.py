@@ -1,10 +1,10 @@
-"""Nodes in network namespaces of their own, and the faults of a network between them.
+"""Nodes in separate network namespaces, with network faults between them.
 
     node namespaces   10.77.0.1, 10.77.0.2, …  each with one end of a veth pair
     hub namespace     10.77.0.254 on the bridge that holds the other ends; clients run here
 
-Nothing of it is connected to the machine's own network. Faults are firewall rules on the receiving
-side, towards other nodes only: clients always reach every node, a cut-off leader too.
+None of this is connected to the host's network. Faults are firewall rules on the receiving side,
+and affect only traffic between nodes: clients always reach every node, even a partitioned leader.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _numbers = itertools.count()
 
 
 def why_not() -> str | None:
-    """Why there can be no namespaces here; None if there can."""
+    """Return the reason why network namespaces are unavailable here, or None."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     for program in ("ip", "nsenter", "setpriv", "iptables-restore"):
@@ -47,7 +47,7 @@ def why_not() -> str | None:
 
 
 class Network:
-    """Raises CalledProcessError, with nothing left behind, if the system refuses."""
+    """The namespaces and their bridge. If setup fails, cleans up and raises CalledProcessError."""
 
     def __init__(self, names: Iterable[str]) -> None:
         _sweep()
@@ -64,19 +64,19 @@ class Network:
             raise
 
     def file(self, name: str | None = None) -> str:
-        """What stands for the node's namespace, or the hub's, in the file system."""
+        """Return the path of the node's namespace, or the hub's."""
         return f"/run/netns/{self._spaces[name] if name else self._hub}"
 
     def prefix(self, name: str | None = None) -> tuple[str, ...]:
-        """What makes a command run in the node's namespace, or the hub's, and end if this process
-        is killed.
-        """
+        """Return a prefix that runs a command in the node's namespace, or the hub's, and ends it if
+        this process is killed."""
         enter = ("nsenter", f"--net={self.file(name)}")
         return (*enter, "setpriv", "--pdeathsig", "KILL")
 
     @contextmanager
     def entered(self, name: str | None = None) -> Iterator[None]:
-        """Sockets that this thread opens meanwhile are the node's, or the hub's."""
+        """Make this thread open its sockets in the node's namespace,
+        or the hub's, during the block."""
         with open("/proc/thread-self/ns/net") as home, open(self.file(name)) as there:
             _enter(there.fileno())
             _renew_thread_pool()
@@ -87,7 +87,7 @@ class Network:
                 _renew_thread_pool()
 
     def move_away(self, name: str, round_trip_s: float) -> None:
-        """Put one node at the far end of a long line, for other nodes and clients alike."""
+        """Put one node behind a high-latency link, for other nodes and clients alike."""
         self._in_hub("link", "add", "far", "type", "bridge")
         for tap, bridge in (("near-end", "bridge"), ("far-end", "far")):
             self._in_hub("tuntap", "add", tap, "mode", "tap")
@@ -102,27 +102,28 @@ class Network:
         self._line = subprocess.Popen([*self.prefix(), *program, *ends])
 
     def let_line_yield(self) -> None:
-        """Give the long line's program the processor only when no other process wants it."""
+        """Run the link's delay program at idle priority."""
         assert self._line is not None
         os.sched_setscheduler(self._line.pid, os.SCHED_IDLE, os.sched_param(0))
 
     def bytes_from_afar(self) -> int:
-        """Return the bytes that have come over the long line so far."""
+        """Return the number of bytes received over the high-latency link so far."""
         asked = ("ip", "-n", self._hub, "-json", "-stats", "link", "show", "near-end")
         (link,) = json.loads(subprocess.run(asked, check=True, capture_output=True).stdout)
         return int(link["stats64"]["rx"]["bytes"])
 
     def cut(self, *ways: tuple[str, str]) -> None:
-        """Drop whatever goes the ways (sender, receiver)."""
+        """Drop all packets in the given directions, each a pair (sender, receiver)."""
         self.lose(1.0, *ways)
 
     def lose(self, share: float, *ways: tuple[str, str]) -> None:
-        """Drop this share, drawn at random, of the packets that go the ways (sender, receiver)."""
+        """Drop this share of the packets at random in the given directions (sender, receiver)."""
         self._losses |= dict.fromkeys(ways, share)
         self._apply({receiver for _, receiver in ways})
 
     def both_ways(self, name: str, *others: str) -> list[tuple[str, str]]:
-        """The ways between `name` and the others named, or all others."""
+        """Return both directions between `name` and each of the named nodes,
+        by default all others."""
         return self.ways_from(name, *others) + [way[::-1] for way in self.ways_from(name, *others)]
 
     def ways_from(self, name: str, *others: str) -> list[tuple[str, str]]:
@@ -162,7 +163,7 @@ class Network:
         _run("ip", "-n", self._hub, *words)
 
     def _apply(self, receivers: Iterable[str]) -> None:
-        """Put the rules of the receivers in force, each node's all at once."""
+        """Apply the receivers' firewall rules, atomically for each node."""
         for receiver in receivers:
             rules = [
                 f"-A INPUT -s {self.hosts[sender]} {_chance(share)}-j DROP"
@@ -174,7 +175,7 @@ class Network:
 
 
 def _sweep() -> None:
-    """Remove what processes left that were killed."""
+    """Remove the namespaces that killed processes left behind."""
     for space in os.listdir("/run/netns") if os.path.isdir("/run/netns") else ():
         if (owner := _OWNED.match(space)) and not os.path.exists(f"/proc/{owner[1]}"):
             subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)
@@ -185,7 +186,8 @@ def _chance(share: float) -> str:
 
 
 def _renew_thread_pool() -> None:
-    """Give `asyncio.to_thread` new threads: a thread stays in the namespace that it began in."""
+    """Give `asyncio.to_thread` new threads, because a thread stays in the
+    namespace it started in."""
     with suppress(RuntimeError):  # no loop is running
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 

@@ -1,4 +1,4 @@
-"""Folders of another user, in which root is at work."""
+"""Folders that belong to another user while root works in them."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 
 OWNER = 10001, 10002
-"""Nobody here has these ids."""
+"""A user id and group id that are unused on this machine."""
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="gives files to another user")
 
 
 def give_away(folder: Path) -> Path:
-    """Give the folder, and all in it, to another user."""
+    """Change the owner of the folder and its contents to another user."""
     for path in (folder, *folder.rglob("*")):
         os.chown(path, *OWNER)
     return folder
 
 
 def of_others(folder: Path) -> list[str]:
-    """Return what is in the folder and does not belong to that user."""
+    """Return the paths in the folder that do not belong to `OWNER`."""
     found = [
         path for path in folder.rglob("*") if (path.stat().st_uid, path.stat().st_gid) != OWNER
     ]

@@ -65,7 +65,7 @@ def rows_in(location: Path, stream: str) -> list[Row]:
 
 @contextmanager
 def before_step(step: int, act: Callable[[], object]) -> Iterator[None]:
-    """Call `act` before the change of a location or a cluster that has this number."""
+    """Call `act` before the given step; each change to a location or a cluster is one step."""
     numbers = itertools.count()
 
     def counted(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,4 +1,4 @@
-"""Ports for the servers of tests."""
+"""Free ports for test servers."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from typing import Final
 FIRST: Final = 18_000
 SHARE: Final = 2_000
 SHARES: Final = 7
-"""All of them lie below the ports that the kernel gives to connections."""
+"""Number of port ranges; all are below the kernel's ephemeral ports."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nobody listens on, and that were not returned for long.
+    """Return ports that are free, and were not returned recently.
 
-    Every process of a parallel run has a share of its own, so that none takes another one's between
-    a look and its use.
+    Each process of a parallel run has its own range, so that none takes another's port between the
+    check and its use.
     """
     return [next(_ports()) for _ in range(count)]
 
@@ -35,7 +35,7 @@ def _ports() -> Iterator[int]:
 
 
 def is_free(port: int) -> bool:
-    """Does nobody listen there?"""
+    """Return whether the port is free."""
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.1", port))

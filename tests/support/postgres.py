@@ -1,4 +1,4 @@
-"""A PostgreSQL server for a test, in a folder of its own, reached by nothing but a socket there."""
+"""A PostgreSQL server for a test, in its own folder, reachable only by a Unix socket there."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 
 START_TIMEOUT_S = 60
 OWNER = "postgres"
-"""It refuses to run as root."""
+"""The user that runs the server, because PostgreSQL refuses to run as root."""
 
 
 def programs() -> Path | None:
@@ -25,7 +25,7 @@ def programs() -> Path | None:
 
 @contextmanager
 def postgres(binaries: Path, *, fsyncs: bool = False) -> Iterator[dict[str, str]]:
-    """Run a server, and yield the variables that lead clients to it."""
+    """Run a server, and yield the environment variables that point clients to it."""
     user = OWNER if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory(prefix="pg-") as folder:
         if user is not None:

@@ -14,7 +14,7 @@ it is still replaced at once."""
 
 
 async def http(method: str, url: str, **arguments: Any) -> tuple[int, Any, Any]:
-    """Status, body (decoded JSON where it is some) and headers of one request."""
+    """Send one request; return the status, the body (decoded if it is JSON) and the headers."""
     async with (
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session,
         session.request(method, url, **arguments) as answer,

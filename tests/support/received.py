@@ -1,4 +1,4 @@
-"""Bytes for a protocol that has its own buffer, as a transport hands them over."""
+"""Feeding bytes to a buffered asyncio protocol, as a transport does."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 
 def receive(protocol: asyncio.BufferedProtocol, data: bytes) -> None:
-    """Have `protocol` receive `data`, in as many pieces as its buffer has room for."""
+    """Feed `data` to `protocol`, in pieces that fit its buffer."""
     while data:
         room = memoryview(protocol.get_buffer(-1))
         assert room, "asyncio would end the connection"

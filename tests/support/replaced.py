@@ -1,4 +1,4 @@
-"""The smallest take-over, with tokens: the learner n2 replaces the only voter, n1."""
+"""A minimal site failover, with tokens: the learner n2 replaces the only voter, n1."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ class Replaced:
     token: str
     """A token that may write, also in the new cluster."""
     old: str
-    """Id of the cluster of n1."""
+    """The id of n1's cluster."""
 
     def take_over(self, *, port: int | None = None) -> None:
-        """Start n2 as a new cluster. At another Raft `port` than its own, n1 does not find it."""
+        """Start n2 as a new cluster. If it uses a different Raft `port`, n1 does not find it."""
         cluster = self.cluster
         cluster.raft["n2"] = port or cluster.raft["n2"]
         force(str(cluster.data_of("n2")), "n2", {"n2": ("127.0.0.1", cluster.raft["n2"])}, self.old)
         cluster.start("n2")
 
     async def fence(self) -> None:
-        """Take over, and wait until n1 is fenced and n2 leads."""
+        """Fail over to n2, and wait until n1 is fenced and n2 leads."""
         await asyncio.to_thread(self.take_over)
         await self.until_fenced()
 

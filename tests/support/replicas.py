@@ -24,12 +24,12 @@ from .ports import free_ports
 from .waiting import until
 
 PATIENT = Timing(0.05, 3.0, 3.3, 3.0)
-"""A leader stays, however busy the machine is. When it stops, its connections close, and the next
-one leads at once."""
+"""Timeouts that keep a leader in place on a busy machine. When it stops, its connections close, so
+the next one is elected at once."""
 FAST = Timing(0.05, 0.3, 0.6, 0.6)
-"""For tests in which nodes have to notice that others are silent."""
+"""Short timeouts, for tests in which nodes must notice that others are silent."""
 DEADLINE_S = 120.0
-"""For what happens soon, on a machine that does much else too."""
+"""Seconds to wait for something that happens soon, even on a busy machine."""
 
 
 def append_of(*values: bytes, stream: str = "s", **fields: Any) -> Append:
@@ -40,7 +40,7 @@ def append_of(*values: bytes, stream: str = "s", **fields: Any) -> Append:
 async def kafka_append_of(
     leader: Replica, value: bytes | None, key: bytes | None = None, stream: str = "s"
 ) -> Append:
-    """As Kafka's clients append, once all nodes know how."""
+    """Return an append in Kafka's format, once all nodes support that."""
     await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
     batch = parse_kafka_batch(kafka_batch([(1, key, value, [])]))
     return kafka_append(stream, batch, leader.reads.stream_config(stream))
@@ -55,14 +55,15 @@ class Cluster:
         timing: Timing,
         certificates: Path | None = None,
     ) -> None:
-        """With a folder of `certificates`, which has one for each node, the nodes speak TLS."""
+        """Set up the nodes. They use TLS if `certificates` is a folder with a
+        certificate for each."""
         ports = free_ports(count)
         self.addresses = {f"n{i}": ("127.0.0.1", port) for i, port in enumerate(ports, 1)}
         self.running: dict[str, Replica] = {}
         self.initial_members = list(self.addresses)
-        """Whom the settings name; the others join."""
+        """The members that the settings list; other nodes join later."""
         self.timing = timing
-        """Of the nodes that are started from now on."""
+        """The timing of nodes that are started from now on."""
         self._keys = itertools.count()
         self._folder = folder
         self.limits = limits
@@ -101,14 +102,14 @@ class Cluster:
             await self.running.pop(name).stop()
 
     async def crash(self, name: str) -> None:
-        """Leave the files as they are, as after kill -9: without a checkpoint or a word."""
+        """Stop a node as `kill -9` would, without a checkpoint or a message to its peers."""
         node = self.running.pop(name)
         node._engine.stop()
         await node._peers.close()
         await node._close()
 
     async def leader(self) -> Replica:
-        """A leader that every running member follows and that has caught up."""
+        """Wait for a leader that has caught up, and that every running member follows."""
 
         def agreed() -> Replica | None:
             members = [node for node in self.running.values() if node.status.is_member]
@@ -121,7 +122,7 @@ class Cluster:
         return leader
 
     async def append(self, *values: bytes, **fields: Any) -> Receipt:
-        """As a client does it: again, under the same key, if leadership is lost meanwhile."""
+        """Append as a client does, retrying with the same key if leadership is lost."""
         fields.setdefault("idempotency_key", f"append {next(self._keys)}")
         while True:
             leader = await self.leader()
@@ -129,7 +130,7 @@ class Cluster:
                 return await leader.writes.append(append_of(*values, **fields), timeout_s=60)
 
     async def values(self, name: str, stream: str = "s") -> list[bytes | None]:
-        """All values of the stream as `name` serves them, after everything acknowledged so far."""
+        """Return the stream's values from node `name`, including all acknowledged so far."""
         node = self.running[name]
         await until(lambda: node.status.ready, f"{name} to be ready")
         await node.reads.barrier(timeout_s=60)

@@ -1,4 +1,4 @@
-"""The pages of docs/runbooks, done as they say."""
+"""Running the commands of the pages in docs/runbooks."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _BLOCK: Final = re.compile(r"(?:^ {4,}.+\n)+", re.MULTILINE)
 
 
 class Runbook:
-    """Types a page's commands as they stand there, one block after the other.
+    """Runs a page's commands as printed, one block at a time.
 
-    The page's addresses and folders (10.0.0.1:9101, /var/lib/cute/n1) become those of the cluster's
-    nodes; `here` has what else is another one here, by what the page calls it.
+    The page's addresses and folders (10.0.0.1:9101, /var/lib/cute/n1) are replaced by those of the
+    cluster's nodes. `here` maps other text on the page to its replacement.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Runbook:
         return await self._run(typed, self.here, code)
 
     async def do_on_each(self, here_by_node: Mapping[str, Mapping[str, str]]) -> None:
-        """Do the next block on each node's machine in turn; the cluster stands in for systemd."""
+        """Run the next block on each node's machine in turn; the cluster stands in for systemd."""
         lines = [line.strip() for line in self._blocks.pop(0).splitlines()]
         for node, here in here_by_node.items():
             for line in lines:

@@ -1,4 +1,4 @@
-"""Scenarios for `cute sim --app`, played from tests."""
+"""Helpers that run scenarios for `cute sim --app` from tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EXAMPLES = {
     "sim_workers.py": "in line 48 returned False",
     "sim_count.py": "counted of",
 }
-"""Words of each example's failure."""
+"""Text that each example's failure message contains."""
 
 
 def blocks(text: str, language: str) -> list[str]:
@@ -48,13 +48,13 @@ def play(
 
 
 def play_cases(scenario: Path, names: Sequence[str]) -> dict[str, Outcome]:
-    """Play a scenario that picks its case by the seed, without faults; return outcomes by name."""
+    """Run a scenario that picks its case by the seed, without faults; return outcomes by name."""
     outcomes = played(Plan(str(scenario), [], 1.0), range(len(names)), 1)
     return dict(zip(names, outcomes, strict=True))
 
 
 def said(outcome: Outcome, who: str) -> list[str]:
-    """Return the lines of the history in the name of `who`, without time and name."""
+    """Return the history lines of `who`, without time and name."""
     lines = [line.split(maxsplit=2) for line in outcome.history]
     return [line[-1] for line in lines if line[1] == who]
 

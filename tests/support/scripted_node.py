@@ -1,4 +1,4 @@
-"""A node that keeps the public contract for appends and reads, and fails where a test says so."""
+"""A fake node that implements the public API for appends and reads, with scripted failures."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def problem(status: int, code: str, side_effect: str = "none", **facts: Any) -> 
 
 
 def as_said(request: web.Request, raw: bytes) -> dict[str, Any]:
-    """Return an append of one batch as JSON would say it, with its codec."""
+    """Return an append of one batch in its JSON form, with its codec."""
     assert request.content_type == "application/vnd.cute.batch"
     batch = parse_batch(raw)
     assert batch.size == len(raw)
@@ -43,26 +43,26 @@ def as_said(request: web.Request, raw: bytes) -> dict[str, Any]:
 
 
 class ScriptedNode:
-    """Appends are carried out in sequence, unless `plays` has something else in mind."""
+    """A fake node that applies appends in sequence, unless `plays` specifies another action."""
 
     def __init__(self) -> None:
         self.plays: list[Play | None] = []
-        """What to do with the next appends; None is the ordinary thing, as after the last."""
+        """Actions for the next appends; None, or an empty list, means normal handling."""
         self.reads: list[Callable[[], web.Response]] = []
         self.values: list[bytes] = []
         self.appends: list[dict[str, Any]] = []
-        """All appends that came, in order, as JSON would say them."""
+        """All received appends, in order, in their JSON form."""
         self.queries: list[dict[str, str]] = []
         self.headers: list[dict[str, str]] = []
         self.producers = 0
         self.log_start_offset = 0
         self.idempotency: dict[str, dict[str, Any]] = {}
         self.view: dict[str, Any] = {"node": "n1", "leader": None, "term": 1, "nodes": []}
-        """What it says about the cluster."""
+        """The cluster status that this node reports."""
         self.looks = 0
-        """How often it was asked for that."""
+        """Number of requests for the cluster status."""
         self.looks_at_once = 0
-        """The most of them at a time."""
+        """The highest number of concurrent requests for the cluster status."""
         self._is_measuring = 0
         self._thawed = asyncio.Event()
         self._thawed.set()
@@ -94,7 +94,7 @@ class ScriptedNode:
             await self._runner.cleanup()
 
     def freeze(self) -> None:
-        """Answer nothing any more, until `thaw`."""
+        """Stop responding until `thaw` is called."""
         self._thawed.clear()
 
     def thaw(self) -> None:
@@ -111,7 +111,7 @@ class ScriptedNode:
         return response
 
     async def wait_for_looks(self, count: int) -> None:
-        """Wait until it was asked for its view so often, from the beginning."""
+        """Wait until the cluster status has been requested `count` times in total."""
         async with asyncio.timeout(DEADLINE_S):
             while self.looks < count:
                 self._came.clear()
@@ -134,7 +134,7 @@ class ScriptedNode:
         return web.json_response(body | self.view)
 
     async def _change_members(self, request: web.Request) -> web.StreamResponse:
-        """Do what `plays` has next."""
+        """Handle a membership change with the next action in `plays`."""
         play = self.plays.pop(0)
         assert play is not None
         return await play(self, request, {})
@@ -230,7 +230,7 @@ class ScriptedNode:
 
 
 class Plays:
-    """Things a node may do to an append."""
+    """Scripted actions with which a node can handle an append."""
 
     @staticmethod
     def refuse(status: int, code: str, side_effect: str = "none", **facts: Any) -> Play:
@@ -243,7 +243,7 @@ class Plays:
 
     @staticmethod
     def hang_up(*, carry_out: bool) -> Play:
-        """Close the connection without an answer, having done the append or not."""
+        """Close the connection without a response, after applying the append if `carry_out`."""
 
         async def play(
             node: ScriptedNode, request: web.Request, body: dict[str, Any]
@@ -258,7 +258,7 @@ class Plays:
 
     @staticmethod
     def after(event: asyncio.Event) -> Play:
-        """Carry the append out once `event` is set."""
+        """Apply the append once `event` is set."""
 
         async def play(
             node: ScriptedNode, request: web.Request, body: dict[str, Any]

@@ -1,4 +1,4 @@
-"""Whoever listens on the wire: sees each packet between the namespaces of a `Network`."""
+"""A packet sniffer that sees all traffic between the namespaces of a `Network`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _TAIL_BYTES: Final = 64
 
 
 class Sniffer:
-    """Looks for texts in what passes, also where two packets have a part each."""
+    """Searches the traffic for texts, including ones that span two packets."""
 
     def __init__(self, *texts: bytes) -> None:
         self.found: set[bytes] = set()

@@ -1,4 +1,4 @@
-"""The rule of `contains` as the manual states it, written slowly and without the product's code."""
+"""A slow reference implementation of `contains`, written from the manual without product code."""
 
 from __future__ import annotations
 

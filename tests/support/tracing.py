@@ -1,4 +1,4 @@
-"""System calls of a running process, made to fail or to take long by strace."""
+"""Using strace to make a running process's system calls fail or take longer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _INJECTED: Final = re.compile(r"^\d+ +(\d+\.\d+) .*\((?:INJECTED|DELAYED)", re.M
 
 
 def why_not() -> str | None:
-    """Why strace cannot do it here; None if it can."""
+    """Return the reason why strace cannot inject faults here, or None."""
     if shutil.which("strace") is None:
         return "there is no strace"
     victim = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
@@ -33,7 +33,7 @@ def why_not() -> str | None:
 
 
 class Injection:
-    """`action` is strace's (`error=EIO`, `delay_exit=200000`), from the next call of all threads.
+    """Applies a strace `action` (`error=EIO`, `delay_exit=200000`) to all threads' next calls.
 
     Raises OSError if the process cannot be traced.
     """
@@ -44,16 +44,16 @@ class Injection:
         self._tracer = attach(pid, log, *options)
 
     def injected_at(self) -> list[float]:
-        """When calls were interfered with, in seconds since the epoch."""
+        """Return the times of the injections, in seconds since the epoch."""
         return [float(at) for at in _INJECTED.findall(self._log.read_text(errors="replace"))]
 
     def stop(self) -> None:
-        """Detach; the process, if it lives, goes on undisturbed."""
+        """Detach strace; the process, if still running, continues normally."""
         detach(self._tracer)
 
 
 def attach(pid: int, log: Path, *options: str) -> subprocess.Popen[bytes]:
-    """Have strace trace all threads of the process. Raises OSError if it cannot."""
+    """Attach strace to all threads of the process. Raises OSError on failure."""
     tracer = subprocess.Popen(
         ["strace", "--follow-forks", "-qq", "-p", str(pid), "-o", str(log), *options],
         stdin=subprocess.DEVNULL,
@@ -75,7 +75,7 @@ def detach(tracer: subprocess.Popen[bytes]) -> None:
 
 
 def _is_traced(pid: int, tracer: int) -> bool:
-    """Do all threads of the process have this tracer?"""
+    """Return whether all threads of the process have this tracer."""
     try:
         threads = list(Path(f"/proc/{pid}/task").iterdir())
         return all(f"TracerPid:\t{tracer}\n" in (t / "status").read_text() for t in threads)

@@ -1,4 +1,4 @@
-"""Three voters at a first site and a learner at a second one, on loopback or over a long line."""
+"""Three voters at one site and a learner at another, on loopback or over a high-latency link."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class TwoSites:
         return f"{self.cluster.sites[name].host}:{self.cluster.raft[name]}"
 
     def cut(self) -> None:
-        """Cut the line between the nodes; on loopback the learner is frozen instead."""
+        """Cut the link between the sites; on loopback, freeze the learner instead."""
         if self.network is None:
             self.cluster.signal(signal.SIGSTOP, FAR)
         else:
@@ -50,7 +50,7 @@ class TwoSites:
         await self.cluster.leader()
 
     async def status(self, name: str) -> dict[str, Any]:
-        """Return the node's view of the cluster; nothing if it has none yet."""
+        """Return the node's view of the cluster, which is empty if it has none yet."""
         try:
             code, body, _ = await http("GET", f"{self.cluster.url(name)}/v1/cluster")
         except (OSError, aiohttp.ClientError):
@@ -71,9 +71,8 @@ class TwoSites:
 async def two_sites(
     folder: Path, round_trip_s: float | None = None, *settings: str
 ) -> AsyncIterator[TwoSites]:
-    """Yield the first site with a leader. With a round trip each node has a network namespace, and
-    this thread and its children are at the first site.
-    """
+    """Yield the first site once it has a leader. With `round_trip_s`, each node has a network
+    namespace, and this thread and its children run at the first site."""
     with ExitStack() as stack:
         network, sites = None, {}
         if round_trip_s is not None:

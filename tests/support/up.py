@@ -24,9 +24,9 @@ READY_S = 60
 class Up:
     process: asyncio.subprocess.Process
     lines: list[str]
-    """What it printed before it was ready."""
+    """The lines that the command printed before it was ready."""
     ready: dict[str, Any]
-    """The JSON line."""
+    """The JSON line that the command prints when it is ready."""
 
     @property
     def urls(self) -> list[str]:
@@ -40,7 +40,7 @@ class Up:
         return next(node for node in self.ready["nodes"] if node["id"] == node_id)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Let the command end and return its exit code."""
+        """Stop the command with a signal, and return its exit code."""
         if self.process.returncode is None:
             self.process.send_signal(number)
         async with asyncio.timeout(DEADLINE_S):
@@ -75,7 +75,7 @@ async def running_up(data: Path, *, nodes: int = 3, **variables: str) -> AsyncIt
 
 
 def free_port_range(nodes: int) -> int:
-    """Return a port with twice as many free ones as there are nodes right behind it."""
+    """Return a port that is followed by two free ports per node."""
     for _ in range(100):
         base = random.randrange(10_000, 17_900)
         if all(is_free(base + i) for i in range(1, 2 * nodes + 1)):

@@ -1,4 +1,4 @@
-"""What can go wrong with the nodes of a test does, and is over after `heal`."""
+"""Each fault of the test cluster takes effect, and ends after `heal`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CuteCluster]:
 
 @pytest.fixture
 def cluster(shared: CuteCluster, request: pytest.FixtureRequest) -> Iterator[CuteCluster]:
-    """Three nodes that are well, with an empty stream `orders`."""
+    """Three healthy nodes with an empty stream `orders`."""
     log = shared.client()
     log.create_stream("orders")
     yield shared
@@ -37,7 +37,7 @@ def cluster(shared: CuteCluster, request: pytest.FixtureRequest) -> Iterator[Cut
 
 
 def ask(cluster: CuteCluster, node: str, query: str = "", body: bytes | None = None) -> Any:
-    """Ask this node about `orders`, and no other one."""
+    """Send a request for `orders` to this node only."""
     url = f"{cluster.urls[cluster.nodes.index(node)]}/v1/streams/orders/records{query}"
     request = Request(url, body, {"Content-Type": "application/json"})
     with urlopen(request, timeout=DEADLINE_S) as answer:

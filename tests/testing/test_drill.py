@@ -1,4 +1,4 @@
-"""Drills on real nodes: who survives passes, and nobody else."""
+"""Drills on real nodes pass only the workloads that survive the faults."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CuteCluster]:
 
 @pytest.fixture(scope="module")
 def module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The file of `WORKLOADS`, which can be imported."""
+    """An importable file that contains `WORKLOADS`."""
     path = tmp_path_factory.mktemp("shop") / "shop_workloads.py"
     path.write_text(WORKLOADS)
     with pytest.MonkeyPatch.context() as patch:
@@ -77,7 +77,7 @@ def module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 async def drilled(cluster: CuteCluster, workload: str, *faults: str) -> Report:
-    """Do each fault once."""
+    """Run a drill that injects each fault once."""
     drill = Drill(cluster.urls, cluster, workload_of(workload), Random(1), lambda event: None)
     return await drill.run(iter(faults), 60)
 

@@ -1,4 +1,4 @@
-"""Whatever a cluster may do wrong is noticed, and nothing else."""
+"""The drill's checks detect every kind of violation, and report no false ones."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ NODES = ("n1", "n2", "n3")
 
 
 class Past:
-    """Of three appends one after the other: `a` and `b` were acknowledged, of `c` nobody knows; and
-    all nodes serve `a b c`.
-    """
+    """A history of three sequential appends: `a` and `b` were acknowledged, the outcome of `c` is
+    unknown, and all nodes serve `a b c`."""
 
     def __init__(self) -> None:
         self.seen = Observations()

@@ -1,4 +1,4 @@
-"""The fixture, as a project that only has the package installed uses it."""
+"""The pytest fixture, as used by a project that only has the package installed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ EXAMPLE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def run_pytest(folder: Path) -> None:
-    """Run the tests in a folder that knows nothing of this repository; all have to pass."""
+    """Run pytest in a folder that is independent of this repository; all tests must pass."""
     command = [sys.executable, "-P", "-m", "pytest", "-W", "error", "-p", "no:asyncio"]
     run = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr

@@ -1,10 +1,10 @@
-"""Measure how the cost of a cluster grows with what it has to carry.
+"""Measure how a cluster's costs scale with its size and load.
 
     python -m benchmarks.growth.growth [--quick] [--only CURVE …] [--data FOLDER] [--results FOLDER]
 
-More streams, more kept, more readers, more nodes, more producers: each on a new cluster on
-loopback, one figure after the other. Some seven minutes, with `--quick` two and fewer points.
-Writes `build/benchmarks/growth.md` with the reason of each bend, figures as JSON, and plots.
+Varies the number of streams, retained data, readers, nodes and producers, one at a time, each on a
+new cluster on loopback. Takes about seven minutes, or two with `--quick` and fewer points. Writes
+`build/benchmarks/growth.md` with an explanation of each curve, results as JSON, and plots.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from cute_logger.node.cli.bench.target import Target
 class Plan:
     streams: tuple[int, ...]
     spread_mib: int
-    """Appended with each number of streams; more than lies between two checkpoints."""
+    """MiB to append for each number of streams; more than is written between two checkpoints."""
     kept_kib: tuple[int, ...]
-    """In segments of the default size."""
+    """Amounts of retained data, in segments of the default size."""
     small_segments: tuple[int, ...]
     readers: tuple[int, ...]
     nodes: tuple[int, ...]
@@ -132,7 +132,7 @@ async def producers(plan: Plan, folder: Path) -> list[Point]:
 async def _produced(
     system: CuteSystem, plan: Plan, admin: Target, count: int = 1
 ) -> dict[str, float]:
-    """Values of 1 KB, pipelined and one in flight."""
+    """Measure appends of 1 KB values, both pipelined and one at a time."""
     figures: dict[str, float] = {"errors": 0}
     for name, kind in (("pipelined", Kind.PIPELINED), ("one in flight", Kind.ONE_IN_FLIGHT)):
         case = Case(

@@ -1,4 +1,4 @@
-"""One stream that keeps more and more, in segments of the default size, and in many small ones."""
+"""Scaling with the data retained in one stream, in default-sized and in many small segments."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ READS = 300
 RESTARTS = 3
 SMALL_SEGMENT_BYTES = 64 * KIB
 SMALL_CHECKPOINT_BYTES = 2 * 1024 * KIB
-"""As small against the whole as with the defaults, so that as small a part is not synced yet."""
+"""Checkpoint threshold, scaled so that the unsynced share of the data is as with the defaults."""
 
 
 async def measure_bytes(sizes_kib: Sequence[int], folder: Path) -> list[Point]:
-    """Points in MiB."""
+    """Measure the curve over the retained size, in MiB."""
     return await _measure([size * KIB for size in sizes_kib], 1024 * KIB, {}, folder)
 
 
 async def measure_segments(counts: Sequence[int], folder: Path) -> list[Point]:
-    """Points in segments."""
+    """Measure the curve over the number of segments."""
     os.environ["CUTE_CHECKPOINT_BYTES"] = str(SMALL_CHECKPOINT_BYTES)  # the nodes inherit it
     try:
         sizes = [count * SMALL_SEGMENT_BYTES for count in counts]
@@ -67,7 +67,7 @@ async def _measure(
 
 
 async def _append(client: AsyncClient, size: int) -> int:
-    """Append so many bytes in values of 10 KB at most; return how many records."""
+    """Append `size` bytes in values of at most 10 KB; return the number of records."""
     value = os.urandom(min(10_000, size))
     count = size // len(value)
     async with client.producer("kept") as producer:
@@ -88,7 +88,7 @@ async def _read_ms(client: AsyncClient, records: int) -> float:
 
 
 async def _restart_s(cluster: CuteSystem) -> float:
-    """Kill a follower and start it, several times; from its start until it is ready."""
+    """Kill and restart a follower several times, and measure the time from start to ready."""
     node = await cluster.follower()
     taken = []
     for _ in range(RESTARTS):

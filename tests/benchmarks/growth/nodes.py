@@ -1,4 +1,4 @@
-"""What nodes tell of themselves while the load on them grows."""
+"""Metrics that nodes report while their load grows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CHECKPOINT_WITHIN_S = 30.0
 
 
 async def checkpoints(cluster: CuteSystem) -> dict[str, tuple[float, float]]:
-    """Return of each node how many checkpoints it took, and how many seconds the last one took."""
+    """Return each node's number of checkpoints, and the duration of its last one in seconds."""
     found = {}
     for name, node in cluster.nodes.items():
         metrics = await metrics_of(node)
@@ -23,7 +23,7 @@ async def checkpoints(cluster: CuteSystem) -> dict[str, tuple[float, float]]:
 async def longest_checkpoint_s(
     cluster: CuteSystem, since: Mapping[str, tuple[float, float]]
 ) -> float:
-    """Wait until every node took a checkpoint since; return how long the slowest node's took."""
+    """Wait until every node has taken a checkpoint after `since`; return the longest duration."""
     async with asyncio.timeout(CHECKPOINT_WITHIN_S):
         while True:
             now = await checkpoints(cluster)
@@ -33,5 +33,5 @@ async def longest_checkpoint_s(
 
 
 def open_files(cluster: CuteSystem) -> int:
-    """Files and sockets of the node that has most of them."""
+    """Return the highest number of open files and sockets on any node."""
     return max(len(os.listdir(f"/proc/{pid}/fd")) for pid in cluster.pids)

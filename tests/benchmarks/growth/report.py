@@ -1,4 +1,4 @@
-"""The curves of `growth.py` as tables, plots and JSON, with the reasons from `reasons.md`."""
+"""The curves of `growth.py` as tables, plots and JSON, with explanations from `reasons.md`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NEXT_LIMIT = "next limit"
 class Title(NamedTuple):
     heading: str
     unit: str
-    """Of what grows."""
+    """Unit of the quantity that is varied."""
     plotted: tuple[str, ...]
 
 
@@ -71,7 +71,7 @@ def text_of(curves: Sequence[Curve], head: str) -> str:
 
 
 def plots_of(curves: Sequence[Curve]) -> dict[str, str]:
-    """One of each curve: figures of one unit, those above zero."""
+    """Return one plot per curve, with the positive results that share a unit."""
     plots = {}
     for curve in curves:
         title = TITLES[curve.name]

@@ -1,4 +1,4 @@
-"""The same appends spread over more and more streams."""
+"""Scaling of a fixed append load with the number of streams."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ APPENDS_UNDER_WAY = 32
 
 
 async def measure_streams(counts: Sequence[int], mib: int, folder: Path) -> list[Point]:
-    """Batches of 16 KB, 32 under way, each to the next stream in turn, whatever their number."""
+    """Append 16 KB batches round-robin to each number of streams, with 32 in flight."""
     points = []
     names: list[str] = []
     async with cute_cluster(folder) as cluster, AsyncClient(cluster.servers) as client:

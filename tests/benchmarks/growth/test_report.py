@@ -1,4 +1,4 @@
-"""The report of growth, from points that are known."""
+"""The scaling report, built from known data points."""
 
 from __future__ import annotations
 

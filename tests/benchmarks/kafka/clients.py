@@ -1,11 +1,11 @@
-"""Each of Kafka's clients sends, copies in transactions and consumes while leaders are killed.
+"""Kafka clients produce, copy in transactions, and consume while leaders are killed.
 
-A client is a program beside this one, `with_NAME`. It sends the numbers that it reads from its
-standard input to one topic, as an idempotent producer, and says `sent N` once N is acknowledged.
-Of its own, too, are a consumer that copies them to another topic, in transactions, and one that
-says `seen N` of what is there, in a group, and commits. Without transactions it consumes the first
-topic. Clients in Python and Java say `joined 0` when their first consumer gets its partitions.
-Beside their copier an ordinary consumer says `read N` of the first topic.
+Each client is a program `with_NAME` in this folder. It reads numbers from standard input, sends
+them to one topic as an idempotent producer, and prints `sent N` once N is acknowledged. It also
+runs a consumer that copies them to a second topic in transactions, and a group consumer that reads
+the second topic, prints `seen N`, and commits. A client without transactions consumes the first
+topic instead. The Python and Java clients print `joined 0` when their first consumer gets its
+partitions. In addition to their copier, a plain consumer prints `read N` for the first topic.
 """
 
 from __future__ import annotations
@@ -42,25 +42,26 @@ CLIENTS: Final[Mapping[str, Sequence[str]]] = {
     "Java": ("java", "with_java.java", "copies"),
     "Java-848": ("java", "with_java.java", "copies"),
 }
-"""A name that ends in -848 uses Kafka's consumer protocol instead of the classic one."""
+"""Each client's command. Names that end in -848 use Kafka's consumer
+protocol, not the classic one."""
 NEEDED: Final[Mapping[str, str]] = {"kafkajs": "npm", "kcat": "kcat"}
-"""Programs that do not come with the Python packages."""
+"""External programs that clients need, which are not installed with the Python packages."""
 MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
 NODE_MODULES: Final = report.BUILD / "node_modules"
 PAUSE_S: Final = 0.01
-"""Between two numbers."""
+"""Delay between sending two numbers."""
 BACKLOG_MAX: Final = 1000
 """A client gets no more numbers while this many are unseen, so that a slow one can catch up."""
 START_S: Final = 300.0
 """The longest wait for all clients to see their first number."""
 PATIENCE_S: Final = 120.0
-"""The longest wait for a client that sees nothing more."""
+"""Timeout for a client that makes no progress."""
 SELDOM_S: Final = 10.0
-"""Between two kills, from which on librdkafka's pause before it connects again does not grow."""
+"""Minimum interval between kills at which librdkafka's reconnect backoff does not grow."""
 
 
 class Told:
-    """What a client has said of the numbers."""
+    """The numbers that a client has reported."""
 
     def __init__(self) -> None:
         self.numbers = Counter[int]()
@@ -75,7 +76,7 @@ class Told:
 
 
 class Work:
-    """A client at work, until `close`."""
+    """A client process that runs until `close` is called."""
 
     def __init__(self, name: str, cluster: CuteCluster, every_s: float) -> None:
         program, script, *others = CLIENTS[name]
@@ -85,7 +86,7 @@ class Work:
         nodes = ",".join(url.removeprefix("http://") for url in cluster.urls)
         self.sent, self.read, self.seen, self.joined = Told(), Told(), Told(), Told()
         self.troubles: list[str] = []
-        """What else it said."""
+        """The client's other output."""
         self.count = 0
         often = "yes" if every_s < SELDOM_S else ""
         protocol = "consumer" if name.endswith("-848") else "classic"
@@ -150,7 +151,7 @@ class Work:
             thread.join()
 
     def judge(self, log: Client) -> dict[str, float]:
-        """Return the figures of the report."""
+        """Check the topics, and return the results for the report."""
         wrong = 0
         for topic in self.topics:
             records = log.read_iter(topic, consistency="linearizable")
@@ -171,7 +172,7 @@ class Work:
 
 
 def available() -> list[str]:
-    """Return the clients that can be had here: kafkajs by npm, Java's if CLASSPATH has its jar."""
+    """Return the available clients: kafkajs needs npm, and Java's needs its jar in CLASSPATH."""
     names = [name for name in CLIENTS if name not in NEEDED or shutil.which(NEEDED[name])]
     if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
         names = [name for name in names if not name.startswith("Java")]
@@ -181,7 +182,8 @@ def available() -> list[str]:
 
 
 def _install_kafkajs() -> None:
-    """Install it once: a second run of npm could replace files that another test is using."""
+    """Install kafkajs only once: a second run of npm could replace files that
+    another test is using."""
     report.BUILD.mkdir(exist_ok=True)
     with (report.BUILD / "npm.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -193,9 +195,8 @@ def _install_kafkajs() -> None:
 def survive(
     cluster: CuteCluster, names: Sequence[str], *, kills: int, every_s: float
 ) -> dict[str, Work]:
-    """Let clients work at the same time while the leader is killed so often; each is back before
-    the next dies.
-    """
+    """Run the clients concurrently while the leader is killed `kills` times. Each killed node is
+    restarted before the next kill."""
     with ExitStack() as stack:
         works = {name: stack.enter_context(closing(Work(name, cluster, every_s))) for name in names}
         until_seen(works.values())
@@ -211,17 +212,18 @@ def survive(
 
 
 def until_seen(works: Iterable[Work]) -> None:
-    """Wait until all consumers are there."""
+    """Wait until every consumer has received a record."""
     deadline = time.monotonic() + START_S
     while not all(work.seen.numbers for work in works) and time.monotonic() < deadline:
         time.sleep(0.05)
 
 
 def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
-    """Kafka's clients work side by side while leaders get `kill -9`.
+    """Kafka clients run concurrently while leaders are killed with `kill -9`.
 
-    Each sends 100 numbers a second, copies them in transactions if it has them, and consumes them
-    in a group. No number may be lost, doubled or moved in a topic, and each has to be seen.
+    Each sends 100 numbers a second, copies them in transactions if it supports them, and consumes
+    them in a group. No number may be lost, duplicated or reordered in a topic, and each must be
+    consumed.
     """
     names = only.split(",") if only else available()
     with CuteCluster(trial.folder / "cluster") as cluster:

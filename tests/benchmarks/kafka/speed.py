@@ -1,4 +1,4 @@
-"""Batches by Kafka's protocol, beside our own client's and NATS."""
+"""Batch throughput of the Kafka protocol, compared with the native client and NATS."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from cute_logger.node.cli.bench.target import Target
 
 SIZES = (100, 1000)
 MEMBERS = 4
-"""The size of a group that shares a topic with as many partitions."""
+"""Number of members in the consumer group, and of partitions in its topic."""
 
 
 async def kafka_speed(
     trial: Trial, program: Path, rounds: int = 5, megabytes: int = 100, seconds: float = 3.0
 ) -> None:
-    """Records a second that librdkafka, our Python client and NATS append and read, in turns.
+    """Append and read throughput of librdkafka, our Python client and NATS, interleaved.
 
     `program` is librdkafka's `examples/rdkafka_performance`. Each load sends batches to three
     nodes, and reads them again from the beginning.
@@ -52,7 +52,7 @@ async def _by_librdkafka(
     trial: Trial, program: Path, system: System, admin: Target, size: int, count: int
 ) -> None:
     async def run(topic: str, *options: object) -> float:
-        """Return the records a second that one run of the program tells."""
+        """Run the program once, and return the records per second that it reports."""
         nodes = ",".join(url.removeprefix("http://") for url in system.servers)
         process = await asyncio.create_subprocess_exec(
             *(program, "-b", nodes, "-t", topic, "-q", *map(str, options)),

@@ -1,4 +1,4 @@
-"""Kafka's transactions by librdkafka: a large one beside plain appends, and many small ones."""
+"""Kafka transactions with librdkafka: a large one against plain appends, and many small ones."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from cute_logger.testing import CuteCluster
 
 RECORD_BYTES = 1000
 SETTLE_S = 600.0
-"""Time after which links that are still there fail the trial."""
+"""Timeout after which remaining segment references fail the benchmark."""
 
 
 def kafka_transactions(
     trial: Trial, rounds: int = 5, megabytes: int = 100, small: int = 500
 ) -> None:
-    """One transaction of many megabytes, in turns with the same records as plain appends.
+    """One transaction of many megabytes, interleaved with the same records as plain appends.
 
-    Records have 1,000 random bytes, and go to one partition of three nodes. The commit is timed
-    after a flush; settling is the time from there until no node has a link. Then come `small`
-    transactions of one record, one after the other, without and with a group's offset.
+    Records have 1,000 random bytes, and go to one partition on three nodes. The commit is timed
+    after a flush; materialization is the time from then until no node has a segment reference. Then
+    `small` transactions of one record run sequentially, without and with a group's offset.
     """
     count = megabytes * 1_000_000 // RECORD_BYTES
     with CuteCluster(trial.folder) as cluster:
@@ -54,7 +54,7 @@ def kafka_transactions(
 
 
 def _send(producer: Producer, topic: str, count: int) -> float:
-    """Return the seconds until that many records are acknowledged."""
+    """Send `count` records, and return the seconds until all are acknowledged."""
     values = [os.urandom(RECORD_BYTES) for _ in range(1000)]
     began = time.monotonic()
     for number in range(count):
@@ -66,7 +66,7 @@ def _send(producer: Producer, topic: str, count: int) -> float:
 
 
 def _settle(trial: Trial, stream: StreamInfo) -> float:
-    """Return the seconds until each of the three nodes has made a segment of each link."""
+    """Return the seconds until all three nodes have materialized every segment reference."""
     made = f"*/**/streams/{int(stream.id.rpartition('-')[2]):010}/*-1.log"
     began = time.monotonic()
     while len([*trial.folder.glob(made)]) < 3 * (stream.segments - 1):

@@ -31,7 +31,7 @@ def tell_sent(number: str, sent: asyncio.Future[object]) -> None:
 
 
 class Handover(ConsumerRebalanceListener):
-    """The copier of `docs/kafka.md`, for one partition."""
+    """The transactional copier from `docs/kafka.md`, for one partition."""
 
     def __init__(self) -> None:
         self.busy = asyncio.Lock()

@@ -15,7 +15,7 @@ GROUP["group.protocol"] = os.environ["GROUP_PROTOCOL"]
 
 
 def tell(text: str) -> None:
-    """Write a line in one piece: several threads do."""
+    """Write a line in a single call, because several threads print."""
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
@@ -48,7 +48,8 @@ def copy() -> None:
 
 
 def copy_some(consumer: Consumer, producer: Producer) -> None:
-    """Copy what there is in one transaction. A client whose transaction is lost reads it again."""
+    """Copy the available records in one transaction.
+    If the transaction is lost, read them again."""
     records = [each for each in consumer.consume(500, timeout=0.05) if each.error() is None]
     if not records:
         return
@@ -68,7 +69,7 @@ def copy_some(consumer: Consumer, producer: Producer) -> None:
 
 
 def go_back(consumer: Consumer) -> None:
-    """Read again what was not committed."""
+    """Seek back to the committed offsets."""
     for place in consumer.committed(consumer.assignment()):
         place.offset = max(place.offset, 0)
         consumer.seek(place)

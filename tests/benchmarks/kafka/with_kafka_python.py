@@ -1,7 +1,6 @@
 """`python with_kafka_python.py NODES NUMBERS`: see `clients.py`.
 
-Without transactions: if a coordinator dies, version 3.0.13 may forget the request that was meant
-for it, and wait for ever.
+Uses no transactions: if a coordinator dies, version 3.0.13 may drop the request for it and hang.
 """
 
 import sys
@@ -16,7 +15,7 @@ GROUP = {"auto_offset_reset": "earliest", "enable_auto_commit": False}
 
 
 def tell(text: str) -> None:
-    """Write a line in one piece: several threads do."""
+    """Write a line in a single call, because several threads print."""
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 

@@ -1,4 +1,4 @@
-"""Loads of appends alone: as fast as a client takes them, and while nodes are restarted."""
+"""Append benchmarks: maximum client throughput, and latency during a rolling restart."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from support.runbooks import Runbook
 
 
 async def sends(trial: Trial, records: int = 200_000, rounds: int = 5) -> None:
-    """Each Python client's `send` is called for records of 100 B, until all are acknowledged."""
+    """Throughput of each Python client's `send` with 100-byte records,
+    until all are acknowledged."""
     value = os.urandom(100)
 
     async def with_asyncio() -> None:
@@ -25,7 +26,7 @@ async def sends(trial: Trial, records: int = 200_000, rounds: int = 5) -> None:
                 await producer.send(value)
 
     async def with_threads() -> None:
-        """Blocks the event loop, which has nothing else to do."""
+        """Send with the blocking client. This blocks the event loop, which is otherwise idle."""
         with sync_log.producer("sent") as producer:
             for _ in range(records):
                 producer.send(value)
@@ -41,9 +42,9 @@ async def sends(trial: Trial, records: int = 200_000, rounds: int = 5) -> None:
 
 
 async def restarts(trial: Trial, rounds: int = 5, rate: float = 200.0, quiet_s: int = 10) -> None:
-    """All nodes are restarted one after the other, by the steps of docs/runbooks/upgrade.md.
+    """A rolling restart of all nodes, following docs/runbooks/upgrade.md.
 
-    Appends of 1 KB go on at a fixed rate, and none may fail.
+    Appends of 1 KB continue at a fixed rate, and none may fail.
     """
     async with (
         ProcessCluster.running(trial.folder) as cluster,

@@ -31,11 +31,11 @@ GROWTH_MIB_MAX = 32
 async def archive(
     trial: Trial, rounds: int = 5, mib: int = 256, appends: int = 20_000, memory_mib: int = 2048
 ) -> None:
-    """Three nodes take appends with and without the archiver, in alternation; then a restore.
+    """Append throughput of three nodes with and without the archiver, interleaved; then a restore.
 
     Archiving may lower the throughput by 25 %. Replay must be five times as fast as the appends
-    were; its time excludes that of restoring the empty backup alone. The archiver's memory may grow
-    by 32 MiB, two pieces, between an eighth of `memory_mib` and all of it.
+    were; its time excludes the restore of the empty backup. The archiver's memory may grow by
+    32 MiB (two pieces) between an eighth of `memory_mib` and all of it.
     """
     async with ProcessCluster.running(trial.folder) as cluster, AsyncClient(cluster.urls) as log:
         loads = {
@@ -72,7 +72,7 @@ async def _single_appends(log: AsyncClient, count: int) -> None:
 
 
 async def _measured(load: Callable[[], Awaitable[object]], pids: list[int]) -> dict[str, float]:
-    """Return the load's seconds, and the CPU seconds of this process and those."""
+    """Return the load's duration, and the CPU seconds of this process and of `pids`."""
     began, used = time.monotonic(), cpu_s_of([os.getpid(), *pids])
     await load()
     return {"s": time.monotonic() - began, "CPU s": cpu_s_of([os.getpid(), *pids]) - used}

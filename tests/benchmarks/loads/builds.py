@@ -1,10 +1,10 @@
-"""This build beside an earlier one: has it become slower?
+"""Compare this build's speed with that of an earlier one.
 
     git worktree add ../earlier COMMIT && make -C ../earlier .venv/.installed
     python -m benchmarks builds ../earlier
 
-This file is also the program that keeps a build's nodes up. That runs with the `tools` of
-its own checkout, so it may use only what earlier builds have there.
+This file is also the program that runs a build's nodes. That program imports `tools` from its own
+checkout, so it may use only what earlier builds provide.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ CASES = (
     Case(Kind.TAIL, 100, rate=1000, readers=100, processes=2, seconds=2, warm_up_s=0.5),
 )
 FAILOVERS = ("kill_leader", "freeze_leader", "transfer_leadership")
-"""Methods of `CuteSystem`."""
+"""The kinds of failover, as names of `CuteSystem` methods."""
 
 
 def builds(trial: Trial, earlier: Path, rounds: int = 12, only: str = "") -> None:
-    """Batches, catch-up, 100 subscribers and failovers, in turns with an earlier checkout.
+    """Batches, catch-up, 100 subscribers and failovers, interleaved with an earlier checkout.
 
-    Each build has three nodes, up all the time, and clients of its own. CPU is that of all nodes
+    Each build has its own clients and three nodes, which run throughout. CPU time covers all nodes
     and clients. A gap is the longest time without an acknowledgement, with an append every 5 ms.
-    `only` is a word of the cases wanted. A round of all takes a minute.
+    `only` selects cases by substring. A round of all cases takes a minute.
     """
     names = [name for name in (*(case.name for case in CASES), *FAILOVERS) if only in name]
     with ExitStack() as stack:
@@ -76,7 +76,7 @@ def builds(trial: Trial, earlier: Path, rounds: int = 12, only: str = "") -> Non
 
 
 async def _serve() -> None:
-    """Keep this build's nodes up, and measure what standard input names, a line each."""
+    """Run this build's nodes, and measure the case named on each line of standard input."""
     system = CuteSystem()
     async with started(system, Path.cwd()) as (admin, _):
         print(flush=True)

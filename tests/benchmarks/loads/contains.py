@@ -20,10 +20,10 @@ from cute_logger.client import AsyncClient, Record
 LINE_US_MAX = 1.0
 P99_RATIO_MAX = 1.5
 HIT_EVERY = 1000
-"""One line in so many matches, which is one in every batch."""
+"""One in this many lines matches, which is one per batch."""
 SEARCHES = 3
 SINGLE, SINGLE_SHARE = "appended one at a time", 50
-"""The search of one-record batches, whose stream has one line in so many."""
+"""The case that searches one-record batches, and the factor by which its stream is shorter."""
 ALONE, BESIDE = "appends alone", "appends during searches"
 
 
@@ -52,11 +52,11 @@ def in_cyrillic(number: int) -> Record:
 async def contains(
     trial: Trial, lines: int = 1_000_000, rounds: int = 5, seconds: float = 5.0, rate: float = 200.0
 ) -> None:
-    """The leader of three nodes is searched for text that one line in 1,000 contains.
+    """Search the leader of three nodes for text that one line in 1,000 contains.
 
-    Lines have about 100 bytes, or 150 and two headers as JSON, in batches of 1,000. Lines that
-    were appended one at a time are measured too, without a bound. Then appends of 1 KB at a fixed
-    rate alternate between running alone and beside one search after another.
+    Lines have about 100 bytes, or 150 and two headers as JSON, in batches of 1,000. Lines that were
+    appended one at a time are measured too, without a limit. Then appends of 1 KB at a fixed rate
+    are measured alternately with and without continuous searches.
     """
     async with cute_cluster(trial.folder) as cluster:
         leader = await cluster.leader()

@@ -48,13 +48,13 @@ async def copies(
     streams: int = 5000,
     only: str = "",
 ) -> None:
-    """A new node's snapshot over a round trip of 150 ms, and a backup to S3 that waits 30 ms.
+    """A new node's snapshot over a round trip of 150 ms, and a backup to S3 with 30 ms of latency.
 
     One node gets 150 small appends a second, over all streams in turn. The snapshot of `partitions`
     streams and the backup of `stored` alternate with the checkout `earlier`, and must take a fifth
     of its time. Then this build copies `streams` streams while one is created and deleted each
     second, and must need one attempt. A snapshot's time runs from its offer until it is verified
-    and durable; a backup's is that of the command. `only` is a word of the rows.
+    and durable; a backup's is that of the command. `only` selects rows by substring.
     """
     builds = {"now": _importing(trial, "now", ROOT), "earlier": _importing(trial, "old", earlier)}
     for name, copy, count in (("snapshot", _snapshot, partitions), ("backup", _backup, stored)):
@@ -177,9 +177,9 @@ async def _snapshot(cluster: TwoNodes) -> dict[str, float]:
 
 @asynccontextmanager
 async def _slow_bucket() -> AsyncIterator[dict[str, str]]:
-    """Serve an S3 bucket from memory, and yield the variables by which clients find it.
+    """Serve an S3 bucket from memory, and yield the environment variables that point to it.
 
-    It waits `STORE_S` and does little else; moto would spend as long again on the same processors.
+    It only adds the delay `STORE_S`; moto would use as much time again on the same CPUs.
     """
     objects: dict[str, bytes] = {}
 

@@ -1,8 +1,8 @@
-"""The work that one small append makes each process do: counts, not times.
+"""Count the work that each process does for one small append, instead of timing it.
 
     python -m benchmarks.loads.counts DOOR URL
 
-is a client: for each line of its input, a number, it appends as many records, one at a time.
+runs a client, which reads a number from each input line and appends that many records one by one.
 """
 
 from __future__ import annotations
@@ -44,13 +44,14 @@ Append: TypeAlias = Callable[[], Awaitable[Any]]
 Look: TypeAlias = Callable[
     [Path, Mapping[str, int], Callable[[], None], int], dict[str, dict[str, Any]]
 ]
-"""Takes a folder, pids by process, what appends, and how many; returns figures by process."""
+"""A measurement. Takes a folder, pids by process, an append function and a count;
+returns results by process."""
 
 
 async def counts(trial: Trial, appends: int = 400, only: str = "frames,HTTP,Kafka") -> None:
     """Calls of our Python functions, system calls, wake-ups and messages for one append of 1 KB.
 
-    Counts move less with the machine and the day than times do; other work still adds to them.
+    Counts vary less between machines and runs than times do, although other load still raises them.
     Messages are those to other nodes, heartbeats included. Needs strace.
     """
     if not shutil.which("strace"):
@@ -158,7 +159,7 @@ def _look_at_python(
 
 
 def _calls(folder: Path, pid: int) -> dict[str, int]:
-    """Return what a process has called since it was asked before."""
+    """Return a process's call counts since the previous request."""
     path = folder / f"{pid}.json"
     os.kill(pid, signal.SIGUSR2)
     deadline = time.monotonic() + 30
@@ -177,7 +178,7 @@ def _sleeps(pid: int) -> int:
 
 
 def _summary(log: Path, appends: int) -> dict[str, float]:
-    """strace's: a line for each system call, which ends with its name; the last one is the sum."""
+    """Parse strace's summary: a line per system call that ends with its name, then the total."""
     rows = [line.split() for line in log.read_text().splitlines()[2:-2]]
     return {row[-1]: int(row[3]) / appends for row in rows}
 

@@ -1,4 +1,4 @@
-"""Event sourcing: what a condition adds to an append, and what loading an aggregate costs."""
+"""Event sourcing: the cost of a condition on an append, and of loading an aggregate."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ LOAD_MS_MAX = 1.5
 
 
 def event(name: str) -> Record:
-    """Return an event of the aggregate `name`; the tag `all` is on every one."""
+    """Return an event of the aggregate `name`; every event also has the tag `all`."""
     headers = {"type": TYPE, "tags": json.dumps(["all", name])}
     return Record(os.urandom(50).hex().encode(), name.encode(), headers)
 
 
 def cpu_ms(pids: Iterable[int]) -> float:
-    """Return the processor time of processes; `/proc/PID/stat` counts in steps of 10 ms."""
+    """Return the processes' CPU time, more precisely than the 10 ms steps of `/proc/PID/stat`."""
     tasks = (task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir())
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e6
 
@@ -60,10 +60,10 @@ async def conditions(
 ) -> None:
     """Three nodes, a stream with three indexes, and eight writers that append single events.
 
-    Each event is the first of its aggregate, and its condition says so, over the whole stream. The
-    processor time is that of all nodes for one append, less what they take without the writers.
-    These append `rate` events a second together, at random moments; or flat out, in step, which
-    makes a plain append as cheap as it gets: eight share an entry. The bound is for the former.
+    Each event is the first of its aggregate, which its condition checks over the whole stream. CPU
+    time is per append, summed over all nodes, minus their idle use. The writers append a total of
+    `rate` events a second at random times, or at full speed in lockstep. In lockstep a plain append
+    is cheapest, because eight share an entry. The limit applies to the fixed rate.
     """
     names = (f"new-{number}" for number in itertools.count())
     kinds: dict[str, Callable[[str], dict[str, object]]] = {
@@ -132,10 +132,10 @@ async def conditions(
 async def aggregates(
     trial: Trial, records: int = 500_000, batch: int = 100, loads: int = 300, rounds: int = 3
 ) -> None:
-    """One node; each aggregate has 100 events, spread evenly over the stream.
+    """Load aggregates from one node; each has 100 events, spread evenly over the stream.
 
-    The figures are for one load. The first time, each event has to be found in its batch, in
-    memory or in a file; later ones find it in the node's cache of records.
+    Results are per load. The first load finds each event in its batch, in memory or in a file;
+    later loads find it in the node's record cache.
     """
     count = records // EVENTS
     unread = iter(range(count))

@@ -17,7 +17,7 @@ from cute_logger.replication.config import Limits
 from support.two_sites import FAR, FIRST, TwoSites, two_sites
 
 RATE = 100
-"""Appends a second."""
+"""Appends per second."""
 WITHOUT, WITH, CATCHING_UP = "no learner", "a learner follows", "it catches up after a cut"
 RATIO_MAX = 1.2
 
@@ -29,11 +29,11 @@ async def far_learner(
     seconds: float = 15.0,
     rounds: int = 7,
 ) -> None:
-    """Latency of appends at the first site, timed from when each was due; the rows take turns.
+    """Append latency at the first site, timed from each scheduled start; rows are interleaved.
 
-    Hosts are network namespaces, and the line between the sites delays each frame. The learner
-    stands for a machine of its own: it has its data in memory, and the processor only when no other
-    process wants it, as the line has. The cut lasts a third of a turn. Needs root.
+    Hosts are network namespaces, and the link between the sites delays each frame. To act like a
+    separate machine, the learner keeps its data in memory and runs at idle priority, as does the
+    link. The partition lasts a third of a row's run. Needs root.
     """
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         async with two_sites(trial.folder, round_trip_ms / 1000) as sites:

@@ -32,7 +32,7 @@ WHERE = "level=ERROR service=shop"
 JQ_RATIO_MAX, DUCKDB_RATIO_MAX, RANGE_RATIO_MAX, P99_RATIO_MAX = 0.25, 3, 2, 2
 RANGE_READS = 5
 IDLE_S = 0.02
-"""CPU time in a second below which a node counts as idle."""
+"""CPU time per second below which a node counts as idle."""
 ALONE, BESIDE = "appends alone", "appends beside four scans"
 
 Method = Callable[[], Awaitable[object]]
@@ -123,7 +123,7 @@ def _cpu_s(node: int) -> float:
 
 
 def _methods(log: AsyncClient, path: Path) -> dict[str, dict[str, Method]]:
-    """Return the ways to answer each question; all but grep must return the same."""
+    """Return the methods of answering each query; all except grep must return the same result."""
     offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
     database = duckdb.connect(config={"threads": 1, **offline})
     columns = "{time: 'VARCHAR', level: 'VARCHAR', service: 'VARCHAR'}"

@@ -1,4 +1,4 @@
-"""Floods of strangers, and an honest client beside them."""
+"""A legitimate client's latency during floods from hostile clients."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ KINDS = [*FLOODS, *RAFT_FLOODS, *RAFT_TLS_FLOODS]
 
 
 async def floods(trial: Trial, seconds: float = 10.0, only: str = "") -> None:
-    """An honest client's appends while strangers flood the leader, with one kind after the other.
+    """A legitimate client appends while hostile clients flood the leader, one kind at a time.
 
-    Floods go to the port for clients and to that for nodes. Each append has a connection of its
-    own, to the leader and to a follower in turn. Memory is the leader's, above that before the
-    flood. Wanted: p99 below 200 ms, and at most 64 MiB more.
+    Floods target the client port and the Raft port. Each append uses a new connection, alternately
+    to the leader and to a follower. Memory is the leader's growth during the flood. Targets: p99
+    below 200 ms, and at most 64 MiB of growth.
     """
     kinds = only.split(",") if only else KINDS
     if unknown := {*kinds} - {*KINDS}:

@@ -48,7 +48,7 @@ code = run()
 print(open("/proc/self/status").read().split("VmHWM:")[1].split()[0], time.process_time())
 sys.exit(code)
 """
-"""`cute`, which then prints its peak memory in KiB and its CPU time."""
+"""A wrapper that runs `cute`, then prints its peak memory in KiB and its CPU time."""
 
 
 async def history(
@@ -280,7 +280,7 @@ async def _against_otlp(
 
 @asynccontextmanager
 async def _s3(folder: Path, weed: str) -> AsyncIterator[dict[str, str]]:
-    """Run SeaweedFS with one bucket; yield the variables by which clients find it."""
+    """Run SeaweedFS with one bucket; yield the environment variables that point clients to it."""
     names = [f"{a}.port{b}" for a in ("s3", "master", "volume", "filer") for b in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     (data := folder / "s3").mkdir()

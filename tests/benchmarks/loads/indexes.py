@@ -1,4 +1,4 @@
-"""A secondary index of millions of records: how it is built, and what it and filters save."""
+"""A secondary index of millions of records: build cost, and speedups from it and Bloom filters."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ async def indexes(
 ) -> None:
     """One node with records of 100 bytes on random keys, which are looked up without an index.
 
-    Then appends take turns with and without an index being built, one is built to its end, and keys
-    are looked up by it. `--records 10000000` is the full size.
+    Then appends are measured alternately with and without an index build. Finally one index is
+    built completely and used for look-ups. `--records 10000000` is the full size.
     """
     used: list[bytes] = []
 
@@ -79,7 +79,7 @@ async def indexes(
 
 
 async def _scan(trial: Trial, log: AsyncClient, node: NodeProcess) -> None:
-    """Ask for a key that nobody has: at first without filters, then when all segments have one."""
+    """Look up a missing key, first without Bloom filters, then with one for every segment."""
 
     async def scan() -> None:
         with suppress(UnknownKey):
@@ -112,7 +112,7 @@ async def _build(trial: Trial, log: AsyncClient, pid: int) -> None:
 
 
 async def _look_in_process(data: str, keys: list[bytes]) -> dict[str, float]:
-    """Be the node, and look keys up without HTTP."""
+    """Run the node's replica in this process, and look up keys without HTTP."""
     (port,) = free_ports(1)
     config = ReplicaConfig(id="n1", data=data, raft_address=("127.0.0.1", port), peers={})
     replica = await Replica.start(config)

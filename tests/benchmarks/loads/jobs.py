@@ -1,4 +1,4 @@
-"""Jobs a second. `python -m benchmarks.loads.jobs STREAM URL …` is a worker."""
+"""Job throughput. `python -m benchmarks.loads.jobs STREAM URL …` runs a worker."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ RECORDS = {
 
 
 async def jobs(trial: Trial, jobs: int = 200_000, workers: int = 2, rounds: int = 3) -> None:
-    """Workers, each a process that does nothing with a job, share a stream of 100-byte records.
+    """Worker processes with an empty job handler share a stream of 100-byte records.
 
-    With 10,000 keys, records wait for the one before them. A job counts when it is noted as done
-    on a majority.
+    With 10,000 keys, each record waits for the previous one with its key. A job counts once its
+    completion is stored on a majority.
     """
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         for number in range(rounds):
@@ -59,7 +59,7 @@ async def _work_off(
 
 
 async def _work(stream: str, *urls: str) -> None:
-    """Work until something comes on stdin; then print the processor time that it took."""
+    """Process jobs until input arrives on stdin, then print the CPU time used."""
     began_s = time.process_time()
     async with AsyncClient(urls) as log, log.work(stream, group="g") as given:
         asyncio.get_running_loop().add_reader(sys.stdin, given.stop)

@@ -1,4 +1,4 @@
-"""The cost of a range of time, and the time until the web UI shows a large stream's first lines."""
+"""The cost of reading a time range, and the time until the web UI shows a large stream's lines."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ VIEWS = {
 
 
 async def log_view(trial: Trial, lines: int = 5_000_000, rounds: int = 5) -> None:
-    """Ten minutes are read out of generated log lines, 50 a second, and out of a tenth as many.
+    """Read ten minutes from a stream of log lines (50 a second), and from one a tenth as long.
 
-    The first read by time makes the time blocks, and is reported separately. Then Chromium, with an
-    empty cache, opens the log view of the long stream. All on one node.
+    The first read by time builds the time blocks, and is reported separately. Then Chromium, with
+    an empty cache, opens the log view of the long stream. There is one node.
     """
     async with cute_cluster(trial.folder, 1) as cluster:
         node, end_ms = await cluster.leader(), int(time.time() * 1000)

@@ -1,4 +1,4 @@
-"""The two log routes: their rate, disk use and memory; and the rate of syslog-ng."""
+"""Throughput, disk use and memory of the two log ingestion routes, and syslog-ng's throughput."""
 
 from __future__ import annotations
 
@@ -62,9 +62,9 @@ FORMS: dict[str, tuple[str, str, Callable[[list[tuple[int, str]]], bytes]]] = {
 async def logs(
     trial: Trial, folder: str = "/var/log", lines: int = 32_000, rounds: int = 5, mib: int = 64
 ) -> None:
-    """The lines of the files `*.log` in a folder, through both log routes of one node.
+    """Send the lines of the files `*.log` in a folder through both log routes of one node.
 
-    Requests have 512 lines, each with a time, host, service and level. Wanted: at most 30 bytes a
+    Requests have 512 lines, each with a time, host, service and level. Targets: at most 30 bytes a
     line on disk, shippers' lines at least as fast as OTLP, and 100 MiB for one request of 64 MiB.
     syslog-ng, if installed, relays the lines with the manual's settings, and with others.
     """

@@ -34,11 +34,11 @@ Counters = Callable[[], Awaitable[dict[str, float]]]
 
 
 class Protocol(NamedTuple):
-    """A protocol in bytes: the load then costs little CPU time, the same for every system."""
+    """A protocol as raw bytes, so that the load generator is equally cheap for every system."""
 
     greeting: Callable[[int], bytes]
     request: Callable[[int], bytes]
-    """Both take the number of the connection."""
+    """Builds a request. Like `greeting`, it takes the connection's number."""
     is_complete: Callable[[bytes], bool]
     """Returns whether a whole response has arrived; fails if it is an error."""
 
@@ -90,11 +90,11 @@ _NATS = Protocol(
 async def many(
     trial: Trial, rounds: int = 5, seconds: float = 2.0, connections: str = "1,32,256"
 ) -> None:
-    """Each connection to the leader appends 1 KB again once it has the response.
+    """Each connection to the leader appends 1 KB at a time, and waits for the response.
 
-    Raft entries, the leader's fsyncs, its packets to the others and CPU time are for one append:
-    they show what appends share. NATS JetStream, with an fsync on three replicas, takes turns with
-    Cute Logger if it is installed.
+    Raft entries, the leader's fsyncs, its packets to the followers, and CPU time are per append,
+    and show how much work appends share. If NATS JetStream is installed, it is interleaved with
+    Cute Logger, with an fsync on three replicas.
     """
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(cute_cluster(trial.folder))
@@ -116,7 +116,7 @@ async def many(
 
 
 async def _start_nats(trial: Trial, stack: AsyncExitStack) -> tuple[int, Counters] | None:
-    """Start NATS with a stream; return the port of its leader, and what counts its CPU time."""
+    """Start NATS with a stream; return its leader's port and a function for its CPU time."""
     try:
         reason = (nats := peers.load("nats")).why_not()
     except ImportError as error:
@@ -172,7 +172,7 @@ async def _measure(
 def _repeat(
     requests: dict[socket.socket, bytes], protocol: Protocol, seconds: float
 ) -> list[float]:
-    """Send each connection's request at least once, and for `seconds`; return the latencies."""
+    """Repeat each connection's request for `seconds`, at least once; return the latencies."""
     ends = {end.fileno(): end for end in requests}
     received, sent_at, taken = dict.fromkeys(ends, b""), {}, []
     stop_at = time.monotonic() + seconds

@@ -1,4 +1,4 @@
-"""Millions of records in one stream: how a node starts with them, and reads."""
+"""Startup time and read latency with millions of records in one stream."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STREAM = "millions"
 async def millions(
     trial: Trial, records: int = 10_000_000, restarts: int = 5, reads: int = 2000
 ) -> None:
-    """Starts of a follower that has many records of 100 bytes, and reads of one at random.
+    """Restart time of a follower with many 100-byte records, and latency of random reads.
 
     A start is timed until /readyz. Reads go over HTTP to that node, and to its files in this
     process; the files are in the page cache by then.

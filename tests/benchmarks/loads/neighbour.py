@@ -1,4 +1,4 @@
-"""Fsyncs beside somebody who writes a lot to the same disk; no cluster is needed."""
+"""Fsync latency while another writer loads the same disk; no cluster is needed."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from benchmarks.tools.trial import Trial
 
 FILE_MIB = 64
 WAYS = {"no writer": 0, "syncs at the end": 1 << 30, "syncs each 64 MiB": 64, "syncs each MiB": 1}
-"""The MiB after which the writer syncs; 0: it does not write at all."""
+"""MiB that the writer writes between syncs, by row; 0 means no writer."""
 
 
 def neighbour(trial: Trial, mib: int = 512, rate: float = 100.0, rounds: int = 5) -> None:
-    """An append of 1 KB with its fdatasync, a hundred times a second, as a write-ahead log does.
+    """Append 1 KB and fdatasync it a hundred times a second, as a write-ahead log does.
 
     Another thread writes files of 64 MiB at `rate` MiB a second, as a node that catches up does,
-    and syncs them as the rows say. The rows take turns.
+    and syncs them as each row specifies. The rows are interleaved.
     """
     value = os.urandom(1000)
     for way, sync_mib in rounds * [*WAYS.items()]:

@@ -1,4 +1,4 @@
-"""The one order of many streams beside one stream, and deliveries to readers of events."""
+"""Reading many streams in global order compared with one stream; delivery of server-sent events."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ async def order(
     places: int = 100,
     readers: int = 200,
 ) -> None:
-    """Records of 100 bytes in batches of 100, spread over many streams and all in one.
+    """Records of 100 bytes in batches of 100, either spread over many streams or all in one.
 
-    A follower is read to the end in turns. Then pages of 500 records begin at random places, and
-    readers of server-sent events get single records as they come.
+    Both layouts are read to the end from a follower, interleaved. Then pages of 500 records are
+    read from random cursors, and subscribers get single records as server-sent events.
     """
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         first, last = await _fill(log, records, streams)
@@ -62,7 +62,7 @@ async def order(
 
 
 async def _fill(log: AsyncClient, records: int, streams: int) -> tuple[int, int]:
-    """Append the records to both sides, and return the first and the last Raft index."""
+    """Append the records in both layouts, and return the first and the last Raft index."""
     names = [f"many-{number}" for number in range(streams)]
     for name in (*names, "one"):
         await log.create_stream(name)
@@ -89,7 +89,7 @@ async def _read_all(pages: AsyncIterator[Any], records: int, pid: int) -> dict[s
 
 
 async def _deliver(url: str, readers: int, append: Callable[[], Awaitable[Any]], pid: int) -> float:
-    """Return the node's processor time for one event to one reader, µs."""
+    """Return the node's CPU time per event and subscriber, in µs."""
     async with AsyncExitStack() as stack:
         connector, accept = aiohttp.TCPConnector(limit=0), {"Accept": "text/event-stream"}
         session = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))

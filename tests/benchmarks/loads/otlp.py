@@ -1,4 +1,4 @@
-"""Log lines by OTLP: their rate, and what leader kills do to them."""
+"""OTLP log ingestion: throughput, and the effect of leader kills."""
 
 from __future__ import annotations
 
@@ -26,11 +26,12 @@ _MARK = b"########"
 async def otlp(
     trial: Trial, lines: int = 1_000_000, kills: int = 10, senders: int = 6, rounds: int = 3
 ) -> None:
-    """Log lines by OTLP in protobuf, 512 a request, to three nodes in turn.
+    """Send log lines by OTLP in protobuf, 512 per request, round-robin to three nodes.
 
     A line has 80 characters, a trace id, three attributes and three of its resource. Each round
-    sends a fifth of the lines; wanted: 50,000 a second. Then all are sent while leaders are killed.
-    Senders retry as OTLP specifies, on the next node. No line may be lost; duplicates are counted.
+    sends a fifth of the lines; the target is 50,000 a second. Then all are sent while leaders are
+    killed. Senders retry as OTLP specifies, on the next node. No line may be lost; duplicates are
+    counted.
     """
     count = -(-lines // BATCH)
     async with ProcessCluster.running(trial.folder) as cluster:
@@ -51,7 +52,7 @@ async def otlp(
 async def _through_kills(
     trial: Trial, cluster: ProcessCluster, count: int, kills: int, senders: int
 ) -> None:
-    """Send the requests in as many parts as there are kills; each kill hits the middle of one."""
+    """Send the requests in `kills` parts, and kill the leader in the middle of each part."""
     tally, bodies = Counter[str](), _bodies(count)
     parts = max(kills, 1)
     for part in range(parts):
@@ -82,7 +83,7 @@ async def _through_kills(
 
 
 def _bodies(count: int) -> Iterator[bytes]:
-    """Yield requests whose lines begin with the request's number and their own."""
+    """Yield requests whose lines begin with the request number and the line number."""
     records = [
         line(
             f"{_MARK.decode()}-{at:03} GET /orders/{at * 7919} answered 200".ljust(80, "."),

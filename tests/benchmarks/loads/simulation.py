@@ -14,9 +14,8 @@ FOUND_WITHIN = 30
 
 
 def simulation(trial: Trial, seeds: int = 300, again: int = 20, only: str = "") -> None:
-    """The guide's examples, faulty and cured, on all cores. The first `again` seeds are played once
-    more in other processes, and must give the same traces.
-    """
+    """Run the guide's examples, buggy and fixed, on all cores. The first `again` seeds are rerun in
+    other processes, and must give the same traces."""
     jobs = os.cpu_count() or 1
     for cured in (False, True):
         write_examples(trial.folder, cured=cured)

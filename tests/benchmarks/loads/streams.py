@@ -1,4 +1,4 @@
-"""Tens of thousands of active streams on one node: what they cost, and what they delay."""
+"""Resource use and latency with tens of thousands of active streams on one node."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def streams(
 
 
 async def _idle_share(pid: int, seconds: float) -> float:
-    """Wait for `seconds`; return the percentage of a core that the process uses in as many more."""
+    """Wait for `seconds`; return the process's CPU use in percent over the next `seconds`."""
     await asyncio.sleep(seconds)
     before = cpu_s(pid)
     await asyncio.sleep(seconds)
@@ -128,7 +128,7 @@ async def _probe(
 
 
 async def _follow(trial: Trial, log: AsyncClient, names: list[str]) -> None:
-    """Time the first pages of the pattern that matches all streams, and a tail at its end."""
+    """Time the first pages of a pattern that matches all streams, and a tail from its end."""
     for order in ("asc", "desc"):
         began = time.monotonic()
         page = await log.read_log_page("chat-*", order=order, limit=100)

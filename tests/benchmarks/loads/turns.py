@@ -1,8 +1,8 @@
-"""Loads that several clusters take in turns.
+"""Benchmarks that interleave several clusters.
 
-What an append takes on each differs by less than a shared machine's speed changes within minutes.
-So all are up at once, the load goes to one after the other for a second or two, in another order
-each round, and ratios are taken within a round.
+The clusters differ by less than a shared machine's speed varies within minutes. All of them
+therefore run at once, each gets the load for a second or two, the order changes every round, and
+ratios are computed within a round.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ SINGLE = Case(Kind.ONE_IN_FLIGHT, 1000, seconds=1.2, warm_up_s=0.3)
 PACED = Case(Kind.FIXED_RATE, 1000, seconds=1.2, warm_up_s=0.3, rate=500)
 BATCHES = Case(Kind.PIPELINED, 1000, seconds=2, warm_up_s=0.5)
 DISK_BYTES = 8 << 30
-"""The size of the image with the other file system; it takes only what is written."""
+"""The size of the sparse image file for the second file system."""
 
 
 async def small(trial: Trial, rounds: int = 15, only: str = "nats") -> None:
-    """Single appends of 1 KB, in turns with other systems: one at a time, and 500 a second.
+    """Single appends of 1 KB, interleaved with other systems: one at a time, and 500 a second.
 
-    On the folder's file system, and for root also on an ext4 with a journal, as distributions make
-    it, in a file on that. CPU is that of all nodes and the client, for a record.
+    Runs on the folder's file system and, as root, also on an ext4 image in that folder, with a
+    journal as distributions set it up. CPU time is per record, for all nodes and the client.
     """
     makers, missing = systems_of(only.split(","))
 
@@ -55,9 +55,9 @@ async def small(trial: Trial, rounds: int = 15, only: str = "nats") -> None:
 
 
 async def tls(trial: Trial, rounds: int = 15) -> None:
-    """Records of 1 KB, singly and in batches, to a cluster with TLS and to one without, in turns.
+    """Records of 1 KB, singly and in batches, to clusters with and without TLS, interleaved.
 
-    CPU is that of all nodes and the client, for a record.
+    CPU time is per record, for all nodes and the client.
     """
     running = {}
     async with AsyncExitStack() as stack:
@@ -78,7 +78,7 @@ async def _take_turns(
     cases: Mapping[str, Case],
     rounds: int,
 ) -> None:
-    """Note a row for each of the running systems, and compare it with the last one."""
+    """Record a row for each running system, and compare it with the last system."""
     *others, baseline = running
     for _ in range(rounds):
         order = random.sample([*running], len(running))

@@ -1,4 +1,4 @@
-"""Loads that move gigabytes: through a cluster, to a node that is behind, to a backup, away."""
+"""Benchmarks that move gigabytes: appends, catch-up, backups and compaction."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ SETTLED_S = 8.0
 
 
 async def memory(trial: Trial, mib: int = 1024, record_bytes: int = 1000) -> None:
-    """Each node's resident memory after 64 MiB and after all. None may grow by more than 60 MiB."""
+    """Each node's resident memory after 64 MiB and at the end.
+    None may grow by more than 60 MiB."""
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         leader = await cluster.leader()
         await log.create_stream(STREAM)
@@ -51,9 +52,9 @@ async def catchup(
     rate: float = 200.0,
     quiet_s: int = 15,
 ) -> None:
-    """A follower that missed much comes back while appends of 1 KB go on at a fixed rate.
+    """A follower that is far behind restarts while appends of 1 KB continue at a fixed rate.
 
-    Its time counts from its start until it is ready, verification included.
+    Catch-up is timed from its start until it is ready, including verification.
     """
     async with cute_cluster(trial.folder) as cluster:
         leader, away = await cluster.leader(), await cluster.follower()
@@ -79,10 +80,11 @@ async def backup(
     rate: float = 200.0,
     quiet_s: int = 15,
 ) -> None:
-    """A cluster is backed up while appends of 1 KB go on at a fixed rate, then lost and restored.
+    """Back up a cluster while appends of 1 KB continue at a fixed rate, then destroy and restore
+    it.
 
-    A second backup has what came meanwhile. Every node of the new cluster has to have the same
-    bytes as the old one, and a group its offset.
+    A second backup covers the records appended meanwhile. Every node of the new cluster must have
+    the same bytes as the old cluster, and a group must keep its offset.
     """
     place = str(trial.folder / "backups")
     async with cute_cluster(trial.folder) as cluster:
@@ -114,7 +116,7 @@ async def backup(
 
 
 async def _cute(*words: str) -> tuple[dict[str, Any], float]:
-    """Run `cute backup …`; return what it says, and the seconds it took."""
+    """Run `cute backup …`; return its output and its duration in seconds."""
     began = time.monotonic()
     process = await asyncio.create_subprocess_exec(*CUTE, "backup", *words, "--json", stdout=-1)
     stdout, _ = await process.communicate()
@@ -124,7 +126,7 @@ async def _cute(*words: str) -> tuple[dict[str, Any], float]:
 
 
 async def _contents(url: str) -> list[object]:
-    """Return what a node has: the group's offset, and the streams' digests."""
+    """Return a node's contents: the group's offset, and the streams' digests."""
     async with AsyncClient([url]) as log:
         offset = await log.committed_offset(GROUP, STREAM)
     return [offset, await _digest_of(url, STREAM), await _digest_of(url, PROBE)]
@@ -152,10 +154,10 @@ async def compaction(
     rate: float = 100.0,
     quiet_s: int = 15,
 ) -> None:
-    """A stream with records of 100 bytes on few keys is altered to be compacted.
+    """Enable compaction on a stream of 100-byte records with few keys.
 
-    Until the files of all nodes have shrunk, appends of 1 KB go on at a fixed rate, and a follower
-    is asked for ten records at a random offset at a quarter of that rate.
+    Until the files of all nodes have shrunk, appends of 1 KB continue at a fixed rate. At a quarter
+    of that rate, a follower serves reads of ten records at random offsets.
     """
     os.environ.update(CUTE_COMPACTION_BYTES_PER_S=pace, CUTE_COMPACTION_PERIOD="500ms")
     picked = random.Random(0)
@@ -195,7 +197,8 @@ def _stored_bytes(cluster: CuteSystem) -> list[int]:
 
 
 async def _until_settled(cluster: CuteSystem, before: int) -> float:
-    """Wait until the files of all nodes have shrunk and change no more; return when they did."""
+    """Wait until the files of all nodes have shrunk and stopped changing;
+    return when they stopped."""
     seen, since = _stored_bytes(cluster), time.monotonic()
     while not (min(seen) == max(seen) < before // 2 and time.monotonic() - since > SETTLED_S):
         await asyncio.sleep(0.2)

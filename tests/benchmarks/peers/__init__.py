@@ -1,8 +1,8 @@
-"""Other systems that keep records on a majority's disks, one module each.
+"""Other systems that store records durably on a majority, one module each.
 
-A module has a `System` (its servers, see `tools/systems.py`), a `Target` (its ordinary Python
-client, see `cute_logger.node.cli.bench.target`) and says why it cannot be used here, if so. The
-clients are in `requirements.txt`, none of them a dependency of the product.
+Each module has a `System` (its servers, see `tools/systems.py`) and a `Target` (its standard Python
+client, see `cute_logger.node.cli.bench.target`), and reports why it is unavailable, if it is. The
+clients are listed in `requirements.txt`; none is a dependency of the product.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ NAMES = ("nats", "etcd")
 
 
 def load(name: str) -> ModuleType:
-    """Import a peer's module. Raises ImportError if its client is not installed."""
+    """Import a compared system's module. Raises ImportError if its client is not installed."""
     if name not in NAMES:
         raise ValueError(f"expected one of {', '.join(NAMES)}, got {name}")
     return importlib.import_module(f"{__name__}.{name}")

@@ -1,4 +1,4 @@
-"""What the peers' modules share: processes, and batches under way."""
+"""Helpers for the compared systems: process management, and pipelined batches."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def values_in(batch_bytes: int, value_bytes: int, values_max: int) -> int:
 
 
 class Processes:
-    """Named processes, each with whatever children it starts, in a session of its own."""
+    """Named processes, each in its own session together with its children."""
 
     def __init__(self) -> None:
         self._started: dict[str, subprocess.Popen[bytes]] = {}
@@ -53,7 +53,7 @@ class Processes:
             )
 
     def pids(self, *names: str) -> list[int]:
-        """Return the living processes of those named, or of all."""
+        """Return the pids in the named processes' sessions, or in all sessions."""
         sessions = {self._started[name].pid for name in names or self._started}
         return [pid for pid, session in _sessions() if session in sessions]
 
@@ -64,7 +64,7 @@ class Processes:
         await asyncio.to_thread(self._started[name].wait)
 
     async def stop(self) -> None:
-        """Ask all to end; kill those that do not."""
+        """Terminate all processes; kill those that do not exit."""
         for process in self._started.values():
             process.terminate()
         for name, process in self._started.items():
@@ -81,9 +81,9 @@ class ThreeNodes:
     """A system of three nodes: `_start_node` starts one of them, by its number."""
 
     ports_count: ClassVar[int] = 6
-    """Of all nodes; the first three are those that clients know."""
+    """Number of ports for all nodes; the first three are for clients."""
     settle_s: ClassVar[float] = 5.0
-    """How long replicas need to be current after a node's start."""
+    """Time that replicas need to catch up after a node starts."""
     client: str = PYTHON
 
     def __init__(self) -> None:
@@ -93,14 +93,14 @@ class ThreeNodes:
         self._killed: int | None = None
 
     def _prepare(self) -> None:
-        """Make what all nodes need before the first one starts."""
+        """Set up shared resources before the first node starts."""
 
     def _start_node(self, i: int) -> None:
         raise NotImplementedError
 
     @property
     def servers(self) -> list[str]:
-        """Where clients connect."""
+        """Return the addresses that clients connect to."""
         return [f"127.0.0.1:{port}" for port in self._ports[:3]]
 
     @property
@@ -129,7 +129,7 @@ class ThreeNodes:
 
 
 def _sessions() -> list[tuple[int, int]]:
-    """Every living process with its session."""
+    """Return every running process with its session."""
     found = []
     for entry in os.listdir("/proc"):
         if entry.isdecimal():
@@ -174,7 +174,7 @@ class _BatchSender:
 
 @asynccontextmanager
 async def batches(target: AppendMany, stream: str, in_flight: int) -> AsyncIterator[Sender]:
-    """Several calls of `append_many` under way at a time."""
+    """Yield a sender that keeps several `append_many` calls in flight."""
     sender = _BatchSender(target, stream, in_flight)
     try:
         yield sender

@@ -1,4 +1,4 @@
-"""etcd: every record a key, several puts in one transaction, over gRPC."""
+"""etcd over gRPC: each record is a key, and a batch is a transaction of several puts."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def _call(channel: grpc.aio.Channel, method: str, answer: str) -> Any:
 
 
 class Target:
-    """A stream is a prefix; a client's keys ascend, so that a range is read in order."""
+    """An etcd client. A stream is a key prefix; keys ascend, so that a range is read in order."""
 
     def __init__(self, servers: Sequence[str], case: Case) -> None:
         self._case = case
@@ -114,7 +114,7 @@ class Target:
         return _call(self._channel, method, answer)
 
     async def create(self, stream: str) -> None:
-        """Nothing to do: a prefix is there."""
+        """Do nothing: a key prefix does not need to be created."""
 
     async def remove(self, stream: str) -> None:
         request = DeleteRangeRequest(key=_first(stream), range_end=_end(stream))

@@ -1,6 +1,6 @@
-"""The messages of etcd's API (`etcdserverpb`) that are used here, by their numbers on the wire.
+"""The messages of etcd's API (`etcdserverpb`) that are used here, with their field numbers.
 
-Made at run time, so that nothing generated has to be kept; fields that are not named are skipped.
+They are built at run time to avoid committing generated code; unlisted fields are skipped.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Cute Logger, UmaDB and PostgreSQL as event stores, in turns."""
+"""Cute Logger, UmaDB and PostgreSQL as event stores, interleaved."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ START_S = 60
 
 
 class Tagged:
-    """A DCB recorder of the library. An aggregate is a tag, and a position guards it."""
+    """A DCB recorder of `eventsourcing`. An aggregate is a tag; appends check a position."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         factory = DCBInfrastructureFactory.construct(Environment("tagged", variables))
@@ -55,7 +55,8 @@ class Tagged:
 
 
 class Versioned:
-    """An application recorder of the library, with the methods of `Tagged`: a version guards."""
+    """An application recorder of `eventsourcing`, with the API of `Tagged`;
+    appends check a version."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         factory = InfrastructureFactory.construct(Environment("versioned", variables))
@@ -100,7 +101,7 @@ class Uma:
 
 
 class Access(NamedTuple):
-    """The way to a store, which other processes can take too."""
+    """Connection details of a store, which can be passed to other processes."""
 
     kind: type[Tagged | Versioned | Uma]
     variables: tuple[tuple[str, str], ...]
@@ -115,12 +116,13 @@ class Store(NamedTuple):
 async def event_stores(
     trial: Trial, writers: int = 8, seconds: float = 5.0, rounds: int = 3, aggregates: int = 200
 ) -> None:
-    """Conditional appends of 100 B by writers that are processes, and loads of one aggregate.
+    """Conditional appends of 100 B from several writer processes, and loads of one aggregate.
 
-    Cute Logger has three nodes, the others one; all fsync. *Own*: each append begins an aggregate,
-    so none conflicts. *Shared*: all append to one aggregate, and read what is new before each
-    attempt. *Plain*: no condition. *Load*: 100 events that lie among those of the other
-    aggregates, by one reader. Processor times are for each append that succeeded, of all nodes.
+    Cute Logger has three nodes, the others one; all fsync. *Own*: each append starts a new
+    aggregate, so none conflicts. *Shared*: all append to one aggregate, and read its new events
+    before each attempt. *Plain*: no condition. *Load*: one reader loads 100 events that are
+    interleaved with those of other aggregates. CPU times are per successful append, summed over all
+    nodes.
     """
     spawn = multiprocessing.get_context("spawn")
     async with cute_cluster(trial.folder) as cluster:
@@ -201,7 +203,7 @@ def _appends(
 
 
 _together: Any = None
-"""In a writer, the barrier at which all meet, so that each process gets one job."""
+"""The barrier that all writer processes wait at, so that each gets exactly one job."""
 
 
 def _join(barrier: Any) -> None:
@@ -210,7 +212,7 @@ def _join(barrier: Any) -> None:
 
 
 def _write(access: Access, mode: str, shared: UUID, seconds: float) -> tuple[float, ...]:
-    """Append for `seconds`; return successes, conflicts, processor time and time on the clock."""
+    """Append for `seconds`; return successes, conflicts, CPU time and wall time."""
     store, after, attempts, done = _opened(access), None, 0, 0
     _together.wait(START_S)
     began, began_s = time.monotonic(), time.process_time()

@@ -1,4 +1,4 @@
-"""Load workers with the peers' Go clients: the sources in `go/`, and Debian's packages of them."""
+"""Load generators that use the other systems' Go clients, built from `go/` and Debian packages."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ CLIENTS = {
     "nats": ("github.com/nats-io/nats.go", "golang-github-nats-io-go-nats-dev"),
     "etcd": ("go.etcd.io/etcd/clientv3", "golang-etcd-server-dev"),
 }
-"""Of a peer: the client's import path, and the package that has it."""
+"""The import path of each system's client, and the Debian package that provides it."""
 
 
 def why_not(peer: str, packaged: Path = PACKAGED) -> str | None:
-    """Say why a peer's Go client cannot be used here; None if it can."""
+    """Return the reason why a system's Go client is unavailable, or None."""
     if peer not in CLIENTS:
         return "no load worker is written for it"
     imported, package = CLIENTS[peer]
@@ -29,7 +29,7 @@ def why_not(peer: str, packaged: Path = PACKAGED) -> str | None:
 
 
 def built(peer: str, folder: Path) -> Path:
-    """Compile a peer's worker into the folder. Raises OSError with the compiler's words."""
+    """Compile a system's worker into the folder. Raises OSError with the compiler's output."""
     folder.mkdir(parents=True, exist_ok=True)
     program = folder.resolve() / f"{peer}-worker"
     done = subprocess.run(

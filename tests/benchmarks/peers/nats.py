@@ -24,7 +24,7 @@ from cute_logger.node.cli.bench.target import Sender
 from .common import ThreeNodes, batches, values_in, worker_of
 
 BATCH_VALUES_MAX = 1000
-"""The most that the server takes in an atomic batch."""
+"""The maximum number of values that the server accepts in an atomic batch."""
 ANSWER_S = 10.0
 SERVER = shutil.which("nats-server", path=str(Path(sys.executable).parent))
 
@@ -82,7 +82,7 @@ class System(ThreeNodes):
 
 
 async def _ignore(error: Exception) -> None:
-    """A lost connection shows in the appends that fail, too."""
+    """Ignore a connection error: it also makes appends fail."""
 
 
 class Target:
@@ -126,7 +126,7 @@ class Target:
         await (await self.stream_context()).publish(stream, value)
 
     async def append_many(self, stream: str, values: Sequence[bytes]) -> None:
-        """One atomic batch: acknowledged as a whole, with its last message."""
+        """Append one atomic batch, which is acknowledged as a whole with its last message."""
         client = await self._opened()
         batch = uuid.uuid4().hex
         *others, last = values
@@ -155,7 +155,7 @@ class Target:
                 return
 
     async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
-        """An ordered consumer: the server pushes, the client checks that nothing is missing."""
+        """Subscribe with an ordered consumer: the server pushes, and the client checks for gaps."""
         arrived: list[bytes] = []
         is_new = asyncio.Event()
 

@@ -1,12 +1,12 @@
-"""Measure Cute Logger beside NATS JetStream and etcd at equal durability.
+"""Compare Cute Logger with NATS JetStream and etcd at equal durability.
 
     python -m benchmarks.peers.peers [--quick] [--rounds 3] [--seconds 8] [--only PEER …]
 
-Three nodes each on loopback, one system at a time, in turn, again in every round: ratios are taken
-within a round. Every append is fsynced on a majority before it is acknowledged. Clients are the
-ordinary Python ones, and for NATS and etcd also those in Go, which get more out of the servers:
-ratios are to the better of the two. What is not installed is left out, with the reason. Under an
-hour. Writes `build/benchmarks/peers.md`, figures as JSON, and plots.
+Each system has three nodes on loopback. They run one at a time in every round, and ratios are
+computed within a round. Every append is fsynced on a majority before it is acknowledged. Each
+system is measured with its standard Python client, and NATS and etcd also with their faster Go
+clients; ratios use the better of the two. Systems that are not installed are skipped, with the
+reason. Takes under an hour. Writes `build/benchmarks/peers.md`, results as JSON, and plots.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ BUILT = report.BUILD / "go"
 
 
 def systems_of(names: list[str]) -> tuple[list[Callable[[], System]], dict[str, str]]:
-    """Return what can be measured here, and why the rest cannot."""
+    """Return the available systems, and the reason why each of the others is unavailable."""
     found: list[Callable[[], System]] = [CuteSystem, CuteByHttp]
     missing = {}
     for name in names:
@@ -70,7 +70,7 @@ def _with_go_client(make: Callable[[], System], program: Path) -> Callable[[], S
 async def measure_one(
     system: System, plan: Plan, cases: list[Case], folder: Path, findings: Findings
 ) -> None:
-    """One round of one system; a failure ends the round and is told."""
+    """Measure one round of one system; a failure ends the round and is reported."""
     os.mkdir(folder)
     try:
         async with started(system, folder) as (admin, start_s):

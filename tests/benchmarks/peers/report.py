@@ -1,4 +1,4 @@
-"""The findings of `peers.py`, as tables, plots and JSON."""
+"""The results of `peers.py`, as tables, plots and JSON."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from cute_logger.node.cli.bench.case import Case, Kind
 
 OURS = CuteSystem.name
 BATCH_BYTES = (256 * 1024, 1024 * 1024)
-"""Tried with every system, at every size of records: what counts is the better of the two."""
+"""Batch sizes tried for every system and record size; the better result is reported."""
 BATCHES_IN_FLIGHT = 5
-"""Of every system's producer; each puts as many records into a batch as suits it."""
+"""Batches in flight for every producer; each chooses its own number of records per batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     rounds: int
     heat_s: float
-    """Load before anything is measured: a Java machine compiles meanwhile."""
+    """Warm-up time before measuring, which lets a JVM compile."""
     seconds: float
     warm_up_s: float
     catch_up_bytes: int
     failovers: int
-    """In each round."""
+    """Number of failovers per round."""
     idle_s: float
     floor_rounds: int
 
@@ -43,7 +43,7 @@ QUICK = Plan(1, 2.0, 1.5, 0.5, 2 * 1024 * 1024, 1, 2.0, 200)
 
 @dataclass
 class Findings:
-    """Of one system by one client, one entry a round."""
+    """The results of one system with one client, one entry per round."""
 
     system: str
     cases: dict[str, list[Measured]] = field(default_factory=lambda: defaultdict(list))
@@ -58,7 +58,7 @@ class Findings:
         return [one.outcome.records_per_s for one in self.cases[case.name]]
 
     def best_of(self, cases: Sequence[Case]) -> Case:
-        """The one with the most records a second."""
+        """Return the case with the highest throughput."""
         return max(cases, key=lambda case: statistics.median(self.records_per_s(case) or [0.0]))
 
     def latency_ms(self, case: Case, percent: str) -> list[float]:
@@ -69,7 +69,7 @@ class Findings:
 @dataclass(frozen=True, slots=True)
 class Matrix:
     pipelined: list[list[Case]]
-    """For each size of records the same with batches of several sizes."""
+    """For each record size, one case per batch size."""
     one: Case
     paced: Case
     catch_up: list[Case]
@@ -80,7 +80,7 @@ class Matrix:
 
     @property
     def single(self) -> list[Case]:
-        """One record an append."""
+        """Return the cases with one record per append."""
         return [self.one, self.paced]
 
 
@@ -113,7 +113,7 @@ def matrix(plan: Plan) -> Matrix:
 
 
 def rows_of(all_findings: dict[str, Findings], plan: Plan) -> list[list[str]]:
-    """One row for each system, in the order of the headings."""
+    """Return one row for each system, with columns in the order of the headings."""
     cases = matrix(plan)
     rows = []
     for name, found in all_findings.items():
@@ -158,9 +158,10 @@ def _percentiles(found: Findings, case: Case) -> str:
 
 
 def ratio_rows(all_findings: dict[str, Findings], plan: Plan) -> list[list[str]]:
-    """How many times as many records Cute Logger moves; for latency, how many times as long.
+    """Return Cute Logger's throughput and latency as ratios to the other systems'.
 
-    To each peer by the better of its clients, case by case, and to the best of all peers.
+    Each system is represented by its better client in each case. The best of all systems is
+    compared too.
     """
     peers: dict[str, list[Findings]] = defaultdict(list)
     for found in all_findings.values():
@@ -191,7 +192,7 @@ def _ratios(ours: Findings, theirs: Sequence[Findings], cases: Matrix) -> list[s
 def _in_each_round(
     choose: Callable[[Sequence[float]], float], measured: Sequence[Sequence[float]]
 ) -> list[float]:
-    """The best of several, round by round; one that was not measured at all is left out."""
+    """Return the best result of each round, ignoring series that were not measured."""
     return [choose(each) for each in zip(*filter(None, measured), strict=False)]
 
 

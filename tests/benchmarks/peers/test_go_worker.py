@@ -1,4 +1,4 @@
-"""The Go load workers: what is missing is named, and their figures can be added to ours."""
+"""The Go load generators report missing tools, and their results can be merged with ours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said of the peers, from figures that are known."""
+"""The comparison report, built from known results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BY_HTTP = title_of(CuteByHttp())
 
 
 def findings_of(system: str, rounds: list[int], late_s: float = 0.001) -> Findings:
-    """The same number of records in every case, one entry a round."""
+    """Return results with the same number of records in every case, one entry per round."""
     found = Findings(system)
     latencies = Histogram()
     latencies.add(late_s)

@@ -1,4 +1,4 @@
-"""A load's worker process on a peer: `python -m benchmarks.peers.worker NAME`."""
+"""The load generator process for another system: `python -m benchmarks.peers.worker NAME`."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Where the processor's time goes, layer by layer: one produce and one read.
+"""Profile the CPU time of a produce and of a read, layer by layer.
 
     python -m benchmarks.profile.layers [--seconds 8] [--sizes 100 1000 10000] [--results FOLDER]
 
-Three nodes under the loads of `cute bench`. The kernel counts each thread's CPU time, of the event
-loop's thread in and out of system calls; the part out of them is split up by py-spy, which looks at
-who holds the interpreter 200 times a second, from outside. A layer is the innermost frame that
-belongs to one: the standard library and C count for who called them. Writes
-`build/benchmarks/profile.md`.
+Runs three nodes under the loads of `cute bench`. The kernel reports each thread's CPU time, and
+user and system time for the event loop's thread. The user time is broken down with py-spy, which
+samples the thread that holds the GIL 200 times a second from another process. A sample counts for
+the innermost frame that belongs to a layer, so the standard library and C code count for their
+caller. Writes `build/benchmarks/profile.md`.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ WARM_UP_S = 2.0
 class Profiled:
     outcome: Outcome
     records: int
-    """Acknowledged, or read, while it was looked at."""
+    """Number of records acknowledged or read during sampling."""
     entries: int
-    """Raft entries in that time."""
+    """Number of Raft entries during sampling."""
     parts: dict[str, Profile]
-    """By `leader`, `follower`, `client`."""
+    """Profiles by role: `leader`, `follower`, `client`."""
 
 
 async def look(pid: int, seconds: float, folder: Path) -> Profile:
-    """Sample one process, and take its threads' times over the same stretch."""
+    """Sample one process, and measure its threads' CPU times over the same interval."""
     before = thread_times(pid)
     spy = shutil.which("py-spy") or str(Path(sys.executable).with_name("py-spy"))
     dumped = await _output(spy, "dump", "--pid", str(pid), "--json", "--nonblocking")
@@ -104,7 +104,7 @@ def thread_times(pid: int) -> ThreadTimes:
 
 
 async def profile(cluster: CuteSystem, case: Case, folder: Path) -> Profiled:
-    """Play a case and look at all who take part while it is measured."""
+    """Run a case, and profile all participating processes while it is measured."""
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     begun = asyncio.Event()
@@ -129,7 +129,7 @@ async def profile(cluster: CuteSystem, case: Case, folder: Path) -> Profiled:
 
 
 def section(profiled: Profiled) -> str:
-    """A table of one case: CPU microseconds per record and milliseconds per MB."""
+    """Return a table for one case: CPU microseconds per record and milliseconds per MB."""
     outcome, parts, records = profiled.outcome, profiled.parts, profiled.records
     megabytes = records * outcome.case.value_bytes / 1e6
     order = [*dict.fromkeys(name for name, _ in LAYERS), LOOP, SYSTEM]
@@ -159,7 +159,7 @@ def section(profiled: Profiled) -> str:
 
 
 def _dearest(parts: dict[str, Profile], records: int) -> str:
-    """The functions that cost most, with what they call in libraries."""
+    """List the most expensive functions, including their time in libraries."""
     lines = []
     for name, part in parts.items():
         most = sorted(part.functions.items(), key=lambda each: -each[1])[:FUNCTIONS_SHOWN]

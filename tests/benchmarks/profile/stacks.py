@@ -1,7 +1,7 @@
-"""Samples of stacks, and the layers of the product that they count for. Pure.
+"""Pure functions that attribute stack samples to the product's layers.
 
-A layer is the innermost frame that belongs to one: the standard library and C count for who called
-them, and so does what several layers use.
+A sample counts for the innermost frame that belongs to a layer. The standard library, C code, and
+code shared by several layers count for their caller.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ LAYERS = (
 LOOP = "event loop itself"
 SYSTEM = "system calls of the loop: sockets, polling"
 _SHARED = r"cute/(storage/(batches/|filesystem)|replication/state/commands|node/cli/bench/worker)"
-"""What several layers use counts for the one that uses it."""
+"""Code that several layers share; its time is attributed to the caller."""
 _FRAME = re.compile(r"^(?P<name>.*) \((?P<path>.*):\d+\)$")
 
 
 @dataclass(frozen=True, slots=True)
 class Spot:
-    """The frame a sample counts for."""
+    """The frame to which a sample is attributed."""
 
     layer: str
     function: str
 
 
 def place_of(stack: Iterable[str], roots: dict[str, str]) -> Spot:
-    """Return the innermost frame that belongs to a layer; `stack` begins outermost."""
+    """Return the innermost frame that belongs to a layer; `stack` starts with the outermost."""
     for frame in reversed([*stack]):
         match = _FRAME.match(frame)
         if match is None:
@@ -70,7 +70,7 @@ def place_of(stack: Iterable[str], roots: dict[str, str]) -> Spot:
 
 
 def places_in(raw: str, roots: dict[str, str]) -> Counter[Spot]:
-    """Count the samples of py-spy's raw format (`frame;frame;… count`) by place."""
+    """Count the samples in py-spy's raw format (`frame;frame;… count`) by attributed frame."""
     counts: Counter[Spot] = Counter()
     for line in raw.splitlines():
         stack, _, count = line.rpartition(" ")
@@ -95,7 +95,7 @@ class Profile:
     seconds: dict[str, float]
     samples: int
     functions: dict[str, float]
-    """The loop's own seconds by function."""
+    """The event loop's CPU seconds by function."""
 
     @property
     def cpu_s(self) -> float:
@@ -104,7 +104,7 @@ class Profile:
 
 @dataclass(frozen=True, slots=True)
 class ThreadTimes:
-    """CPU seconds of a process's threads, by their ids; the loop's is the process's own id."""
+    """CPU seconds by thread id; the event loop's thread id equals the process id."""
 
     user_s: dict[int, float]
     system_s: dict[int, float]
@@ -117,7 +117,7 @@ def split_up(
     names: dict[int, str],
     samples: Counter[Spot],
 ) -> Profile:
-    """Give the loop's own time to its layers by their samples, and name the other threads."""
+    """Divide the event loop's time among layers by their samples, and name the other threads."""
     spent: dict[str, float] = defaultdict(float)
     functions: dict[str, float] = defaultdict(float)
     for thread in after.user_s:

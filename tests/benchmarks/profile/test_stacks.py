@@ -1,4 +1,4 @@
-"""Stacks of the profiler become stacks."""
+"""Attributing the profiler's stack samples to layers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ways to make calls that loads share: many records, a fixed rate, one after the other."""
+"""Call patterns that benchmarks share: bulk appends, a fixed rate, and sequential calls."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Call = Callable[[], Awaitable[object]]
 BATCH_RECORDS = 1000
 IN_FLIGHT = 4
 PROBE = "probe"
-"""The stream of `probe`."""
+"""The stream that `probe` appends to."""
 
 
 async def send(log: AsyncClient, stream: str, mib: int, record_bytes: int) -> float:
-    """Append so many MiB of random bytes by a producer; return MB a second."""
+    """Append `mib` MiB of random bytes with a producer; return MB per second."""
     began = time.monotonic()
     async with log.producer(stream) as producer:
         for _ in range(mib * MIB // record_bytes):
@@ -33,7 +33,8 @@ async def send(log: AsyncClient, stream: str, mib: int, record_bytes: int) -> fl
 async def fill(
     log: AsyncClient, stream: str, numbers: Iterable[int], record: Callable[[int], Record]
 ) -> float:
-    """Append a record for each number, in batches, several under way; return records a second."""
+    """Append a record for each number, with several batches in flight;
+    return records per second."""
     left, count, began = iter(numbers), 0, time.monotonic()
 
     async def produce() -> None:
@@ -47,7 +48,7 @@ async def fill(
 
 
 def latencies(seconds: Sequence[float]) -> dict[str, float]:
-    """Return count, percentiles and the longest of these times, as columns of a report."""
+    """Return the count, percentiles and maximum of these times, as columns of a report."""
     ordered = sorted(seconds) or [0.0]
     shares = {"p50 ms": 0.5, "p99": 0.99, "p99.9": 0.999}
     cuts = {name: 1000 * ordered[int(len(ordered) * share)] for name, share in shares.items()}
@@ -55,7 +56,7 @@ def latencies(seconds: Sequence[float]) -> dict[str, float]:
 
 
 async def timed(call: Call, count: int) -> dict[str, float]:
-    """Make the call so often, after a tenth as many to warm up; return the latencies."""
+    """Make the call `count` times, after a tenth as many to warm up; return the latencies."""
     taken = []
     for _ in range(count // 10 + count):
         began = time.perf_counter()
@@ -74,10 +75,10 @@ async def probe(log: AsyncClient) -> Call:
 async def paced(
     trial: Trial, calls: Mapping[str, tuple[Call, float]], quiet_s: float
 ) -> AsyncIterator[None]:
-    """Make each call at its rate, and note its latencies before the block and during it.
+    """Make each call at its rate, and record its latencies before and during the block.
 
-    Each is timed from when it was due, so a stall counts for all calls that it delays. The first
-    that fails ends the trial.
+    Each call is timed from its scheduled start, so a stall counts for all calls that it delays. The
+    first failure ends the benchmark.
     """
     taken: dict[str, list[float]] = {name: [] for name in calls}
 

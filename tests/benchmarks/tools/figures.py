@@ -1,4 +1,4 @@
-"""What is measured of a system, beside what its clients see: processors, memory, failures."""
+"""Server-side measurements of a system: CPU time, memory and failovers."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ TICK_S = 0.005
 TICK_TIMEOUT_S = 30.0
 TICKS_UNDER_WAY_MAX = 2000
 CALM_S = 1.0
-"""Writes go on again when there were acknowledgements for so long without a gap."""
+"""Writes count as resumed after this long without a gap in acknowledgements."""
 CALM_GAP_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """One case on one system."""
+    """The result of one case on one system."""
 
     outcome: Outcome
     nodes_cpu_s: float
@@ -41,7 +41,7 @@ class Measured:
 
     @property
     def cpu_us(self) -> float:
-        """The same, with the clients'."""
+        """CPU time of all nodes and clients per record, in microseconds."""
         return self.nodes_cpu_us + self.outcome.client_cpu_us
 
     def figures(self) -> dict[str, float]:
@@ -85,7 +85,7 @@ async def started(system: System, folder: Path) -> AsyncIterator[tuple[Target, f
 async def all_started(
     systems: Iterable[System], folder: Path
 ) -> AsyncIterator[list[tuple[System, Target]]]:
-    """Start several clusters, for loads that take turns; yield each with a client."""
+    """Start several clusters for interleaved benchmarks; yield each with a client."""
     async with AsyncExitStack() as stack:
         running = []
         for place, system in enumerate(systems):
@@ -105,7 +105,7 @@ async def _until_done(work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def idle_cpu(system: System, seconds: float) -> float:
-    """Return which share of one core all nodes together use while nobody asks anything."""
+    """Return the share of one core that all nodes together use while idle."""
     before = cpu_s_of(system.pids)
     await asyncio.sleep(seconds)
     return (cpu_s_of(system.pids) - before) / seconds
@@ -113,7 +113,7 @@ async def idle_cpu(system: System, seconds: float) -> float:
 
 @dataclass
 class Ticks:
-    """A small append every 5 ms, each for itself, and when each was acknowledged."""
+    """Sends an independent small append every 5 ms, and records when each is acknowledged."""
 
     target: Target
     stream: str
@@ -149,7 +149,7 @@ class Ticks:
             self.failed += 1
 
     async def gap_s(self, moment: float) -> float:
-        """Wait until writes go on after `moment`; return the longest time without any."""
+        """Wait until writes resume after `moment`; return the longest time without one."""
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 await asyncio.sleep(0.05)
@@ -172,10 +172,10 @@ class Failovers:
     gaps_s: list[float]
     """The longest time without an acknowledgement after each loss of the leader."""
     return_gaps_s: list[float]
-    """The same after each return of the node that had led."""
+    """The longest time without an acknowledgement after each return of the former leader."""
     acknowledged: int
     failed: int
-    """Refused, or with an unknown outcome."""
+    """Number of appends that were refused or had an unknown outcome."""
     lost: int
     doubled: int
 
@@ -183,7 +183,7 @@ class Failovers:
 async def fail_over(
     system: System, take_leader_away: Callable[[], Awaitable[None]], times: int
 ) -> Failovers:
-    """Have another node lead again and again under a light load; look for all acknowledged."""
+    """Fail over repeatedly under a light load; check that all acknowledged records are present."""
     target = system.target()
     stream = "failover"
     try:

@@ -1,4 +1,4 @@
-"""A load's worker that appends by HTTP alone, as any HTTP client may: a POST for each record."""
+"""A load generator that appends over plain HTTP, with one POST per record."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HEADERS = {"content-type": "application/msgpack", "accept": "application/msgpack
 
 
 class HttpTarget(CuteTarget):
-    """All but `append` is the public client's."""
+    """A target that uses the public client for everything except `append`."""
 
     def __init__(self, servers: Sequence[str], case: Case) -> None:
         super().__init__(servers, case)

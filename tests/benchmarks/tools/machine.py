@@ -1,9 +1,9 @@
-"""What this machine is, and what its disk, memory and loopback can do at best.
+"""Describe this machine, and measure the limits of its disk, memory and loopback.
 
     python -m benchmarks.tools.machine [--data FOLDER]
 
-Figures of one thread; beside others' load they say little: a lone fdatasync on a busy processor
-waits for the next tick of the scheduler.
+All measurements use one thread, and need an idle machine: on a busy CPU a single fdatasync waits
+for the next scheduler tick.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ while data := peer.recv(1000, socket.MSG_WAITALL):
 
 
 def description() -> dict[str, str]:
-    """What it is; short enough for the head of a table."""
+    """Return a description of the machine that is short enough for a table heading."""
     return {
         "processor": f"{os.cpu_count()} × {_processor()}",
         "memory": f"{os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES') / 2**30:.0f} GiB",
@@ -57,7 +57,7 @@ def _processor() -> str:
 
 
 def limits(folder: Path, rounds: int) -> dict[str, float]:
-    """Measure the floors; `rounds` synced writes and round trips each."""
+    """Measure the machine's limits, with `rounds` synced writes and round trips each."""
     appended, overwritten = _synced_writes(folder, rounds)
     trips = _round_trips(rounds)
     return {
@@ -74,7 +74,7 @@ def limits(folder: Path, rounds: int) -> dict[str, float]:
 
 
 def busy_share(seconds: float = 1.0) -> float:
-    """Return which share of the processors somebody uses now, 0 to 1."""
+    """Return the share of all CPUs that is currently in use, from 0 to 1."""
     used, whole = machine_cpu_s()
     time.sleep(seconds)
     used_now, whole_now = machine_cpu_s()
@@ -82,7 +82,7 @@ def busy_share(seconds: float = 1.0) -> float:
 
 
 def _synced_writes(folder: Path, rounds: int) -> tuple[Histogram, Histogram]:
-    """Time appends to an empty file, then writes to one that is full of zeros on the disk."""
+    """Time synced appends to an empty file, then synced overwrites of a zero-filled file."""
     block = os.urandom(BLOCK_BYTES)
     results = []
     for is_filled in (False, True):

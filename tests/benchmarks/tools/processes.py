@@ -1,4 +1,4 @@
-"""Processes of this machine: memory, processor time, children."""
+"""Memory, CPU time and children of local processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def rss_mib(pid: int) -> float:
 
 
 def anonymous_mib(pid: int) -> float:
-    """Resident memory without mapped files, which the kernel takes back when it wants."""
+    """Return the resident memory, excluding mapped files, which the kernel can reclaim."""
     return int(read_text(f"/proc/{pid}/status").partition("RssAnon:")[2].split()[0]) / 1024
 
 
@@ -25,7 +25,7 @@ def rss_mib_of(pids: Iterable[int]) -> float:
 
 
 def cpu_s(pid: int) -> float:
-    """CPU time of a living process, its threads included, its children not."""
+    """Return the CPU time of a running process, including its threads but not its children."""
     with open(f"/proc/{pid}/stat") as stat:
         fields = stat.read().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
@@ -36,7 +36,7 @@ def cpu_s_of(pids: Iterable[int]) -> float:
 
 
 def machine_cpu_s() -> tuple[float, float]:
-    """CPU seconds since the machine's start that somebody used, and all there were."""
+    """Return the used and the total CPU seconds since the machine booted."""
     with open("/proc/stat") as stat:
         ticks = [int(field) for field in stat.readline().split()[1:9]]
     idle = ticks[3] + ticks[4]
@@ -44,7 +44,7 @@ def machine_cpu_s() -> tuple[float, float]:
 
 
 def children_of(parent: int, word: str) -> list[int]:
-    """Return the living children of a process that have the word in their command line."""
+    """Return a process's running children whose command line contains `word`."""
     found = []
     for entry in os.listdir("/proc"):
         with contextlib.suppress(OSError):

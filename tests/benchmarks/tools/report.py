@@ -1,4 +1,4 @@
-"""Figures of several rounds as Markdown, and the files of a report."""
+"""Markdown formatting of results from several rounds, and writing of report files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Plan = TypeVar("Plan")
 
 
 def add_folders(parser: argparse.ArgumentParser) -> None:
-    """Add the options that say where nodes write, and where the report goes."""
+    """Add the options for the nodes' data folder and the report's folder."""
     parser.add_argument("--data", type=Path, default=BUILD, help="where nodes write")
     parser.add_argument("--results", type=Path, default=RESULTS, help="where the report goes")
 
@@ -59,7 +59,7 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def middle(values: Sequence[float]) -> str:
-    """The median, with the least and the largest of several rounds."""
+    """Format the median, with the minimum and maximum if there are several rounds."""
     if not values:
         return "-"
     median = number(statistics.median(values))
@@ -69,13 +69,13 @@ def middle(values: Sequence[float]) -> str:
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> float | None:
-    """The median of the ratios of values measured right after each other."""
+    """Return the median ratio of pairs of values that were measured back to back."""
     pairs = [a / b for a, b in zip(ours, theirs, strict=False) if b]
     return statistics.median(pairs) if pairs else None
 
 
 def how_run(module: str, busy: float) -> str:
-    """Return a sentence with the command, and the share of the processors that others used."""
+    """Return a sentence with the command, and the share of the CPUs that other processes used."""
     command = " ".join([f"benchmarks.{module}", *sys.argv[1:]])
     return f"`{command}`; {100 * busy:.0f} % of the processors were busy before it began."
 

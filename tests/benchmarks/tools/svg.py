@@ -1,4 +1,4 @@
-"""Small plots as SVG text: bars in groups, and lines."""
+"""Small SVG plots: grouped bar charts and line charts."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ LEGEND_ROW, LETTER = 20, 6.6
 PLOT_WIDTH, PLOT_HEIGHT = WIDTH - LEFT - RIGHT, HEIGHT - TOP - BOTTOM
 
 Series = Sequence[tuple[str, Sequence[float | None]]]
-"""Each with a name and one value per group; None leaves a gap."""
+"""Named series with one value per group; None leaves a gap."""
 
 
 def bars(title: str, unit: str, groups: Sequence[str], series: Series) -> str:
-    """Bars from zero, side by side in each group."""
+    """Draw a grouped bar chart whose axis starts at zero."""
     top = _nice_top(max((value or 0 for _, values in series for value in values), default=0))
     parts = [_value_axis(unit, [top * i / 4 for i in range(5)], lambda value: value / top)]
     group_width = PLOT_WIDTH / max(1, len(groups))
@@ -46,7 +46,7 @@ def lines(
     unit: str,
     series: Sequence[tuple[str, Sequence[tuple[float, float]]]],
 ) -> str:
-    """Lines through points, both axes logarithmic; all values are above zero."""
+    """Draw a line chart with logarithmic axes; all values must be positive."""
     points = [point for _, line in series for point in line]
     x_ticks = _decades([x for x, _ in points])
     y_ticks = _decades([y for _, y in points])
@@ -73,7 +73,7 @@ def lines(
 
 
 def number(value: float) -> str:
-    """Three digits, or all before the point, with thousands marked."""
+    """Format with three significant digits or the whole integer part, and thousands separators."""
     if value == 0:
         return "0"
     digits = max(0, 2 - math.floor(math.log10(abs(value))))
@@ -90,7 +90,7 @@ def _nice_top(value: float) -> float:
 
 
 def _decades(values: Sequence[float]) -> list[float]:
-    """Return the powers of ten around all values, two at least."""
+    """Return the powers of ten that span all values, at least two."""
     low = math.floor(math.log10(min(values)))
     high = max(low + 1, math.ceil(math.log10(max(values))))
     return [10.0**power for power in range(low, high + 1)]

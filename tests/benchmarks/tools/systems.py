@@ -1,4 +1,4 @@
-"""Three nodes of something that keeps a log, on loopback, started and killed by a script."""
+"""Three-node log systems on loopback, which benchmarks start and kill."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from cute_logger.node.cli.local_cluster import NodePlace, NodeProcess, leader_of
 from support.ports import free_ports
 
 ADMIN = Case(Kind.ONE_IN_FLIGHT)
-"""The settings of a client that only creates, removes and probes."""
+"""The settings of a client that only creates, removes and probes streams."""
 PYTHON = "Python"
 
 
 class System(Protocol):
-    """Used for one cluster: started once, in a folder of its own."""
+    """One cluster of a system under test. Start it only once, in its own folder."""
 
     name: str
     version: str
     durability: str
-    """What an acknowledgement means, in a few words."""
+    """A short description of what an acknowledgement guarantees."""
     client: str
-    """The language of the load's client."""
+    """The programming language of the load generator's client."""
     worker: Sequence[str]
-    """The command of a load's worker process."""
+    """The command that starts a load generator process."""
 
     @property
     def servers(self) -> list[str]:
@@ -43,7 +43,7 @@ class System(Protocol):
 
     @property
     def pids(self) -> list[int]:
-        """All living processes of all nodes."""
+        """The pids of all nodes' running processes."""
 
     async def start(self, folder: Path) -> None:
         """Start three nodes and return at once, whether or not they are ready."""
@@ -51,10 +51,10 @@ class System(Protocol):
     def target(self) -> Target: ...
 
     async def kill_leader(self) -> None:
-        """Kill (-9) the node that leads, and wait until it is gone."""
+        """Kill the leader with SIGKILL, and wait until it has exited."""
 
     async def heal(self) -> None:
-        """Start what was killed and wait until all three take part."""
+        """Restart the killed nodes, and wait until all three have rejoined."""
 
     async def stop(self) -> None: ...
 
@@ -98,7 +98,7 @@ class CuteSystem:
         self.nodes[node] = await start_node(place, self._places)
 
     async def leader(self) -> NodeProcess:
-        """Wait until all living nodes agree on a leader."""
+        """Wait until all running nodes agree on a leader."""
         return self.nodes[await leader_of([*self.nodes.values()])]
 
     async def follower(self) -> NodeProcess:
@@ -127,18 +127,18 @@ class CuteSystem:
         await self.kill(await self.leader())
 
     async def freeze_leader(self) -> None:
-        """Stop (SIGSTOP) the node that leads, as if its machine hung; `heal` lets it go on."""
+        """Stop the leader with SIGSTOP, as if its machine hung; `heal` resumes it."""
         leader = await self.leader()
         leader.signal(signal.SIGSTOP)
         self._frozen.append(leader)
 
     async def transfer_leadership(self) -> None:
-        """Have the leader hand over to whoever is best."""
+        """Transfer leadership to the most suitable follower."""
         async with AsyncClient(self.servers) as client:
             await client.transfer_leadership()
 
     async def kill_all(self) -> None:
-        """As if the power failed, but for the disks."""
+        """Kill all nodes at once, like a power failure that loses no written data."""
         for node in self.nodes.values():
             node.signal(signal.SIGKILL)
         await asyncio.gather(*(node.process.wait() for node in self.nodes.values()))
@@ -162,7 +162,7 @@ class CuteSystem:
 
 
 class CuteByHttp(CuteSystem):
-    """Single appends go by plain HTTP, not through the client and its frames."""
+    """Sends single appends over plain HTTP instead of the client's framed protocol."""
 
     client = "HTTP"
     worker = (sys.executable, "-m", "benchmarks.tools.http_worker")
@@ -181,7 +181,7 @@ def plain_metrics(text: str) -> dict[str, float]:
 
 @asynccontextmanager
 async def cute_cluster(folder: Path, size: int = 3) -> AsyncIterator[CuteSystem]:
-    """Nodes that have a leader; stopped at the end."""
+    """Start a cluster, yield it once it has a leader, and stop it afterwards."""
     system = CuteSystem(size)
     try:
         await system.start(folder)

@@ -1,4 +1,4 @@
-"""Losses of a leader on a log in memory: how long the gap was, and what became of its records."""
+"""Failover measurements on an in-memory log: the length of the gap, and lost records."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STALL_S = 0.3
 
 @dataclass
 class MemorySystem:
-    """A system and its client in one; a loss of its leader stalls appends."""
+    """An in-memory system that is also its own client; losing its leader stalls appends."""
 
     forgets: bool = False
     repeats: bool = False

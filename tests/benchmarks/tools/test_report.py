@@ -17,7 +17,7 @@ def test_several_rounds_become_their_median_with_the_extremes() -> None:
 
 
 def test_ratios_are_taken_pair_by_pair() -> None:
-    """A machine that gets slower by the hour does not change who is faster."""
+    """A machine that slows down over time must not change which system is faster."""
     assert report.ratio([100, 50, 10], [50, 25, 5]) == 2
     assert report.ratio([1], [0]) is None
 

@@ -10,7 +10,7 @@ NS = "{http://www.w3.org/2000/svg}"
 
 
 def bars_of(drawing: str) -> dict[str, tuple[float, float]]:
-    """Top and bottom of each bar, by what it tells when pointed at."""
+    """Return the top and bottom of each bar, keyed by its tooltip."""
     found = {}
     for rectangle in ElementTree.fromstring(drawing).iter(f"{NS}rect"):
         title = rectangle.find(f"{NS}title")

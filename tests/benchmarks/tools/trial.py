@@ -1,4 +1,4 @@
-"""One run of a load: its folder, and the figures that it notes."""
+"""One run of a benchmark: its folder, and the results that it records."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ class Trial:
         self.folder = folder
         """An empty folder for nodes, removed at the end."""
         self.rounds: dict[str, dict[str, list[float]]] = {}
-        """Each round's figure, by row and column."""
+        """Each round's result, by row and column."""
         self.has_failed = False
         self._baselines: dict[str, str] = {}
         self._remarks: list[str] = []
 
     def note(self, row: str, figures: Mapping[str, float] | float) -> None:
-        """Note figures by column, or a single one. A row that is noted again has another round."""
+        """Record results by column, or a single result. Recording a row again adds a round."""
         by_column = figures if isinstance(figures, Mapping) else {"": figures}
         for column, figure in by_column.items():
             self.rounds.setdefault(row, {}).setdefault(column, []).append(figure)
@@ -30,14 +30,14 @@ class Trial:
         print(f"{row}: {'; '.join(told)}", flush=True)
 
     def compare(self, row: str, baseline: str) -> None:
-        """Have the report show the row's ratios to another one, taken round by round."""
+        """Make the report show the row's per-round ratios to the row `baseline`."""
         self._baselines[row] = baseline
 
     def remark(self, text: str) -> None:
         self._remarks.append(text)
 
     def expect(self, holds: bool, otherwise: str) -> None:
-        """Fail the trial with this text unless it holds; the load goes on."""
+        """Fail the benchmark with the message `otherwise` unless `holds`; the run continues."""
         if not holds:
             self.has_failed = True
             self.remark(f"**Failed: {otherwise}.**")

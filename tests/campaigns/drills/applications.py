@@ -1,4 +1,4 @@
-"""The applications in tests/examples at work, while leaders and they themselves are killed."""
+"""Run the applications in tests/examples while both they and the leaders are killed."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 STREAMS = ("orders", "invoices", "spent", "lines", "places", "jobs", "results")
 CUSTOMERS = 7
 AT_ONCE = 10
-"""The number of orders, of lines and of jobs that come together."""
+"""The number of orders, lines and jobs that are submitted at a time."""
 PAUSE_S = 0.2
 STUCK_S = 60
-"""When nothing was made for so long, nothing will be."""
+"""Time without output after which the applications count as stuck."""
 
 
 async def applications(trial: Trial, kills: int = 20, program_every_s: float = 5.0) -> None:
-    """Two order services, two log shippers and four workers get orders, lines and jobs.
+    """Run two order services, two log shippers and four workers, and feed them work.
 
-    Leaders are killed, and so is one of the programs after the other; both are started again. All
-    that they made is compared with what they had to make.
+    Leaders and programs are killed one at a time, and restarted. The programs' output is compared
+    with the expected output.
     """
     work = partial(keep_busy, trial.folder / "app.log", program_every_s)
     await note_drill(trial, "applications", work, kills * ["kill-leader"])
@@ -42,7 +42,7 @@ async def applications(trial: Trial, kills: int = 20, program_every_s: float = 5
 async def keep_busy(
     path: Path, program_every_s: float, urls: list[str], report: Report, is_over: asyncio.Event
 ) -> Figures:
-    """Run the programs, those that read lines on a new file at `path`, and give them work."""
+    """Run the programs and feed them work; the log shippers read a new file at `path`."""
     programs = 2 * [["order_service.py"], ["log_shipper.py", str(path)], ["job_worker.py"]]
     processes = deque[Popen[bytes]]()
     count, killed, longest_s, killed_at = 0, 0, 0.0, time.monotonic()
@@ -89,7 +89,7 @@ def _customer(text: bytes) -> bytes:
 
 
 def _due(count: int) -> dict[str, list[bytes]]:
-    """Return the marks of the records that have to be in each stream when all is done."""
+    """Return the markers of the records that each stream must contain at the end."""
     due, spent = defaultdict[str, list[bytes]](list), Counter[bytes]()
     for text in (b"%d" % number for number in range(count)):
         who = _customer(text)
@@ -102,7 +102,7 @@ def _due(count: int) -> dict[str, list[bytes]]:
 
 
 async def _wait_for(log: AsyncClient, stream: str, count: int) -> None:
-    """Wait until the stream has so many records, or gets no more."""
+    """Wait until the stream has `count` records, or stops growing."""
     had, came_at = 0, time.monotonic()
     while had < count and time.monotonic() < came_at + STUCK_S:
         await asyncio.sleep(0.1)
@@ -111,7 +111,7 @@ async def _wait_for(log: AsyncClient, stream: str, count: int) -> None:
 
 
 async def _note_due(log: AsyncClient, report: Report, stream: str, due: list[bytes]) -> None:
-    """Tell the drill's judge of each record as if it had been acknowledged at its right offset."""
+    """Report each expected record to the drill's checker as acknowledged at its correct offset."""
     records = log.read_iter(stream, consistency="linearizable")
     found = {mark_of(each.value, each.key): each.offset async for each in records}
     for offset, mark in enumerate(due):

@@ -1,4 +1,4 @@
-"""Real text through `cute produce` and `cute read`, while nodes are killed."""
+"""Pipe real text through `cute produce` and `cute read` while nodes are killed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.command import CUTE
 
 STREAM = "demo"
 TITLE = b"The texts of this machine, for a demo of Cute Logger"
-"""The first record, by which the judge knows the whole: other lines repeat."""
+"""The first record, which identifies the text to the checker; other lines are not unique."""
 FILES = {
     "/var/lib/dpkg": ("status", "available", "info/*.list", "info/*.md5sums"),
     "/usr/share": ("doc/**/changelog*", "doc/**/copyright", "common-licenses/*"),
@@ -31,11 +31,11 @@ STEP_S = 0.01
 
 
 async def demo(trial: Trial, kills: int = 2, lines_per_s: int = 50_000) -> None:
-    """Text goes through `cute produce` while the leader is killed, and at last all nodes at once.
+    """Pipe text through `cute produce` while the leader is killed, and finally all nodes at once.
 
-    The text is what this machine has: Debian's package database and documentation, plain and still
-    compressed (so arbitrary bytes are in it), and the repository's history. `cute read` has to get
-    every byte back from every node. The gap of `kill-all` includes 1.5 s in which no node runs.
+    The text comes from this machine: Debian's package database and documentation, both plain and
+    compressed (to include arbitrary bytes), and the repository's history. `cute read` must return
+    every byte from every node. The gap of `kill-all` includes 1.5 s in which no node runs.
     """
     faults = [*kills * ["kill-leader"], "kill-all"]
     await note_drill(trial, "demo", partial(_stream_text, lines_per_s), faults)
@@ -74,7 +74,7 @@ async def _cute(server: str, *words: str, **pipes: int) -> asyncio.subprocess.Pr
 
 
 def _lines() -> Iterator[bytes]:
-    """Yield the lines of the machine's own texts; of compressed ones also as they are."""
+    """Yield the lines of this machine's text files; compressed files are also yielded raw."""
     for folder, patterns in FILES.items():
         for path in (path for pattern in patterns for path in sorted(Path(folder).glob(pattern))):
             with suppress(OSError):

@@ -45,7 +45,8 @@ class Store:
 
     @contextmanager
     def serving(self) -> Iterator[dict[str, str]]:
-        """Serve the bucket `bucket`, and yield the variables by which clients find it."""
+        """Serve the bucket `bucket`, and yield the environment variables
+        that point clients to it."""
         from werkzeug.serving import make_server
 
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
@@ -125,7 +126,7 @@ async def _lose_all(
 
 
 async def _write(log: AsyncClient, acknowledged_at: list[float]) -> None:
-    """Commit an order, its invoice and a group's offset at once, at most 200 times a second."""
+    """Commit an order, its invoice and a group's offset atomically, at most 200 times a second."""
     for number in itertools.count():
         value = b"%d " % number + os.urandom(2000)
         appends = [TxAppend("orders", value), TxAppend("invoices", value)]

@@ -1,4 +1,4 @@
-"""Work that has an end, as the workload of a drill (`cute_logger.testing.drill`)."""
+"""Finite workloads for a drill (`cute_logger.testing.drill`)."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from cute_logger.testing.drill.workload import WorkloadFailed
 
 Figures = dict[str, float]
 Work = Callable[[list[str], Report, asyncio.Event], Awaitable[Figures]]
-"""Works on these nodes until the event, and then finishes. Notes in the report's `seen` what has to
-be in which stream, and returns figures of its own."""
+"""A workload that runs against these nodes until the event is set, and then finishes. It records
+the expected contents of each stream in the report's `seen`, and returns its own results."""
 COUNTED = ("lost", "doubled", "moved")
 
 
 async def drilled(
     cluster: CuteCluster, work: Work, faults: Iterable[str]
 ) -> tuple[Report, Figures]:
-    """Do the faults while the work goes on; return the judged report, and the work's figures."""
+    """Inject the faults while the workload runs; return the checked report and its results."""
     figures: Figures = {}
 
     async def workload(*_: object) -> None:
@@ -47,7 +47,8 @@ async def drilled(
 
 
 async def note_drill(trial: Trial, name: str, work: Work, faults: Iterable[str]) -> None:
-    """Drill on new nodes, and note the work's figures, the gaps, and what the judge counts."""
+    """Run a drill on new nodes; record the workload's results, the gaps,
+    and the checker's counts."""
     with CuteCluster(trial.folder / name) as cluster:
         report, figures = await drilled(cluster, work, faults)
     kinds = Counter(violation.kind for violation in report.violations)

@@ -1,4 +1,4 @@
-"""Each Python client sends and consumes while leader after leader is killed.
+"""Each Python client sends and consumes while leaders are killed repeatedly.
 
 `python -m campaigns.drills.failovers CLIENT URL …` is the client, a process of its own so that its
 memory can be measured. Until its input ends it prints `sent SENDER NUMBER OFFSET` for each
@@ -30,7 +30,7 @@ from cute_logger.testing.drill.observations import Append, Served, Violation, ma
 
 STREAM = "numbers"
 AT_ONCE = 50
-"""Numbers batched in a row; then a pause, so that the nodes get a share of the processors."""
+"""Numbers to batch before pausing, so that the nodes get CPU time."""
 PAUSE_S = 0.01
 GROWTH_MIB_MAX = 10
 
@@ -48,7 +48,7 @@ async def failovers(trial: Trial, kills: int = 30) -> None:
 
 
 async def numbers(client: str, urls: list[str], report: Report, is_over: asyncio.Event) -> Figures:
-    """Run the client. The drill judges the nodes by its receipts, and this its consumer."""
+    """Run the client. The drill checks the nodes against its receipts; this checks its consumer."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", __name__, client, *urls),
         stdin=PIPE,
@@ -85,13 +85,13 @@ async def numbers(client: str, urls: list[str], report: Report, is_over: asyncio
 
 
 def _sent(sender: str, number: int, offset: Any) -> None:
-    """Tell of an offset, or of a future that has one."""
+    """Print an acknowledgement; `offset` is an integer or a future of one."""
     offset = offset if isinstance(offset, int) else offset.result()
     os.write(1, f"sent {sender} {number} {offset}\n".encode())  # whole, whatever thread calls
 
 
 def _seen(record: Record) -> bool:
-    """Tell of a record; return whether it is the last."""
+    """Print a consumed record; return whether it is the last."""
     os.write(1, b"seen %b %b %f\n" % (record.key, record.value, time.monotonic()))
     return record.key == b"end"
 

@@ -1,4 +1,4 @@
-"""The first site burns down, the second one goes on, and the first comes back."""
+"""The first site is lost, the second one takes over, and the first one returns."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from support.runbooks import Runbook
 from support.two_sites import two_sites
 
 TAKE_OVER_S, WAY_BACK_S = 60.0, 2.0
-"""The longest gaps in appends that are allowed."""
+"""The longest allowed gaps in appends, for the site failover and for the failback."""
 METRIC_OFF_S = 0.5
 
 
@@ -19,12 +19,12 @@ async def second_site(
     steady_s: float = 10.0,
     cut_s: float = 180.0,
 ) -> None:
-    """A cut, the fire, the take-over, the return with old disks and the way back, by the runbook.
+    """A partition, site loss, site failover, return with old disks and failback, by the runbook.
 
-    Hosts are network namespaces, the line between the sites delays each frame, and a client at the
-    first site appends throughout. The line fails a second before the fire. No acknowledged record
-    may be at two places, and each lost one must be saved from the old folders. There are two runs:
-    the first site keeps its data, or begins empty (and then the cut is short). Needs root.
+    Hosts are network namespaces, the link between the sites delays each frame, and a client at the
+    first site appends throughout. The link fails a second before the site does. No acknowledged
+    record may be stored twice, and each lost one must be recovered from the old folders. There are
+    two runs: the first site keeps its data, or starts empty (with a short partition). Needs root.
     """
     for row, has_disks in (("keeps its data", True), ("begins empty", False)):
         folder = trial.folder / row.replace(" ", "-")

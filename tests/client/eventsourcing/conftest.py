@@ -1,4 +1,4 @@
-"""The variables that make the library's applications use the test's cluster."""
+"""Environment variables that point `eventsourcing` applications to the test's cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The DCB recorder agrees with the library's in memory, and keeps a boundary across a failover."""
+"""The DCB recorder matches the library's in-memory one,
+and enforces conditions across a failover."""
 
 from __future__ import annotations
 

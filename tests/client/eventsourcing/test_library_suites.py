@@ -1,4 +1,4 @@
-"""The tests that the library `eventsourcing` has for persistence modules, on three nodes.
+"""Run the persistence test suites of the library `eventsourcing` against three nodes.
 
 `make test-all` runs them a second time, and kills the leader during each test's second write.
 """
@@ -63,7 +63,7 @@ class OnCluster:
 
 
 def long(test: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Return an inherited test as one that only `make test-all` runs."""
+    """Wrap an inherited test so that only `make test-all` runs it."""
 
     @pytest.mark.beyond_sample
     def run(self: Any) -> None:
@@ -114,7 +114,7 @@ class TestNonInterleaving(OnCluster, persistence.NonInterleavingNotificationIDsB
 
 
 class Counters(CuteTrackingRecorder, projection.EventCountersView):
-    """The view that the library's tests of projections want: a counter is a stream's length."""
+    """The view that the library's projection tests need; a counter is a stream's length."""
 
     def __init__(self, client: Client, tracking_stream: str, *, create: bool) -> None:
         super().__init__(client, tracking_stream, create=create)

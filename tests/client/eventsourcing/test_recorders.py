@@ -185,7 +185,8 @@ def test_a_waiting_subscription_ends_with_its_application(factory: Factory) -> N
 
 
 def test_a_script_ends_although_its_application_is_open(cluster: CuteCluster) -> None:
-    """The library closes an application when it is collected, here while Python shuts down."""
+    """The library closes an application when it is garbage collected,
+    here during Python's shutdown."""
     script = (
         "from eventsourcing.application import Application\n"
         "from eventsourcing.domain import Aggregate\n"

@@ -32,7 +32,7 @@ def count(app: Application, counter: Counter, *steps: str) -> Counter:
 
 
 def rewind(cluster: CuteCluster, stream: str, kept: int) -> None:
-    """Replace the stream by one that has its first records, as a restore does."""
+    """Replace the stream with one that has only its first `kept` records, as a restore does."""
     with Client(cluster.urls) as log:
         records = log.read(stream, consistency="linearizable")[:kept]
         indexes = log.indexes(stream)

@@ -1,4 +1,4 @@
-"""The client on the way of whole batches, at a real node; and downward."""
+"""The client's batch reads and writes, and descending reads, against a real node."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class Relay:
 
 
 class Setup:
-    """A node that advertises its relay, and clients of it."""
+    """A node that advertises its relay's address, and its clients."""
 
     def __init__(self, stack: AsyncExitStack, start_node: Any) -> None:
         self._stack, self._start_node = stack, start_node
@@ -119,7 +119,8 @@ class Setup:
             return [record.value async for record in log.read_iter("s")]
 
     async def held(self, call: Callable[[], Any]) -> asyncio.Task[Any]:
-        """Start `call`, which appends b"held", and return once the relay has passed that on."""
+        """Start `call`, which appends b"held",
+        and return once the relay has forwarded that append."""
         self.relay.passes.clear()
         task = asyncio.create_task(in_thread(call))
         await until(lambda: b"held" in self.relay.requests)
@@ -387,7 +388,8 @@ async def test_signal_handler_may_raise_or_append_at_any_point(
 async def test_refusal_raised_by_a_signal_handler_does_not_cost_the_next_record(
     setup: Setup, kind: type[CuteError]
 ) -> None:
-    """If it passed for the node's refusal, the next append would reuse the sequence number."""
+    """If it were mistaken for the node's refusal,
+    the next append would reuse the sequence number."""
     log = await setup.client()
     acknowledged = []
 

@@ -1,4 +1,4 @@
-"""A client, a lease and a poller outlive their cluster: another one is at the same address."""
+"""A client, a lease and a poller outlive their cluster, which is replaced at the same address."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def log(orders):
 
 
 async def found_another(node) -> None:
-    """An empty disk, one stream of the same name, and one record."""
+    """Replace the cluster with a new one that has a stream of the same name with one record."""
     await node.replica.stop()
     node.context.replica = None
     shutil.rmtree(node.config.data)
@@ -40,7 +40,7 @@ async def found_another(node) -> None:
 
 @pytest.fixture
 async def set_back(orders, tmp_path: Path) -> Callable[[], Awaitable[None]]:
-    """The folder is copied now, and put in its place when this is called."""
+    """Copy the data folder now; return a function that rolls the node back to that copy."""
     await orders.append("orders", "a")
     await orders.replica.stop()
     shutil.copytree(orders.config.data, tmp_path / "copy")
@@ -73,7 +73,7 @@ async def test_client_follows_a_replaced_cluster_and_warns(orders, log, caplog) 
 
 
 async def test_append_as_the_first_request_to_a_replaced_cluster_succeeds(orders, log) -> None:
-    """Its producer's id is somebody else's there."""
+    """In the new cluster, the client's producer id belongs to another producer."""
     await log.produce("orders", "old")
     async with log.producer("orders") as producer:
         await (await producer.send("old"))

@@ -1,4 +1,4 @@
-"""Appends on condition, from the Python client."""
+"""Conditional appends from the Python client."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_no_match_condition_holds_while_the_index_finds_nothing_new(node) 
 
 @pytest.mark.parametrize("user", ["4711", "true", "null", " 1.5", 4711, True, "ann", '"ann"'])
 async def test_condition_distinguishes_text_from_numbers(node, user: str | int) -> None:
-    """Each value is there once, whatever JSON would take it for."""
+    """Each value can be appended only once, even text that looks like another JSON type."""
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("users")
         await log.create_index("users", "by-name", "value:/name")

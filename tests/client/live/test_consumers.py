@@ -1,4 +1,4 @@
-"""Consumers at a real node: who gets which records, and what is done once."""
+"""Consumers on a real node: who gets which records, and exactly-once processing."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
 
 
 async def taken(orders: Consumer, count: int) -> list[bytes | None]:
-    """Return so many records' values, the last of which is not done."""
+    """Return the values of the next `count` records; the last one is left unfinished."""
     async with asyncio.timeout(SOON_S):
         return [(await anext(orders)).value for _ in range(count)]
 
@@ -53,7 +53,7 @@ async def until_committed(log: AsyncClient, offset: int) -> None:
 
 
 async def until_renewed(log: AsyncClient, *, times: int) -> None:
-    """Wait until the lease was renewed so often; fail if it ends."""
+    """Wait until the lease has been renewed `times` times; fail if it expires."""
     left_ms, renewals = 0, 0
     while renewals < times:
         (position,) = (await log.group("billing")).streams
@@ -284,7 +284,7 @@ async def test_a_renewal_is_tried_twice_before_the_lease_ends(
     now, tries_ended_at = 0.0, []
 
     class Silent:
-        """A cluster that renews a lease once, and then says nothing more."""
+        """A cluster that renews a lease once, and then stops responding."""
 
         async def lease(self, *_: str, hold_ms: int, timeout: float, **__: object) -> Lease:
             nonlocal now

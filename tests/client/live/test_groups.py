@@ -1,4 +1,4 @@
-"""The client's calls for groups and transactions, at a real node."""
+"""The client's calls for groups and transactions, against a real node."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ async def test_commit_is_retried_after_a_lost_response(node, log: AsyncClient) -
 async def test_refused_commit_after_a_lost_response_is_an_unknown_outcome(
     node, log: AsyncClient
 ) -> None:
-    """It was done; then the lease ended before it was asked for again."""
+    """The commit was applied, but the lease expired before the retry."""
     lease = await log.lease("billing", "orders")
     async with (
         LossyProxy(
@@ -138,7 +138,7 @@ async def test_refused_commit_after_a_lost_response_is_an_unknown_outcome(
 async def test_a_transaction_that_lost_its_lease_is_refused_for_good(
     node, log: AsyncClient
 ) -> None:
-    """Its key says that the attempt without an answer was not carried out, and it never will be."""
+    """The idempotency key proves that the unanswered attempt was not applied, and never will be."""
     lease = await log.lease("billing", "orders")
     await log.release_lease(lease)
     async with (

@@ -1,4 +1,4 @@
-"""The client's calls for indexes, at a real node."""
+"""The client's calls for indexes, against a real node."""
 
 from __future__ import annotations
 

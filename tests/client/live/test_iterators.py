@@ -55,7 +55,7 @@ def values_of(items: list[Any]) -> list[bytes]:
 
 
 def fail_requests(log: AsyncClient) -> None:
-    """Let every third request fail, as after an outage that outlasts the timeout."""
+    """Make every third request fail, as in an outage that outlasts the timeout."""
     call, numbers = log._caller.call, count()
 
     async def failing(*args: Any) -> Any:

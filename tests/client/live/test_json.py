@@ -24,7 +24,7 @@ class UpstreamField(pydantic.BaseModel):
 
 
 class Frame:
-    """Iterates over the names of its columns, as a data frame of pandas does."""
+    """Iterates over its column names, like a pandas DataFrame."""
 
     columns = ("apples",)
 

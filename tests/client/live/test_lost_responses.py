@@ -1,4 +1,4 @@
-"""The client at a real node, when a connection breaks with the request carried out."""
+"""The client against a real node, when a connection breaks after the request was applied."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ KEYS = [*map(str.encode, [*RECEIPT_KEYS, "a b", "é", "a\n", "/" * 4000]), b"\0\
 
 @pytest.fixture(autouse=True)
 def only_given_urls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep clients from going around the proxy, to the addresses that nodes advertise."""
+    """Keep clients from bypassing the proxy by using the addresses that nodes advertise."""
     monkeypatch.setattr(Endpoints, "_discover", lambda *_: None)
 
 
@@ -78,7 +78,7 @@ async def check_keys(log: AsyncClient) -> None:
 
 
 async def check_errors_of_get(log: AsyncClient) -> None:
-    """A key that is sent as a parameter gets the same errors as one in the path."""
+    """Check that a key sent as a parameter gets the same errors as one in the path."""
     for key in ("plain", "a b"):
         offset = (await log.produce("s", None, key=key)).first_offset
         with pytest.raises(UnknownKey) as deleted:

@@ -1,4 +1,4 @@
-"""Workers through the clients: `async with log.work(…)`, and the same without asyncio."""
+"""Workers in both clients: `async with log.work(…)`, and its blocking equivalent."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def log(node: Any) -> AsyncIterator[AsyncClient]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What failed comes again at once."""
+    """Retry failed jobs without a delay."""
     monkeypatch.setattr(jobs_module, "LONGEST_PAUSE_S", 0)
 
 

@@ -1,4 +1,4 @@
-"""Batches, one by one and end to end in a store: `storage.batch`, `storage.store`."""
+"""Fuzz batches, alone and concatenated in a store: `storage.batch`, `storage.store`."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def sound(choices: Choices, base_offset: int, chain: bytes = bytes(16)) -> Batch
 
 
 def forged(choices: Choices) -> bytes:
-    """Return a batch with some field of any value, its checksum right more often than not."""
+    """Return a batch with arbitrary values in some fields, usually with a valid checksum."""
     whole = bytes(sound(choices, choices.below(4)).data)
     fields = list(_FIELDS.unpack_from(whole, 4))
     for _ in range(1 + choices.below(2)):
@@ -81,7 +81,8 @@ def forged(choices: Choices) -> bytes:
 
 
 def _check(data: bytes) -> None:
-    """Any bytes are a batch or not; a batch's records are what its header says, or refused."""
+    """Check that the bytes are rejected, or are a batch whose records match its
+    header or are refused."""
     try:
         batch = parse_batch(data)
     except CorruptBatch:
@@ -123,7 +124,7 @@ def _check_flip(whole: bytes, bit: int) -> None:
 
 
 def _check_store(choices: Choices) -> None:
-    """A scan yields what parsing one by one does, however much it reads at a time."""
+    """Check that a scan yields the same batches as parsing them one by one, for any read size."""
     parts = [bytes(sound(choices, at).data) for at in range(1 + choices.below(4))]
     if choices.flag():
         parts.insert(choices.below(len(parts) + 1), forged(choices))

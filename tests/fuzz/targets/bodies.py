@@ -1,4 +1,4 @@
-"""Bodies of HTTP requests, up to what reaches the state machine: `node.http.bodies`."""
+"""Fuzz HTTP request bodies, through to the state machine: `node.http.bodies`."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def target(data: bytes) -> None:
 
 
 def _body(sound: dict[str, Any], choices: Choices, *, is_json: bool) -> bytes:
-    """Return about the body `sound`; names may be there twice, be odd, or be written oddly."""
+    """Return a mutation of the valid body `sound`, with duplicate, odd or oddly encoded names."""
     tree = _tree(sound)
     for _ in range(choices.below(4)):
         _change(tree, choices)
@@ -95,7 +95,7 @@ def _body(sound: dict[str, Any], choices: Choices, *, is_json: bool) -> bytes:
 
 
 class _Pairs(list[tuple[str, Any]]):
-    """An object whose names may be there twice."""
+    """An object that may have duplicate names."""
 
 
 def _tree(value: Any) -> Any:
@@ -178,14 +178,14 @@ def _msgpack(tree: Any, choices: Choices) -> bytes:
 
 
 def _head(short: int, long: int, count: int, choices: Choices) -> bytes:
-    """Return the head of a map or an array, now and then in more bytes than needed."""
+    """Return the header of a map or an array, occasionally in a longer encoding than needed."""
     if count < 16 and choices.below(8) < 7:
         return bytes([short | count])
     return struct.pack(">BH", long, count)
 
 
 def _use(value: Any) -> None:
-    """Do with a body what its handler does."""
+    """Process a body as its handler does."""
     if hasattr(value, "to_records"):
         _apply([_append(value)])
     elif isinstance(value, tx.TxBody):
@@ -202,7 +202,7 @@ def _use(value: Any) -> None:
 
 
 def _apply(commands: list[Command]) -> None:
-    """Apply can take it, and the state can be kept."""
+    """Check that the commands can be applied, and that the state can be checkpointed."""
     entry = encode_commands([CreateStream("s", {}, 1), *commands])
     assert decode_commands(memoryview(entry))[1:] == commands
     machine = new_machine()
@@ -226,7 +226,7 @@ def _transact(value: Any) -> Transact:
 
 
 def _append(value: Any) -> AppendBatch:
-    """What a client wrote is what will be read."""
+    """Check that readers get the records that the client wrote."""
     records = value.to_records(0, len(value.records))
     append = build_append("s", value, records)
     assert decode_records(append.body) == records
@@ -264,7 +264,7 @@ class _Duplicate(Exception):
 
 
 def _check_no_duplicates(raw: bytes, *, is_json: bool) -> None:
-    """No other parser of these bytes sees two values under one name."""
+    """Check that a second parser finds no duplicate names in these bytes."""
     try:
         if is_json:
             json.loads(raw, object_pairs_hook=_unique)

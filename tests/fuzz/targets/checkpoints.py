@@ -1,4 +1,4 @@
-"""A checkpoint's file: `storage.checkpoint`."""
+"""Fuzz the checkpoint file: `storage.checkpoint`."""
 
 from __future__ import annotations
 
@@ -49,6 +49,6 @@ def _loaded(content: bytes) -> list[bytes] | None:
 
 
 def _check(content: bytes) -> None:
-    """A file that is taken for a checkpoint is, byte for byte, the one of its sections."""
+    """Check that an accepted checkpoint is byte-identical when its sections are saved again."""
     sections = _loaded(content)
     assert sections is None or _saved(sections) == content

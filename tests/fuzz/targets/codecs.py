@@ -1,4 +1,4 @@
-"""A compressed body: `storage.codec`."""
+"""Fuzz compressed bodies: `storage.codec`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ _MAGICS = {CODEC_ZSTD: b"\x28\xb5\x2f\xfd", CODEC_LZ4: b"\x04\x22\x4d\x18"}
 
 
 def target(data: bytes) -> None:
-    """Any bytes unpack to a bounded body or are corrupt; what was packed unpacks to itself."""
+    """Check that any bytes decompress to a bounded size or are corrupt,
+    and that data round-trips."""
     choices = Choices(data)
     codec = choices.pick((CODEC_ZSTD, CODEC_LZ4))
     match choices.below(3):

@@ -1,4 +1,4 @@
-"""Commands in a Raft entry, and what apply makes of them: `replication.commands`, `machine`."""
+"""Fuzz decoding and applying the commands of a Raft entry: `replication.commands`, `machine`."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def _changed(sound: list[Any], choices: Choices) -> list[Any]:
 
 
 def _apply(machine: StateMachine, payload: bytes) -> None:
-    """An entry is refused whole, or each of its commands has an answer."""
+    """Check that an entry is refused as a whole, or that each of its commands has a result."""
     try:
         commands = decode_commands(memoryview(payload))
     except BadEntry:
@@ -115,7 +115,7 @@ def _apply(machine: StateMachine, payload: bytes) -> None:
 
 
 def check_snapshot(machine: StateMachine) -> None:
-    """A state that was reached can be kept, and comes back as it was."""
+    """Check that the state can be checkpointed, and is restored unchanged."""
     logs = {
         stream.id: LogState(
             stream.log_start_offset,

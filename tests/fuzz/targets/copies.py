@@ -1,4 +1,4 @@
-"""Copies of damaged batches that come from other nodes: `Log.mend`, `storage.repairing`."""
+"""Fuzz other nodes' copies of damaged batches: `Log.mend`, `storage.repairing`."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _copy(written: list[Batch], offset: int, choices: Choices) -> bytes:
 
 
 def _repair(log: Log, offset: int, data: bytes) -> None:
-    """A copy is taken, or refused with a typed error and nothing the worse for it."""
+    """Check that a copy is accepted, or refused with a typed error and without harming the log."""
     before = _readable(log)
     with contextlib.suppress(BadCopy, DamagedBatch, OffsetOutOfRange):
         log.mend(offset, data)

@@ -1,4 +1,4 @@
-"""What comes as frames: `common/frames.py`, and the heads of its appends."""
+"""Fuzz the framed protocol: `common/frames.py`, and the headers of its appends."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ _SIZE_MAX = 4096
 
 
 def target(data: bytes) -> None:
-    """However the bytes are cut, the same frames come out; what is wrong in one is refused with a
-    word for its sender.
-    """
+    """Check that the frames are the same however the bytes are split, and that an invalid frame is
+    refused with an error for its sender."""
     choices = Choices(data)
     sent = b"".join(_frame(choices) for _ in range(choices.below(4)))
     if choices.below(4) == 3:
@@ -54,7 +53,7 @@ def _pieces(sent: bytes, choices: Choices) -> list[bytes]:
 
 
 def _read(pieces: list[bytes]) -> tuple[list[Frame], bool]:
-    """Return the frames, and whether something followed that is none."""
+    """Return the frames, and whether invalid data followed them."""
     reader, frames, fed = FrameReader(_SIZE_MAX), list[Frame](), 0
     for piece in pieces:
         reader.feed(piece)
@@ -89,7 +88,7 @@ def _check_refused(problem: Problem) -> None:
 
 
 def _skip(sent: bytes, choices: Choices) -> None:
-    """What follows a frame that was passed over is found."""
+    """Check that the frame after a skipped one is still read."""
     payload = choices.binary(200)
     passed = FRAME.pack(5 + len(payload), 77, APPEND) + payload
     reader = FrameReader(_SIZE_MAX)

@@ -1,4 +1,4 @@
-"""Kafka's batches as clients send them: `storage.batches.kafka` and `kafka_batch`."""
+"""Fuzz Kafka batches as clients send them: `storage.batches.kafka` and `kafka_batch`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ _RECORDS_MAX = 1_000
 
 
 def target(data: bytes) -> None:
-    """Any bytes are a batch or refused; what is taken is read, as records or as nonsense."""
+    """Check that any bytes are refused or accepted,
+    and that an accepted batch can always be read."""
     choices = Choices(data)
     match choices.below(3):
         case 0:

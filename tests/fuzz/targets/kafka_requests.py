@@ -1,4 +1,5 @@
-"""What Kafka's clients send beside records: `node/kafka/protocol`, and how `Received` joins it."""
+"""Fuzz Kafka requests, except their records: `node/kafka/protocol`,
+and reassembly in `Received`."""
 
 from __future__ import annotations
 
@@ -23,9 +24,8 @@ _MESSAGES = sorted(MESSAGES.values())
 
 
 def target(data: bytes) -> None:
-    """Any bytes are a request or refused; one that is understood means the same when it is written
-    anew, and so does an answer that another node gives.
-    """
+    """Check that any bytes are refused or decode to a request that round-trips. The same holds for
+    a response from another node."""
     choices = Choices(data)
     message = choices.pick(_MESSAGES)
     version = message.oldest + choices.below(message.newest - message.oldest + 1)
@@ -66,7 +66,7 @@ def _check_request(request: Request) -> None:
 
 
 def _joined(sent: bytes, choices: Choices) -> bytes:
-    """However it is cut, the same bytes are taken."""
+    """Check that the same bytes are reassembled however they are split."""
     received, at, taken = Received(), 0, b""
     while at < len(sent):
         size = 1 + choices.below(64) if choices.left else len(sent)
@@ -91,7 +91,7 @@ def _some(kind: Any, choices: Choices) -> Any:
 
 
 def _as_written(value: Any) -> Any:
-    """Bytes are written from parts."""
+    """Return the value as the encoder takes it, with bytes as lists of parts."""
     if isinstance(value, memoryview):
         return [bytes(value)]
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Plain bodies and OTLP requests, up to the batches that the leader gets: `node.http.ingest`."""
+"""Fuzz plain bodies and OTLP requests, through to the leader's batches: `node.http.ingest`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The marks of a data folder, `format` and `node`: `storage.folder`, `storage.node_mark`."""
+"""Fuzz a data folder's marker files, `format` and `node`: `storage.folder`, `storage.node_mark`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def target(data: bytes) -> None:
 
 
 def _forged(choices: Choices) -> bytes:
-    """Return a mark with fields of any type, its checksum right."""
+    """Return a marker file with fields of any type and a valid checksum."""
     fields = {"format": 1, "id": "a", "incarnation": "b"}
     for field in _MARK.fields:
         if choices.below(4) == 3:
@@ -63,7 +63,7 @@ def _check_flip(mark: bytes, bit: int) -> None:
 
 
 def _check(disk: Disk) -> None:
-    """A folder is refused, or what its marks say can be told to other nodes, and stays so."""
+    """Check that the folder is refused, or that its markers are stable and can be sent to peers."""
     try:
         folder = DataFolder.open(_FOLDER, "a", disk)
     except (Damaged, WrongFormat):

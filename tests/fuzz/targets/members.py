@@ -1,4 +1,4 @@
-"""The list of members in a config entry: `replication.members`."""
+"""Fuzz the list of members in a config entry: `replication.members`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CONFIG = type_of(Config)
 
 
 def target(data: bytes) -> None:
-    """Any bytes are a list of members or a BadEntry; a list means the same written again."""
+    """Check that any bytes raise BadEntry or decode to a list of members that round-trips."""
     choices = Choices(data)
     configs = []
     for _ in range(1 + choices.below(3)):

@@ -1,4 +1,4 @@
-"""What peers say: the body of a frame, `replication.messages`."""
+"""Fuzz the bodies of frames between nodes: `replication.messages`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def target(data: bytes) -> None:
 
 
 def _check(body: bytes) -> None:
-    """Whatever a body is, it is a message or a BadFrame; a message means the same sent on."""
+    """Check that any body raises BadFrame or decodes to a message that round-trips."""
     try:
         message = decode_message(memoryview(body), xxhash.xxh3_64_intdigest(body))
     except BadFrame:

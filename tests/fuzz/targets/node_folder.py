@@ -1,4 +1,4 @@
-"""A node's whole data folder with damage anywhere, opened as at a start: `replication.recovery`."""
+"""Fuzz startup from a data folder with damage anywhere: `replication.recovery`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _started(config: ReplicaConfig, disk: Disk) -> Recovered | None:
 
 
 def _is_sound(disk: Disk) -> bool | None:
-    """What somebody is told who looks at the stopped node's files; None if that is refused."""
+    """Return whether inspection finds the stopped node's files intact; None if it refuses them."""
     try:
         with StoppedFolder.open(_DATA, disk) as folder:
             json.dumps(list(Dump(folder, Selection()).rows()))
@@ -64,7 +64,7 @@ def _is_sound(disk: Disk) -> bool | None:
 
 @cache
 def _grown() -> dict[str, bytes]:
-    """The files of a node whose checkpoint covers a part of its log."""
+    """Return the files of a node whose checkpoint covers part of its log."""
     disk = Disk()
     node = recover(_ALONE, disk)
     members = Config.of([Member("n1", "n1", 1, disk_id=node.folder.disk_id)])
@@ -132,9 +132,9 @@ def _damage(disk: Disk, choices: Choices) -> None:
 
 
 def _check(node: Recovered, *, is_whole: bool) -> None:
-    """The node starts with the state it had, or with none; what it serves was written.
+    """Check that the node starts with its previous state or none, and serves only written data.
 
-    If nothing was found damaged, it serves everything.
+    If no damage was found, it must serve everything.
     """
     assert node.machine.applied_index in (0, _COVERED)
     if node.machine.applied_index:

@@ -1,4 +1,4 @@
-"""The file of an offset index: `storage.index`."""
+"""Fuzz the offset index file: `storage.index`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _INTERVAL = 16
 
 
 def target(data: bytes) -> None:
-    """Whatever the file holds, the index is ascending and inside of the store, or empty."""
+    """Check that, for any file contents, the index is empty, or ascending and within the store."""
     choices = Choices(data)
     store_size = choices.below(1 << 32)
     content = _entries(choices) if choices.flag() else choices.rest()
@@ -45,7 +45,7 @@ def target(data: bytes) -> None:
 
 
 def _check_read_entries(disk: Disk, index: OffsetIndex, store_size: int) -> None:
-    """`read_entries` finds the same entries."""
+    """Check that `read_entries` finds the same entries."""
     try:
         entries = read_entries(disk, _PATH)
     except ValueError:
@@ -55,7 +55,7 @@ def _check_read_entries(disk: Disk, index: OffsetIndex, store_size: int) -> None
 
 
 def _entries(choices: Choices) -> bytes:
-    """Return entries that ascend, with a few that do not."""
+    """Return mostly ascending entries, with a few out of order."""
     offset = position = 0
     entries = []
     for _ in range(choices.below(20)):

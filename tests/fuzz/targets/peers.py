@@ -1,4 +1,4 @@
-"""Bytes that arrive at the Raft port, in pieces of any size: `replication.transport`."""
+"""Fuzz the bytes that arrive at the Raft port, in pieces of any size: `replication.transport`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def target(data: bytes) -> None:
 
 
 def _stream(choices: Choices, first: Message) -> bytes:
-    """Frames, most of them in order."""
+    """Return a sequence of frames, most of them valid."""
     frames = [b"".join(encode_frame(first))] if choices.below(8) < 7 else []
     if frames and choices.below(4) == 3:
         given = msgspec.to_builtins(first)
@@ -70,7 +70,7 @@ def _pieces(stream: bytes, choices: Choices) -> list[bytes]:
 
 
 class _Transport:
-    """The other end of a connection, which reads everything at once."""
+    """A transport whose other end reads everything immediately."""
 
     def __init__(self) -> None:
         self.is_open = True
@@ -110,7 +110,7 @@ class _Inbox:
 
 
 class _Peers(Peers):
-    """Dials nobody."""
+    """A stand-in for the peer connections that never dials."""
 
     def _start(self, dial: Coroutine[Any, Any, None]) -> None:
         dial.close()
@@ -125,7 +125,7 @@ def _peers() -> tuple[_Peers, _Inbox]:
 
 
 async def _hear(pieces: list[bytes]) -> Any:
-    """Return what a node makes of what another one sends."""
+    """Return what a node decodes from the bytes of an inbound connection."""
     peers, inbox = _peers()
     link, transport = Inbound(peers), _Transport()
     link.connection_made(cast("asyncio.Transport", transport))
@@ -143,7 +143,7 @@ async def _hear(pieces: list[bytes]) -> Any:
 
 
 async def _answered(pieces: list[bytes]) -> Any:
-    """Return what a node makes of the answer to its own hello."""
+    """Return what a node decodes from the response to its own hello."""
     peers, inbox = _peers()
     link, transport = Outbound(peers, "b"), _Transport()
     link.connection_made(cast("asyncio.Transport", transport))

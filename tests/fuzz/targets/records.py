@@ -1,4 +1,4 @@
-"""The body of a batch: `storage.record`."""
+"""Fuzz the body of a batch: `storage.record`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _ROWS = type_of(list[tuple[bytes | None, bytes | None, dict[str, str] | None, in
 
 
 def target(data: bytes) -> None:
-    """Any bytes are records or a CorruptBatch; records mean the same written again."""
+    """Check that any bytes raise CorruptBatch or decode to records that round-trip."""
     choices = Choices(data)
     body = packed(choices, _ROWS) if choices.flag() else choices.rest()
     try:

@@ -1,4 +1,4 @@
-"""The sections of a checkpoint, whatever is in them: `replication.snapshot`."""
+"""Fuzz the sections of a checkpoint: `replication.snapshot`."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _nearly_sound(choices: Choices) -> list[bytes]:
 
 
 def _stream(choices: Choices) -> list[Any]:
-    """A stream whose log says the same as its segments, in any order."""
+    """Return a stream whose log state matches its segments, which are in any order."""
     segments = [
         [choices.below(8), choices.below(8), choices.below(1 << 32), 1, 2]
         for _ in range(choices.below(4))
@@ -85,7 +85,7 @@ def _stream(choices: Choices) -> list[Any]:
 
 
 def _check(sections: list[bytes]) -> None:
-    """Sections are refused, or make a state that can be kept again."""
+    """Check that the sections are refused, or restore a state that can be checkpointed again."""
     machine = new_machine()
     try:
         logs = restore(sections, machine)

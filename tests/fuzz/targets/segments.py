@@ -1,4 +1,4 @@
-"""A log's folder whose stores or indexes were damaged: `storage.log` and all below it."""
+"""Fuzz a log folder with damaged stores or indexes: `storage.log` and its lower layers."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _reading(log: Log, offset: int) -> list[Batch]:
 
 
 def _check_same(disk: Disk, written: list[Batch], vouched: LogState | None) -> None:
-    """No index, whatever is in its file, changes what a read returns."""
+    """Check that no contents of an index file change the result of a read."""
     with Log.open(_FOLDER, _CONFIG, files=disk, vouched=vouched) as log:
         assert log.log_end_offset == written[-1].next_offset
         for batch in reversed(written):
@@ -90,7 +90,7 @@ def _check_same(disk: Disk, written: list[Batch], vouched: LogState | None) -> N
 
 
 def _check_never_wrong(disk: Disk, written: list[Batch], vouched: LogState | None) -> None:
-    """Damage in a store is noticed at open or by the read; what is returned was written."""
+    """Check that damage in a store is detected on open or read, and never returned as data."""
     try:
         log = Log.open(_FOLDER, _CONFIG, files=disk, vouched=vouched)
     except Damaged:
@@ -109,7 +109,7 @@ def _check_never_wrong(disk: Disk, written: list[Batch], vouched: LogState | Non
 
 
 def _is_sound(log: Log) -> bool:
-    """Does a check of everything find nothing?"""
+    """Return whether a full verification finds no damage."""
     at = VerifyCursor()
     try:
         while at.offset < log.log_end_offset:
@@ -129,7 +129,8 @@ def _is_whole(log: Log, wanted: dict[int, bytes]) -> bool:
 
 
 def _check_readable(disk: Disk, vouched: LogState | None) -> None:
-    """Batches with a right checksum that are none of ours: typed errors, no endless walk."""
+    """Check that forged batches with valid checksums cause only typed
+    errors, and no endless loop."""
     try:
         log = Log.open(_FOLDER, _CONFIG, files=disk, vouched=vouched)
     except Damaged:

@@ -1,4 +1,4 @@
-"""A snapshot that arrives piece by piece, damaged on the way: `replication.catchup`, `install`."""
+"""Fuzz a snapshot whose pieces are damaged in transit: `replication.catchup`, `install`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ def target(data: bytes) -> None:
 
 
 def _check(here: Disk, fetch: _Fetch) -> None:
-    """The next start finds the leader's state or the old one, whole."""
+    """Check that the next start finds either the leader's complete state or
+    the complete old one."""
     node = recover(_CONFIG, here)
     index = node.machine.applied_index
     assert index == _THERE if fetch.is_done else index in (_HERE, _THERE)
@@ -62,7 +63,7 @@ def _check(here: Disk, fetch: _Fetch) -> None:
 
 
 class _Thread:
-    """`Jobs` that run, and are reported, when it is told to."""
+    """`Jobs` that run and report their results only on request."""
 
     def __init__(self) -> None:
         self.waiting: deque[tuple[Callable[[], Any], Callable[[Future[Any]], None]]] = deque()
@@ -94,7 +95,7 @@ class _Thread:
 
 
 class _Fetch:
-    """The leader's end, which now and then answers wrongly, and all that happens in between."""
+    """One simulated fetch, including the leader, which occasionally sends wrong responses."""
 
     def __init__(self, disk: Disk, node: Recovered, choices: Choices) -> None:
         self.is_done = False
@@ -130,7 +131,7 @@ class _Fetch:
         self._catchup.offered(leader, SnapshotOffer(1, self._sequence, index, 1, size))
 
     def run(self) -> None:
-        """Until the fetch is done, or nothing is under way; then the thread's jobs end."""
+        """Run until the fetch is done or nothing is in flight, then finish the thread's jobs."""
         undisturbed = 0
         while not self.is_done and (self._thread.waiting or self._thread.ended or self._asked):
             undisturbed += not self._choices.left
@@ -196,7 +197,7 @@ def _changed(data: bytes | None, choices: Choices) -> bytes | None:
 
 @cache
 def _grown(last: int) -> dict[str, bytes]:
-    """The files of a node that has applied, written and kept entries 1 … last."""
+    """Return the files of a node that has applied, written and checkpointed entries 1 … last."""
     disk = Disk()
     node = recover(_CONFIG, disk)
     machine, files = node.machine, node.stream_files

@@ -1,4 +1,4 @@
-"""A whole folder of the write-ahead log, damaged or forged: `storage.wal.recovery` and `Wal`."""
+"""Fuzz a damaged or forged write-ahead log folder: `storage.wal.recovery` and `Wal`."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ class _State:
 
 @dataclass(slots=True)
 class _History:
-    """What a log held, after each change."""
+    """The contents of a log after each change."""
 
     states: list[_State] = field(default_factory=lambda: [_State((), 0, None)])
     flushed: list[int] = field(default_factory=lambda: [0, 0])
-    """Numbers of the states at the end of each flush."""
+    """The index into `states` at the end of each flush."""
 
     def possible(self) -> list[_State]:
-        """What a folder may hold whose last flush was torn: the others are known durable."""
+        """Return the states that are possible if the last flush was torn;
+        earlier flushes are durable."""
         return self.states[self.flushed[-2] :]
 
 
@@ -110,7 +111,7 @@ def _cut(disk: Disk, choices: Choices) -> None:
 
 
 def _forge(disk: Disk, choices: Choices) -> None:
-    """Change what only a checksum protects, and the checksum with it."""
+    """Change bytes that only a checksum protects, and update the checksum to match."""
     path = choices.pick(disk.files_in(_FOLDER))
     file = disk.open(path)
     seed = read_seed(file)
@@ -143,7 +144,7 @@ def _forge(disk: Disk, choices: Choices) -> None:
 
 
 def _check_possible(disk: Disk, possible: list[_State], after: int) -> None:
-    """The folder is refused, or holds one of the states; what it returns is what was written."""
+    """Check that the folder is refused, or holds a possible state and returns only written data."""
     newest = possible[-1].entries
     after = min(after, len(newest))
     try:
@@ -184,7 +185,7 @@ def _is_end_of(found: _State, state: _State, first_index: int) -> bool:
 
 
 def _check_usable(disk: Disk, after: int, term: int) -> None:
-    """A forged folder may hold anything, but it is refused or makes a log that works."""
+    """Check that a forged folder is either refused or opens as a working log."""
     for _ in WalScan(disk, _FOLDER).run():
         pass
     try:

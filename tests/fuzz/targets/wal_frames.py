@@ -1,4 +1,4 @@
-"""The frames of the write-ahead log: `storage.wal_frame`."""
+"""Fuzz the frames of the write-ahead log: `storage.wal_frame`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def target(data: bytes) -> None:
 
 
 def forged(choices: Choices, seed: int = SEED) -> bytes:
-    """Return a frame with any fields, its checksum right more often than not."""
+    """Return a frame with arbitrary fields, usually with a valid checksum."""
     payload = choices.binary()
     size = len(payload) if choices.below(8) < 7 else choices.number() & 0xFFFFFFFF
     numbers = [choices.number() & (2**64 - 1) for _ in range(3)]
@@ -87,7 +87,7 @@ def _check_any(stream: bytes) -> None:
 
 
 def _check_same_bytes(stream: bytes, position: int, frame: WalFrame) -> None:
-    """What was read is what an encoder writes, but for what no checksum needs to cover."""
+    """Check that re-encoding a frame gives the same bytes, except those that need no checksum."""
     encoder = WalFrameEncoder(SEED, position=position, known_durable=frame.known_durable)
     encoder.add(FrameKind(frame.kind), frame.index, frame.term, frame.payload)
     wanted = b"".join(encoder.buffers())[: FRAME_HEADER_SIZE + len(frame.payload)]
@@ -97,7 +97,7 @@ def _check_same_bytes(stream: bytes, position: int, frame: WalFrame) -> None:
 
 
 def _check_bulk(disk: Disk, frames: list[WalFrame]) -> None:
-    """Entries read many at a time are those read one by one."""
+    """Check that bulk reads return the same entries as single reads."""
     reader = WalFrameReader(disk.open(_PATH), SEED, position=0)
     number = 0
     while number < len(frames):
@@ -114,7 +114,7 @@ def _check_bulk(disk: Disk, frames: list[WalFrame]) -> None:
 
 
 def _check_flip(stream: bytes, starts: list[int], bit: int) -> None:
-    """A flipped bit ends the reading where it is; only padding may change."""
+    """Check that reading stops at a flipped bit, unless the bit is in padding."""
     disk = Disk()
     disk.put(_PATH, stream)
     before = _read(disk)

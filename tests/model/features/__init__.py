@@ -1,1 +1,1 @@
-"""One module for each feature, with its operations and its readers. All are found by themselves."""
+"""One module per feature, with its operations and readers. They are discovered automatically."""

@@ -49,7 +49,7 @@ async def produce_twice(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def produce_blocking(run: Run) -> None:
-    """Append with a `Client`, often enough that it goes on to use the calling thread."""
+    """Append with a `Client` often enough that it switches to the calling thread."""
     partition = await run.partition()
     log = Client(run.cluster.urls, timeout=DEADLINE_S / 2)
     try:
@@ -124,7 +124,7 @@ JSON = {"Accept": "application/json"}
 
 
 def json_of(content: Content) -> dict[str, Any]:
-    """Return a record as HTTP and `cute import` take it."""
+    """Return a record in the form that HTTP and `cute import` accept."""
     fields = _fields_of(content) | {"value": None}
     for name, data in (("key", content.key), ("value", content.value)):
         try:

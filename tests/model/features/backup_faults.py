@@ -1,4 +1,4 @@
-"""Backups with a hostile location, a wrong clock, and disks that were rolled back.
+"""Backups with a faulty location, a wrong clock, and disks that were rolled back.
 
 The rule: if a command exits with 0 and warns of nothing, its result equals the model.
 """
@@ -42,7 +42,7 @@ sys.addaudithook(refuse)
 
 
 class Hostile:
-    """A copy of the cluster's location, and commands on a machine that has faults with it."""
+    """A copy of the cluster's backup location, and commands that run against it with faults."""
 
     def __init__(self, run: Run) -> None:
         self.run, self.folder = run, run.folder / f"step-{len(run.steps)}"
@@ -64,7 +64,8 @@ class Hostile:
         return done
 
     def harm(self) -> bool:
-        """Harm a file; return True if nothing at the location can show that it ever existed."""
+        """Damage or remove a file; return True if the location has no trace
+        that it ever existed."""
         random = self.run.random
         kind = random.choice(["backups/*", "*/checkpoints/*", "*/segments/*/*", "archive/**/*.*"])
         files = sorted(each for each in self.path.glob(kind) if each.stat().st_size)
@@ -84,7 +85,7 @@ class Hostile:
         return harm == "lose" and is_last and kind.startswith(("backups", "archive"))
 
     async def check_restore(self, *options: str, may_fail: bool = False) -> None:
-        """Restore. Unless that fails or warns, and may do so, compare the result with the model."""
+        """Restore, and compare with the model unless `may_fail` and the restore fails or warns."""
         self._restores += 1
         folder = self.folder / f"restored-{self._restores}"
         spare, done = await restore_to_spare(folder, self.path, *options, **self._variables())
@@ -99,7 +100,8 @@ class Hostile:
 
 @operation(weight=0.5)
 async def harm_location(run: Run) -> None:
-    """Harm files. No restore gives a wrong result in silence, and the next backup restores."""
+    """Damage files. No restore may silently give a wrong result,
+    and the next backup must restore."""
     await fill_segments(run)
     await backup(run)
     await fill_segments(run)
@@ -121,7 +123,7 @@ async def harm_location(run: Run) -> None:
 
 @operation(weight=0.3)
 async def back_up_with_a_wrong_clock(run: Run) -> None:
-    """A backup by a wrong clock removes no other, and does not hide a later one."""
+    """Check that a backup made with a wrong clock neither removes another nor hides a later one."""
     await until_archived(Path(location_of(run)), run.log)
     hostile = Hostile(run)
     before = {*hostile.path.glob("backups/*")}

@@ -69,7 +69,8 @@ async def _check_resumes(run: Run, cursor: str) -> None:
 @observer
 @asynccontextmanager
 async def archiver(run: Run) -> AsyncIterator[None]:
-    """Archive through every fault. `restore` then has `verify` compare that with the backups."""
+    """Keep archiving through all faults. `restore` later verifies the
+    archive against the backups."""
     location, variables = Path(location_of(run)), {"CUTE_SERVER": ",".join(run.cluster.urls)}
     with following(location, run.cluster.folder / "follow.txt", variables, "--every=100ms"):
         await until_archived(location, run.log)
@@ -80,7 +81,7 @@ async def archiver(run: Run) -> AsyncIterator[None]:
 class Moment(NamedTuple):
     location: str
     options: tuple[str, str]
-    """Two ways to name it: by time and by Raft index."""
+    """The two options that select this moment: by time and by Raft index."""
     model: Model
 
 
@@ -97,7 +98,7 @@ async def remember_moment(run: Run) -> None:
 
 @operation()
 async def restore_to_moment(run: Run) -> None:
-    """Restore a moment, also of an earlier cluster, to a spare node; compare with its model."""
+    """Restore a point in time, possibly of an earlier cluster, to a spare node, and compare it."""
     await remember_moment(run)
     await fill_segments(run)
     await trim(run)
@@ -154,7 +155,7 @@ def copy_of(model: Model) -> Model:
 
 @operation(weight=0.1)
 async def force_recovery(run: Run) -> None:
-    """Replace the cluster by one that is made of the folder of a node that has everything."""
+    """Replace the cluster by a forced recovery from the folder of an up-to-date node."""
     old, node = run.cluster, run.node()
     await run.end_observers()
     cluster_id = (await run.log.cluster()).cluster_id

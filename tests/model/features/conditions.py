@@ -1,4 +1,4 @@
-"""Conditional appends: a condition that the cluster cannot prove does not hold."""
+"""Conditional appends: a condition fails unless the cluster can prove that it holds."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from .indexes import (
 
 REFUSALS = (ConditionFailed, OffsetTrimmed, BeyondHighWatermark, InvalidRequest)
 REPLACED = (UnknownStream, UnknownIndex, SessionLost)
-"""Further refusals of a condition that was derived from another stream or cluster."""
+"""Additional errors that are valid for a condition derived from another stream or cluster."""
 Conflict = Callable[[Row], bool | None]
 
 
 def _some_offset(run: Run, partition: Partition) -> int:
-    """Choose the offset after which a condition looks; it may lie beyond the stream's end."""
+    """Choose the offset after which a condition applies; it may lie beyond the stream's end."""
     last = partition.end - 1
     beyond = last + run.random.choice([1, 1_000])
     return run.random.choice([-1, last, run.random.randint(-1, last), max(-1, last - 4), beyond])
@@ -62,7 +62,7 @@ def _outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool
 
 
 def _topic_outcomes(run: Run, partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
-    """Likewise for a condition without a stream id: with -1 a topic's name covers all of it."""
+    """Like `_outcomes`, without a stream id: after -1, a topic's name covers all its partitions."""
     covers_all = after == -1 and partition.name == partition.topic
     covered = run.model.topic(partition.topic) if covers_all else [partition]
     each = [_outcomes(one, after, conflicts) for one in covered]

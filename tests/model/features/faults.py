@@ -14,7 +14,7 @@ from .streams import trim
 
 @operation()
 async def kill_node(run: Run) -> None:
-    """Kill a node, go on without it, and start it again, perhaps with an empty disk."""
+    """Kill a node, continue without it, and restart it, sometimes with an empty disk."""
     node, loses_disk = run.node(), run.random.random() < 0.4
     run.note(f"{node}{', empty disk' * loses_disk}")
     await run.read_metrics(node)
@@ -47,7 +47,7 @@ async def transfer_leadership(run: Run) -> None:
 
 @operation(weight=0.2)
 async def fail_back(run: Run) -> None:
-    """Make one node the only voter, as a site failover does, and then all nodes again."""
+    """Make one node the only voter, as a site failover does, then make all nodes voters again."""
     cluster, node = run.cluster, run.node()
     run.note(node)
     members = {name: f"{name}={cluster.sites[name].host}:{at}" for name, at in cluster.raft.items()}

@@ -18,12 +18,12 @@ DIRECT = {
     "header:h": "header:h",
     "header:tags[]": "header:tags[]",
 }
-"""The names that need no index."""
+"""The field names that a filter can use without an index."""
 Term = tuple[str, bool, list[Value]]
 
 
 def _is_text(value: Value) -> bool:
-    """Tell whether a filter can spell the value, and is short enough with it."""
+    """Return whether a filter can express the value within its length limit."""
     return value[0] != TEXT or (len(value[1]) < 100 and _decodes(value[1]))
 
 
@@ -67,7 +67,7 @@ async def _check(view: View, partition: Partition, rows: list[Row]) -> None:
         rows = [row for row in rows if row.timestamp < options["to_time"]]
 
     def matches(row: Row) -> bool | None:
-        """None if the manual leaves that open."""
+        """Return whether the row matches; None if the manual does not specify that."""
         found = {n: values_of(model, sources[n], row) for group in groups for n, _, _ in group}
         if None in found.values():
             return None

@@ -1,4 +1,4 @@
-"""Reading all streams in the order of their commits, where no removal goes unreported."""
+"""Reading all streams in global order, where every removal must be reported."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .groups import ending_in_a_marker
 
 
 def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[Partition, Entry]]:
-    """Return the model's entries for records of the global order, and check both their orders."""
+    """Return the model's entries for records of the global order, and check the order of both."""
     found = []
     for record, row in zip(records, rows_of(records), strict=True):
         named = (each for each in reversed(model.history) if each.name == record.stream)
@@ -74,7 +74,7 @@ async def all_streams(view: View) -> None:
 
 
 async def _between_times(view: View, whole: list[tuple[Partition, Entry]]) -> None:
-    """Read a pattern in a range of time, whose bounds are mostly the timestamps of its records."""
+    """Read a pattern in a time range whose bounds are usually timestamps of its records."""
     prefix = view.random.choice(["", view.random.choice(whole)[0].name[0]])
     matching = [(each, entry) for each, entry in whole if each.name.startswith(prefix)]
     times = [EPOCH_MS + view.random.randrange(SPAN_MS), *(e.row.timestamp for _, e in matching)]
@@ -96,7 +96,7 @@ async def _between_times(view: View, whole: list[tuple[Partition, Entry]]) -> No
 
 @operation()
 async def abandon_pattern_groups(run: Run) -> None:
-    """Commit two new groups between appends, and trim the records that only the first lacks."""
+    """Commit two new groups between appends, and trim records that only the first has not read."""
     partition = await run.partition(lambda each: not (each.is_immutable or each.compacts))
     prefix = run.random.choice(["", partition.name[0]])
     for _ in range(2):
@@ -171,7 +171,7 @@ async def _check_false_gap(
 
 @operation(is_retried=True)
 async def consume_all_streams(run: Run) -> None:
-    """Resume a group in the global order: it gets every record once that it has not had."""
+    """Resume a group in the global order, and check that it gets each unread record once."""
     last, records = await ending_in_a_marker(run), []
     async with run.log.consume_log("*", group="projection", on_gap="skip") as consumer:
         async for record in consumer:
@@ -194,7 +194,8 @@ async def consume_all_streams(run: Run) -> None:
 @observer
 @asynccontextmanager
 async def subscriber(run: Run) -> AsyncIterator[None]:
-    """Follow all streams through every fault: each record comes once, or a gap names it."""
+    """Follow all streams through every fault: each record must arrive once,
+    or be reported in a gap."""
     after, pages = await run.applied_index(), []
     known = {partition: partition.end for partition in run.model.history}
 

@@ -10,7 +10,8 @@ from ..run import Run, operation
 
 
 async def ending_in_a_marker(run: Run) -> Partition:
-    """Choose a partition and append a record that stays, at which a reader can stop."""
+    """Choose a partition, and append a marker record that is never removed,
+    where a reader can stop."""
     partition = await run.partition(lambda each: each.retention("ms") < 0)
     await run.append(partition, [Content(b"marker %d" % len(run.steps), b"end")])
     return partition

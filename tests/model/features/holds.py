@@ -13,7 +13,7 @@ from .streams import delete_stream, trim
 
 @operation(weight=0.5)
 async def remove_during_a_copy(run: Run) -> None:
-    """Held segments stay as they are through a deletion, a trim, retention and compaction."""
+    """Check that held segments survive a deletion, a trim, retention and compaction unchanged."""
     calls = BackupCalls(run.log)
     async with calls.held_checkpoint() as state:
         before = await _segments(calls, state)

@@ -19,7 +19,7 @@ SORTED_BYTES = 470
 """Strings below this length are sorted exactly."""
 NULL, FALSE, TRUE, NUMBER, TEXT = range(5)
 Value = tuple[int, Any]
-"""A rank and a number or bytes; values compare as the manual orders them."""
+"""An indexed value: its type's rank, and a number or bytes. Values sort as the manual specifies."""
 Query = list[list[tuple[str, list[Value]]]]
 
 
@@ -45,7 +45,8 @@ def term_of(value: Value, on: str) -> Any:
 
 
 def values_of(model: Model, on: str, row: Row) -> list[Value] | None:
-    """Return the values by which an index finds a record; None if the manual leaves that open."""
+    """Return the values by which an index finds a record;
+    None if the manual does not specify them."""
     if on == "key":
         return [] if row.key is None else [value_of(row.key)]
     if on.startswith("value:"):
@@ -76,7 +77,7 @@ def _elements(header: str | bytes | None) -> list[Value] | None:
 
 
 def some_value(run: Run, partition: Partition, on: str) -> Value:
-    """Choose a value that some record has, or else one that any may have."""
+    """Choose a value that an existing record has, or else one that a record could have."""
     recent = partition.entries[-60:]
     had = [value for entry in recent for value in values_of(run.model, on, entry.row) or ()]
     if had and run.random.random() < 0.85:
@@ -98,7 +99,7 @@ def some_query(run: Run, partition: Partition) -> Query:
 
 
 def items_of(query: Query, partition: Partition) -> list:
-    """Return the query as the client takes it."""
+    """Return the query in the form that the client accepts."""
     return [
         [
             (name, [scalar_of(each, partition.indexes[name][0]) for each in values])
@@ -109,7 +110,7 @@ def items_of(query: Query, partition: Partition) -> list:
 
 
 def matches(model: Model, partition: Partition, query: Query, row: Row) -> bool | None:
-    """Tell whether the record meets the query; None if the manual leaves that open."""
+    """Return whether the record matches the query; None if the manual does not specify that."""
     found = {
         name: values_of(model, partition.indexes[name][0], row) for i in query for name, _ in i
     }

@@ -1,4 +1,4 @@
-"""Workers: each record is a job that is done once, in the order of its key, and never early."""
+"""Workers: each record is a job that is done once, in order within its key, and never early."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def delay_job(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def work(run: Run) -> None:
-    """Do all jobs that are due: the last one with a result, and one becomes a dead letter."""
+    """Do all due jobs; the last one writes a result, and one becomes a dead letter."""
     queue = await ending_in_a_marker(run)
     target = await run.partition(
         lambda each: each.topic != queue.topic and not each.compacts and each.retention("ms") < 0

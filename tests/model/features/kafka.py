@@ -22,12 +22,12 @@ from .reads import rows
 NOT_LEADER = 6
 INVALID_PARTITIONS = 37
 LARGE_BYTES = 4_400_000
-"""More than a transaction keeps in memory."""
+"""A size above what a transaction keeps in memory."""
 
 
 @asynccontextmanager
 async def _producer(run: Run, **options: Any) -> AsyncIterator[AIOKafkaProducer]:
-    """Start a producer; again if a node is killed meanwhile, which aiokafka does not retry."""
+    """Start a producer, retrying if a node is killed meanwhile, because aiokafka does not."""
     for is_last in (False, True):
         producer = AIOKafkaProducer(
             bootstrap_servers=[url.removeprefix("http://") for url in run.cluster.urls],
@@ -135,7 +135,7 @@ async def add_partition(run: Run) -> None:
 
 @reader
 async def fetch(view: View) -> None:
-    """The leader serves Fetch, and a follower does for a consumer in its rack."""
+    """Read with Fetch from the leader, or from a follower as a consumer in its rack."""
     async with kafka(("127.0.0.1", view.run.cluster.http[view.node])) as end:
         for partition, kept in view.kept.items():
             start = offset = view.random.randint(view.starts[partition], partition.end)

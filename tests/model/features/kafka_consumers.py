@@ -29,7 +29,7 @@ def _members(run: Run) -> list[Member]:
 
 @operation(weight=2)
 async def kafka_consumer_protocol(run: Run) -> None:
-    """Whatever happened to topics and leaders, the members share all partitions, and stay."""
+    """Check that the members stay in the group and share all partitions, after any other steps."""
     members, partition = _members(run), await run.partition()
     first, second = members
     if first.epoch and run.random.random() < 0.3:

@@ -38,14 +38,14 @@ async def _post(run: Run, path: str, body: bytes, headers: dict[str, str]) -> by
 
 
 def _document(run: Run, fields: dict[str, Any]) -> bytes:
-    """Return the fields as JSON, which the model of indexes then knows."""
+    """Return the fields as JSON, and register them with the model's indexes."""
     data = json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
     run.model.documents[data] = Document(data, fields["id"], fields["tags"])
     return data
 
 
 def _some(run: Run) -> list[tuple[int, dict[str, Any]]]:
-    """Return times, each with the fields that the model's indexes cover."""
+    """Return random timestamps, each with the fields that the model's indexes cover."""
     choose = run.random.choice
     return [
         (

@@ -22,7 +22,7 @@ def rows(entries: list[Entry], start: int = 0, end: float = float("inf")) -> lis
 
 
 def row_from(fields: dict[str, Any]) -> Row:
-    """Return the record of an HTTP response or an export."""
+    """Convert a record of an HTTP response or an export to a `Row`."""
 
     def data(name: str) -> bytes | None:
         if f"{name}_b64" in fields:
@@ -123,7 +123,8 @@ async def by_key(view: View) -> None:
 
 
 def _ends_for_certain(view: View) -> list:
-    """Return the partitions whose last record stays, so that a subscriber knows where to stop."""
+    """Return the partitions whose last record cannot be removed,
+    so a subscriber knows where to stop."""
     return [
         (partition, kept)
         for partition, kept in view.kept.items()

@@ -22,7 +22,7 @@ from .backups import backup, location_of
 from .streams import LAG_MS, delete
 
 REFUSAL = re.compile(r"is in a gap|no backup|is damaged|is missing|are missing|cannot be read")
-"""Reasons for which a restore may fail: some clusters keep almost no log, and files get harmed."""
+"""Valid reasons for a restore to fail: some clusters keep almost no log, and files get damaged."""
 
 
 async def _moment() -> str:
@@ -107,7 +107,7 @@ def _servers(run: Run) -> str:
 
 
 async def _known_topic(run: Run) -> str:
-    """Choose a topic of which the model knows exactly which records it has."""
+    """Choose a topic whose records the model knows exactly."""
 
     def is_known_exactly(partition: Partition) -> bool:
         partition.allow_removals()
@@ -137,7 +137,7 @@ async def _trim(run: Run, partition: Partition) -> None:
 
 @operation(weight=0.3)
 async def restore_deleted_stream(run: Run) -> None:
-    """Delete a topic and bring it back; offsets, groups and jobs move down by what was trimmed."""
+    """Delete a topic and restore it; offsets, groups and jobs shift down by the trimmed count."""
     topic, location = await _known_topic(run), str(run.folder / f"step-{len(run.steps)}")
     expected = {topic: _saved_topic(run, topic)}
     limit = (await run.log.stream(topic)).config["max.message.bytes"]

@@ -51,7 +51,7 @@ async def create_stream(run: Run) -> None:
 
 @operation()
 async def delete_stream(run: Run) -> None:
-    """Delete a topic, and most often create it again at once."""
+    """Delete a topic, and usually recreate it immediately."""
     topic = (await run.partition(_is_mutable)).topic
     await delete(run, topic)
     if run.random.random() < 0.8:
@@ -138,7 +138,7 @@ async def trim_immutable(run: Run) -> None:
 
 @operation(weight=2)
 async def idle(run: Run) -> None:
-    """Write nothing until every node has removed what is overdue."""
+    """Pause writes until every node has removed its overdue records."""
     await asyncio.sleep(run.random.choice([0.1, 0.5]))
     for node in run.cluster.http:
         async with client_of(run, node) as log:

@@ -1,4 +1,4 @@
-"""A cluster made by a restore or a take-over: delayed jobs, stored cursors, and the warnings."""
+"""A cluster after a restore or site failover: delayed jobs, stored cursors, and warnings."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ async def old(site: Site) -> Site:  # noqa: F811
 
 @asynccontextmanager
 async def taken_over(old: Site) -> AsyncIterator[Site]:
-    """Force a recovery on a copy of the running node's folder, which is as after a crash."""
+    """Force a recovery on a copy of the running node's folder,
+    which looks like a crashed node's."""
     config = node_config(old.folder / f"copy-{time.monotonic_ns()}")
     copy_running(Path(old.node.config.data), Path(config.data))
     forced_recovery.force(config.data, "n1", config.cluster, old.node.replica.status.cluster_id)
@@ -81,7 +82,7 @@ async def test_delayed_jobs_keep_their_time_in_an_old_copy(
 async def test_delayed_jobs_keep_their_time_if_the_restored_node_starts_much_later(
     old: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It starts 20 hours after the restore, and restarts at once."""
+    """The node starts 20 hours after the restore, and restarts immediately."""
     await old.client.produce("jobs", "retried", create=True)
     await old.client.produce("jobs", "delayed", delay=30 * 3600)
     taken = await old.node.call("POST", JOBS, status=200, json={"take": 1})

@@ -1,4 +1,4 @@
-"""The archive of one real node: the archiver, exact restores, `verify`, `ls` and expiry."""
+"""The archive of one real node: the archiver, point-in-time restores, `verify`, `ls` and expiry."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SHORT_LOG = {"wal_retain_bytes": 0, "wal_segment_bytes": 1 << 20, "checkpoint_by
 
 
 class Site:
-    """A node, a client of it, and the location of its archive."""
+    """A node, its client, and the location of its archive."""
 
     def __init__(self, node: Node, client: AsyncClient, folder: Path) -> None:
         self.node, self.client, self.folder = node, client, folder
@@ -116,7 +116,7 @@ class Site:
         return await self.cute("restore", *self._target()[1], *options, code=code)
 
     async def count(self, *options: str) -> int:
-        """Return the number of orders that a restore has."""
+        """Restore, and return the number of restored orders."""
         done = await self.restore("--json", *options)
         return done["streams"]["orders"]["records"]
 
@@ -152,7 +152,7 @@ async def site(open_site: Callable) -> Site:
 
 
 async def moment() -> str:
-    """Return a time after everything so far, and before everything that follows."""
+    """Return a time after all earlier events, and before all later ones."""
     await asyncio.sleep(0.003)
     now = time.time_ns() // 1_000_000
     await asyncio.sleep(0.003)
@@ -214,7 +214,7 @@ async def test_offset_refers_to_the_newest_stream_of_that_name(site: Site, backu
 
 
 async def test_backup_that_contains_a_later_deletion_is_not_the_base(site: Site) -> None:
-    """A backup's time is that of its start, but it has what happened until its checkpoint."""
+    """A backup is dated by its start, but contains all changes up to its checkpoint."""
     async with site.following():
         await site.produce("a")
         before = int(await moment())

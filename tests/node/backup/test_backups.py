@@ -1,4 +1,4 @@
-"""Backups of one real node, in all the ways that can go wrong."""
+"""Backups of one real node, and their failure modes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_invalid_backup_location_is_refused(tmp_path, monkeypatch, url, wanted) 
 
 @pytest.fixture
 async def calls(node: Node) -> AsyncIterator[BackupCalls]:
-    """Of a node with a stream of several segments."""
+    """Backup calls to a node that has a stream of several segments."""
     await node.create("orders", **{"segment.bytes": "16KiB"})
     for number in range(12):
         await node.append("orders", f"{number:04d}" * 2000)
@@ -83,7 +83,7 @@ def place(tmp_path: Path) -> Folder:
 
 
 def checked(place: Folder) -> list[str]:
-    """Return why backups cannot be restored, the oldest's reason first."""
+    """Return the reasons why backups cannot be restored, oldest backup first."""
     reasons = []
     for name in catalog.names_in(place):
         try:
@@ -145,7 +145,7 @@ async def test_backup_with_an_empty_newest_segment_verifies_and_restores(
 
 @pytest.fixture
 def unheld(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Copy as from a node that cannot keep segments."""
+    """Make backups behave as if the node did not support holds on segments."""
 
     @asynccontextmanager
     async def without_a_hold(self: BackupCalls) -> AsyncIterator[bytes]:
@@ -177,7 +177,7 @@ async def test_backup_restarts_when_a_segment_disappears(
 async def test_backup_copies_remaining_segments_before_restarting(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each time it looks, segments of another stream go."""
+    """After each checkpoint that the backup fetches, another stream's segments are trimmed."""
     streams = ["orders", "more", "most"]
     for stream in streams[1:]:
         await node.create(stream, **{"segment.bytes": "16KiB"})
@@ -259,7 +259,7 @@ async def test_every_damage_is_found_and_named(
 async def test_segments_from_a_divergent_history_are_refused(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
-    """Their checksums are right, and so are the offsets."""
+    """The segments have valid checksums and the expected offsets."""
     await node.create("other", **{"segment.bytes": "16KiB"})
     for number in range(12):
         await node.append("other", f"{number:04d}" * 2000)
@@ -356,7 +356,7 @@ def make_old(place: Folder) -> None:
 async def test_clusters_sharing_a_location_keep_their_own_backups(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
-    """The second one was restored from the first."""
+    """The second cluster was restored from the first."""
     first = (await create.take(calls, place, NO_PROGRESS)).backup
     leads, _ = await restored(place, RestorePoint(first.timestamp), tmp_path / "second")
     async with leads as second, AsyncClient([second.config.http_url]) as client:
@@ -384,7 +384,7 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
 
 
 async def check_choices(place: Folder, first: Backup, second: Backup, folder: Path) -> None:
-    """`cute` does not guess which cluster is meant, and takes the beginning of an id."""
+    """Check that `cute` does not guess the cluster, and accepts a prefix of its id."""
     words = ("backup", "restore", place.url, "--data", str(folder), "--id", "n1")
     words += ("--cluster", "n1=127.0.0.1:1", "--json")
     refused = await cute_here(*words)
@@ -402,7 +402,7 @@ async def check_choices(place: Folder, first: Backup, second: Backup, folder: Pa
 async def restored(
     place: Folder, moment: RestorePoint, folder: Path
 ) -> tuple[AbstractAsyncContextManager[Node], set[str]]:
-    """A node of what was there at a moment, and the streams that end earlier."""
+    """Restore a node to a point in time; also return the streams that end before that time."""
     config = node_config(folder)
     owner = catalog.owner_of(catalog.names_in(place)[0]) or ""
     backup, later = backups_around(place, owner, moment)
@@ -509,7 +509,7 @@ async def test_restore_picks_the_newest_backup_before_a_time(
 async def test_a_backup_gives_up_without_a_leader(
     cluster: list[Node], place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node that is left still believes that it leads when the command begins."""
+    """The remaining node still considers itself the leader when the command starts."""
     monkeypatch.setattr(create, "LEADERLESS_S", 0.3)
     monkeypatch.setattr(create, "LOOK_S", 0.05)
     for node in cluster[1:]:

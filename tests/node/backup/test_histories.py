@@ -29,7 +29,7 @@ async def save_disk(site: Site) -> None:
 
 
 async def roll_back(site: Site) -> None:
-    """Return to the saved disk. The node then repeats the Raft indexes and the term."""
+    """Roll back to the saved disk. The node then reuses the same Raft indexes and term."""
     await site.node.replica.stop()
     shutil.rmtree(site.node.config.data)
     shutil.move(site.folder / "snapshot", site.node.config.data)
@@ -53,7 +53,7 @@ async def check_restores_the_cluster(site: Site, *options: str) -> None:
 
 
 def drop_lineage(site: Site, ahead_ms: int = 0) -> None:
-    """Make the newest backup one of a release before 0.5.0."""
+    """Rewrite the newest backup as if a release before 0.5.0 had made it."""
     name = max(catalog.backups_in(site.location), key=lambda each: each.number).name
     backup = catalog.load(site.location, name)
     site.location.remove(name)
@@ -158,7 +158,8 @@ async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: S
 async def test_running_archiver_moves_to_a_new_history(
     saved: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without its record and its last entry, nothing proves that a backup is the cluster's."""
+    """Without its lineage and its last entry,
+    nothing proves that a backup belongs to this cluster."""
     monkeypatch.setattr(archiver, "CHECK_S", 0.02)
     async with saved.following():
         await create.take(BackupCalls(saved.client), saved.location, NO_PROGRESS)

@@ -1,4 +1,4 @@
-"""A node keeps a checkpoint's segments while a backup copies them, within its bounds."""
+"""A node keeps a checkpoint's segments while a backup copies them, within its limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`cute backup` with an S3 server in the place of a folder."""
+"""`cute backup` with an S3 server instead of a folder."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DENIED = b"<?xml version='1.0'?><Error><Code>AccessDenied</Code><Message>No.</Me
 
 
 class Guarded:
-    """An S3 server that lets its users at nothing but what is below `bucket/cute/`."""
+    """An S3 server that allows access only below `bucket/cute/`."""
 
     def __init__(self) -> None:
         self._server = moto.DomainDispatcherApplication(moto.create_backend_app)
@@ -51,7 +51,7 @@ class Guarded:
 
 @pytest.fixture
 def storage() -> Iterator[dict[str, str]]:
-    """The variables by which clients find an S3 server of its own."""
+    """Start an S3 server, and yield the environment variables that point clients to it."""
     guarded = Guarded()
     server = serving.make_server("127.0.0.1", 0, guarded, threaded=True)
     thread = Thread(target=server.serve_forever)
@@ -71,7 +71,7 @@ def storage() -> Iterator[dict[str, str]]:
 
 
 def remove_one(url: str, folder: str) -> str:
-    """Remove a file as its owner could; return its name."""
+    """Delete one file directly from the bucket, and return its name."""
     with urlopen(f"{url}/bucket?list-type=2&prefix={folder}/") as listed:
         name = re.findall("<Key>(.*?)</Key>", listed.read().decode())[0]
     signed = {"Authorization": "AWS key:signature"}

@@ -1,4 +1,4 @@
-"""Backups and archives of each release restore, also after this build has added to their location.
+"""Each release's backups and archives can be restored, even after this build writes there too.
 
 The tests use only commands. The backups have empty newest segments, and all are two years old.
 """
@@ -79,7 +79,8 @@ def make_old(url: str) -> None:
 
 
 async def add_to(url: str, node: Any, keep: str) -> Any:
-    """Run each command that writes to a location; return the node's facts at the archive's end."""
+    """Run each command that writes to a location;
+    return the node's contents at the archive's end."""
     server = node.config.http_url
     async with AsyncClient([server]) as client:
         await busy.write(client, 20)

@@ -1,4 +1,5 @@
-"""A restore gives what was asked for, or says what it lacks: trims, patterns, damage, expiry."""
+"""A restore returns what was requested or reports what is missing: trims,
+patterns, damage, expiry."""
 
 from __future__ import annotations
 
@@ -77,7 +78,7 @@ async def test_trims_of_all_partitions_are_undone(site: Site, backup_after: int 
 async def test_copy_of_trimmed_records_does_not_get_the_limit_that_removed_them(
     site: Site, limit: str, has_backup: bool
 ) -> None:
-    """A mistaken trim comes first."""
+    """The stream is first trimmed by mistake."""
     async with site.following():
         await site.client.create_stream("orders", {"segment.ms": 0})
         await site.produce(*"abcd")
@@ -147,7 +148,7 @@ async def test_stream_that_was_emptied_and_then_deleted_names_the_time_of_its_re
 
 @pytest.mark.parametrize("option", [[], ["--no-archive"]], ids=str)
 async def test_existing_stream_is_copied_as_it_was(site: Site, option) -> None:
-    """An older stream had its name, and compaction has removed the good values."""
+    """An older stream had the same name, and compaction has removed the correct values."""
     async with site.following():
         await site.client.produce("prices", "older", create=True)
         await site.cute("create")
@@ -264,7 +265,7 @@ CHATS = [f"chat-{number}" for number in range(6)]
 
 
 async def delete_chats(site: Site, backup_after: int | None = None) -> None:
-    """Delete an old chat on purpose; later all chats by mistake."""
+    """Delete an old chat on purpose, and later all chats by mistake."""
     await site.client.produce("chat-old", "a", create=True)
     await site.client.delete_stream("chat-old")
     for name in (*CHATS, "other"):
@@ -302,7 +303,7 @@ async def test_deletion_by_pattern_is_undone_with_one_replay(
 
 
 async def test_each_stream_of_a_pattern_is_restored_up_to_its_own_deletion(site: Site) -> None:
-    """One was recreated meanwhile, and one still exists."""
+    """One stream was recreated meanwhile, and one still exists."""
     async with site.following():
         for name in CHATS[:4]:
             await site.client.produce(name, "a", create=True)

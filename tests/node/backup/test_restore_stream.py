@@ -1,4 +1,4 @@
-"""`cute backup restore-stream`: a stream comes back, and its groups go on."""
+"""`cute backup restore-stream`: a stream is restored, and its groups resume."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def work(node: Node, **body: Any) -> dict[str, Any]:
 async def test_deleted_stream_is_restored_and_its_groups_resume(
     node: Node, client: AsyncClient, backup
 ) -> None:
-    """Its first records were trimmed before the backup was made."""
+    """The stream's first records were trimmed before the backup."""
     await client.create_stream("orders", {"retention.ms": "7d"}, partitions=2)
     await client.create_index("orders", "by-key", "key")
     record = Record("é", b"\xff", {"by": "me"}, 1_700_000_000_000)
@@ -128,7 +128,7 @@ async def test_trimmed_partition_is_restored(client: AsyncClient, backup) -> Non
 
 
 def test_restore_batches_fit_the_body_limit() -> None:
-    """Nodes refuse larger bodies: one large record comes alone, and headers count, too."""
+    """Nodes refuse larger bodies, so a large record is sent alone, and headers count too."""
     sizes = [10, BATCH_BYTES // 2, 10, 8 * BATCH_BYTES, 10]
     records = [StoredRecord(at, 0, None, b"", {"h": "x" * size}) for at, size in enumerate(sizes)]
     found = [[record.offset for record in batch] for batch in batches(records)]
@@ -152,7 +152,7 @@ async def test_restore_does_not_touch_a_stream_with_other_records(
 async def test_restore_distinguishes_streams_with_the_same_name(
     client: AsyncClient, backup, tmp_path: Path
 ) -> None:
-    """Each was backed up twice, and once more after its deletion."""
+    """Each stream was backed up twice, and once more after its deletion."""
     for values in ("abcde", "", "xyz", "n"):
         await client.create_stream("orders")
         await backup("create")
@@ -205,7 +205,7 @@ async def test_another_cluster_that_has_the_stream_is_named(
 async def test_finished_restore_reports_groups_without_moving_them(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:
-    """One consumer is at work again; another was rewound, to rebuild its state."""
+    """One consumer has resumed; another was rewound to rebuild its state."""
     await client.create_stream("orders", partitions=2)
     await client.produce("orders", [*"abcd"])
     for group in ("billing", "table"):
@@ -232,7 +232,8 @@ async def test_finished_restore_reports_groups_without_moving_them(
 async def test_interrupted_restore_resumes(
     client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It breaks off within the records, then before the group is placed."""
+    """The restore is interrupted among the records,
+    then again before it sets the group's offset."""
     await client.create_stream("orders")
     await client.produce("orders", [*"abcde"])
     await client.commit_offset("billing", "orders", 4)

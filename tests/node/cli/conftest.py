@@ -1,4 +1,4 @@
-"""Nodes that play a script, and a real one."""
+"""Fixtures for scripted nodes, and for a real one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def real_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessClust
 
 @pytest.fixture
 def url(real_node: ProcessCluster) -> Iterator[str]:
-    """A real node without a stream, the same for all tests."""
+    """The URL of a real node without streams, shared by all tests."""
     yield real_node.urls[0]
     with Client(real_node.urls) as log:
         for stream in log.streams():

@@ -1,4 +1,4 @@
-"""Settings changed and records removed from the command line."""
+"""Changing settings and trimming records from the command line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`cute certs init`: what it makes works, and stays unless somebody says so."""
+"""`cute certs init` makes working certificates, and replaces them only on request."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_renewed_certificate_keeps_its_read_permissions(tmp_path) -> None:
 
 @as_root
 def test_renewed_key_is_unreadable_by_other_groups(tmp_path, monkeypatch) -> None:
-    """Who renews it may not give files to the group that could read the old one."""
+    """The user who renews the key lacks the permission to give it the old key's group."""
     key = tmp_path / "n1-key.pem"
     key.write_text("old")
     key.chmod(0o640)

@@ -1,4 +1,4 @@
-"""`cute produce --key-field --time-field`: past records come in with their key and time."""
+"""`cute produce --key-field --time-field` imports past records with their key and time."""
 
 from __future__ import annotations
 

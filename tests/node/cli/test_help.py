@@ -81,7 +81,7 @@ def test_help_lists_every_command_without_loading_aiohttp_or_rich() -> None:
 
 
 def test_node_imports_only_the_modules_it_needs() -> None:
-    """Three nodes that start together share the time this takes."""
+    """Three nodes that start together compete for CPU time during their imports."""
     script = (
         "import gc, os, sys; from cute_logger.node.cli import node_command\n"
         "before = dict(os.environ)\n"
@@ -112,7 +112,7 @@ def test_up_imports_no_heavy_libraries() -> None:
 
 
 async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNode) -> None:
-    """Its own imports are most of what a small command costs."""
+    """Imports dominate the run time of a small command."""
     script = (
         "import sys; from cute_logger.node.cli.main import run\n"
         f"assert run(['cluster', 'status', '--server', '{node.url}']) == 0\n"

@@ -1,4 +1,4 @@
-"""What people type first, and what those type who come from other tools."""
+"""Command names that new users guess, or know from other tools."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is no record is named, and the command that helps makes records of it."""
+"""Input that is not records is reported, and the suggested command converts it to records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pattern in the place of a stream's name: `cute read`, `tail`, `export` and `group commit`."""
+"""A pattern instead of a stream name: `cute read`, `tail`, `export` and `group commit`."""
 
 from __future__ import annotations
 

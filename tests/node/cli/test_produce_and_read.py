@@ -1,4 +1,4 @@
-"""Lines through a real cluster of three nodes and back."""
+"""Producing lines to a real three-node cluster, and reading them back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`cute read`: the records that are chosen from the pages of a stream."""
+"""`cute read`: selecting records from the pages of a stream."""
 
 from __future__ import annotations
 

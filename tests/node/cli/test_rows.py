@@ -1,4 +1,4 @@
-"""Rows of CSV and values of JSON become lines of JSON, all or none."""
+"""CSV rows and JSON values are converted to JSON lines, either all or none."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from cute_logger.node.cli.transfer.rows import rows_of
 
 ROWS = 30_000
-"""More than is read at a time."""
+"""More rows than are read at a time."""
 
 
 def rows_in(folder: Path, saved: bytes) -> list[str]:

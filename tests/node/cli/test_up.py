@@ -56,7 +56,7 @@ async def test_signal_stops_all_nodes_and_data_survives_restart(tmp_path: Path) 
 async def test_background_up_stops_on_sigint_from_a_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A shell without a terminal has such a command ignore SIGINT."""
+    """A shell without a terminal starts background commands with SIGINT ignored."""
     ignoring = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", *command.CUTE]
     monkeypatch.setattr(command, "CUTE", ignoring)
     async with running_up(tmp_path, nodes=1) as up:
@@ -86,7 +86,8 @@ async def test_killed_node_is_reported_and_the_others_keep_running(tmp_path: Pat
 
 
 async def test_non_member_node_is_reported(tmp_path: Path) -> None:
-    """More nodes than the data is of: the cluster serves, and says why it is not ready."""
+    """With more nodes than the data has members,
+    the cluster serves and reports why it is not ready."""
     async with running_up(tmp_path, nodes=1):
         pass
     async with running_up(tmp_path, nodes=2) as up:

@@ -1,4 +1,4 @@
-"""The fast door of a real node, byte by byte."""
+"""The framed protocol of a real node, at the byte level."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ async def test_conditions_and_keys_behave_as_over_http(node) -> None:
 
 
 async def test_batches_validated_on_another_thread_keep_their_order(node) -> None:
-    """Of one producer, what overtakes another is refused, and sent again."""
+    """A batch that overtook an earlier one of its producer would be refused and sent again."""
     await node.create("orders")
     large, small = [bytes(KIB)] * 1100, [b"small"]
     sent = [large, small, large, large, small, small, large, small]
@@ -331,7 +331,7 @@ async def test_requests_in_flight_are_bounded(node, monkeypatch) -> None:
 
 
 async def _flood(end: DoorEnd, request_bytes: int) -> None:
-    """Ask until the connection is gone."""
+    """Send requests until the connection is closed."""
     request = append(1, b"no batch", stream="x" * (request_bytes - 60))
     while True:
         end.send(request * 100)

@@ -1,4 +1,4 @@
-"""Subscribers at a real node's fast door: pages are pushed as records are committed."""
+"""Subscribers on a real node's framed protocol: pages are pushed as records are committed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def follow(request_id: int, **head: Any) -> bytes:
 
 
 def page_of(came: Frame) -> tuple[dict[str, Any], list[bytes | None]]:
-    """Return a page's head and the values in it."""
+    """Return a page's header and values."""
     assert came.kind == PAGE, came
     size = struct.unpack_from("<H", came.payload)[0]
     head = msgpack.unpackb(came.payload[2 : 2 + size])
@@ -34,7 +34,7 @@ def page_of(came: Frame) -> tuple[dict[str, Any], list[bytes | None]]:
 
 
 async def values_until(end: DoorEnd, next_offset: int, request_id: int = 1) -> list[bytes | None]:
-    """Return the values of the pages up to `next_offset`, which follow each other."""
+    """Return the values of consecutive pages up to `next_offset`."""
     values: list[bytes | None] = []
     before = None
     while before is None or before < next_offset:
@@ -301,7 +301,7 @@ async def test_large_page_is_buffered_only_within_the_response_budget(node) -> N
 
 
 async def test_no_page_has_more_records_than_bytes(node) -> None:
-    """The client of 0.3.0 takes only that many, and continues after the page."""
+    """The 0.3.0 client takes only that many records, and then continues after the page."""
     await node.create("orders", **{"compression.type": "zstd"})
     same = {"data": b"same\n" * 1000, "headers": {"Content-Type": "text/plain"}}
     await node.call("POST", "/v1/streams/orders/records", status=200, **same)

@@ -1,4 +1,4 @@
-"""A node, a location, and the command that copies from one to the other."""
+"""Fixtures for a node, a history location, and `cute history copy` between them."""
 
 from __future__ import annotations
 

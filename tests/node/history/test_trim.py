@@ -1,4 +1,4 @@
-"""`--trim-older-than` removes only what is old, read back, and needed by nobody."""
+"""`--trim-older-than` removes only records that are old, read back, and no longer needed."""
 
 from __future__ import annotations
 

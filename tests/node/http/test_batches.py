@@ -1,4 +1,4 @@
-"""`application/vnd.cute.batch`: stored batches on the wire as they are, both ways."""
+"""`application/vnd.cute.batch`: batches are sent and received in their stored format."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def orders(node):
 
 
 def sent(records: list[Record] = SOME, codec: str = "none", **fields: Any) -> bytes:
-    """A batch as a client builds it."""
+    """Return a batch as a client builds it."""
     used, body = pack(CODECS[codec], encode_records(records))
     newest = max((r.timestamp for r in records if r.timestamp is not None), default=0)
     rest = {"count": len(records), "base_offset": 0, "timestamp": 0, "max_timestamp": newest}
@@ -48,7 +48,7 @@ def sent(records: list[Record] = SOME, codec: str = "none", **fields: Any) -> by
 
 
 def forged(raw: bytes = b"", *, body: bytes | None = None, **fields: Any) -> bytes:
-    """`raw` with other header fields or another body, its size and checksum made to fit."""
+    """Return `raw` with other header fields or another body, and a matching size and checksum."""
     raw = raw or sent()
     header = dict(zip(FIELDS, HEADER.unpack_from(raw), strict=True))
     body = raw[96:] if body is None else body
@@ -128,7 +128,7 @@ async def test_the_condition_is_a_parameter(orders) -> None:
 
 
 async def test_duplicate_is_detected_in_any_encoding(orders) -> None:
-    """JSON first, then batches of each codec: the records are what counts."""
+    """JSON is sent first, then batches in each codec; only the records are compared."""
     producer = await orders.call("POST", "/v1/producers", status=200, json={})
     value = "apples " * 40
     body = {"records": [{"value": value, "key": "k"}], "producer": producer | {"sequence": 0}}
@@ -385,7 +385,7 @@ async def test_large_page_of_small_and_large_batches_arrives_whole(node) -> None
 async def test_page_arrives_whole_however_much_one_system_call_sends(
     orders, monkeypatch: pytest.MonkeyPatch, taken: int | str | None
 ) -> None:
-    """With None the socket is full."""
+    """The parameter None simulates a full socket."""
     values, offered = [bytes([number]) * 150_000 for number in range(3)], []
 
     def sendmsg(plain: socket.socket, buffers: Any) -> int:

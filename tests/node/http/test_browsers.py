@@ -1,4 +1,4 @@
-"""Other people's web pages do not reach a node; its own pages and all programs do."""
+"""Third-party web pages cannot access a node; its own web UI and all programs can."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_non_browser_client_may_use_any_host_name(node, program) -> None:
 
 
 async def test_dns_rebinding_fails_in_a_real_browser(node) -> None:
-    """DNS rebinding: the page came from elsewhere, and its name leads to this node since then."""
+    """The page is loaded from another server, and its host name then resolves to this node."""
     if reason := missing():
         pytest.skip(reason)
     site = f"http://evil.example:{node.config.http[1]}"

@@ -31,9 +31,8 @@ async def put_by_kafka(node: Any, key: str, value: str) -> None:
 
 
 async def compacted(start_node: Any) -> Any:
-    """A node whose stream had 40 records of 2 KB on two keys, one of them written by Kafka's
-    clients, and has few now.
-    """
+    """A node whose stream had 40 records of 2 KB on two keys, one written by Kafka clients, and has
+    since been compacted."""
     node = await start_node(compaction_period=100, compaction_bytes_per_s=1 << 30, cache_bytes=2000)
     await node.create("state", **CONFIG)
     for number in range(40):

@@ -13,7 +13,7 @@ TEXT = "two apples and a pear, " * 20
 
 
 def codecs(node, stream: str = "orders") -> list[int]:
-    """The codecs of the stream's batches."""
+    """Return the codecs of the stream's batches."""
     machine = node.replica._engine.machine
     return [batch.codec for batch in machine.cache.read(machine.streams[stream].id, 0, 1 << 30)]
 
@@ -92,7 +92,8 @@ async def test_a_large_body_is_compressed_on_another_thread(node, monkeypatch) -
 
 
 async def test_page_size_counts_decompressed_bytes(node) -> None:
-    """Some KB may hold a GiB: `max_bytes` counts what they unpack to, and so does the budget."""
+    """A few KB may expand to a GiB, so `max_bytes` and the memory budget
+    count decompressed bytes."""
     await node.create("orders", **{"compression.type": "zstd"})
     for _ in range(4):
         await node.append("orders", "a" * 100_000)

@@ -200,7 +200,7 @@ async def test_early_refusal_logs_no_entry(node, monkeypatch) -> None:
 
 
 async def test_unconfirmed_leader_refuses_no_offset_condition(cluster) -> None:
-    """The others may have elected a leader, and made the stream anew."""
+    """The other nodes may have elected a new leader, and recreated the stream."""
     leader, *others = cluster
     await leader.create("orders")
     await leader.append("orders", "a")

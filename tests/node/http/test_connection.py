@@ -244,7 +244,7 @@ async def test_receipts_of_one_vector_have_their_own_headers(node: Any, end: End
 
 
 async def test_requests_leave_nothing_to_the_garbage_collector(node: Any, end: End) -> None:
-    """The collector runs seldom, and bodies may be large."""
+    """The garbage collector runs rarely, and bodies may be large."""
     await node.create("small", **{"max.message.bytes": 1000})
     paths = [RECORDS, f"{RECORDS}?a=1", *(f"/v1/streams/{name}/records" for name in ("a", "small"))]
 

@@ -13,7 +13,7 @@ RECORDS = "/v1/streams/orders/records"
 
 @pytest.fixture
 async def orders(node):
-    """Ten records in batches of 1, 3, 1, 4, 1."""
+    """A node whose stream has ten records, in batches of 1, 3, 1, 4 and 1."""
     await node.create("orders")
     values = iter("abcdefghij")
     for count in (1, 3, 1, 4, 1):
@@ -158,7 +158,7 @@ async def test_follower_reads_descending_from_its_local_end(cluster) -> None:
 
 
 async def test_long_descending_read_takes_few_reads(node, monkeypatch) -> None:
-    """Batches of one record each, in strides."""
+    """The stream has one-record batches, which are read many at a time."""
     await node.create("orders")
     for number in range(150):
         await node.append("orders", str(number))

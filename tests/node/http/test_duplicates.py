@@ -1,4 +1,4 @@
-"""A repeat gets its first receipt, whatever refuses other appends by then."""
+"""A duplicate gets its original receipt, even if new appends are being refused."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ CHANGES = (_limit_is_lowered, _keys_are_needed, _the_index_is_gone, _all_was_tri
 
 @pytest.fixture
 def fill_disk(monkeypatch: pytest.MonkeyPatch) -> Callable[[Any], Awaitable[None]]:
-    """Let no disk have room any more; returns when the node knows."""
+    """A function that makes all disks appear full, and returns once the node has noticed."""
 
     async def fill(node: Any) -> None:
         reserve = node.config.disk_reserve

@@ -13,7 +13,7 @@ ONE = {"records": [{"value": "a"}]}
 
 @pytest.fixture
 async def alone(bare_node):
-    """One of three nodes; the others never come."""
+    """One node of three; the other two never start."""
     await bare_node.recover()
     return bare_node
 
@@ -223,7 +223,7 @@ async def test_errors_are_json_even_when_msgpack_is_preferred(node) -> None:
 
 
 async def talk(node, raw: bytes) -> tuple[int, dict[str, str], bytes]:
-    """Send bytes as they are and return the answer's status, headers and body."""
+    """Send raw bytes, and return the response's status, headers and body."""
     reader, writer = await asyncio.open_connection(*node.config.http)
     writer.write(raw)
     async with asyncio.timeout(60):

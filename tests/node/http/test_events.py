@@ -1,4 +1,4 @@
-"""Reads that stay open: what they send, where they go on, and how they end."""
+"""Reads as server-sent events: their contents, resumption and termination."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Event(NamedTuple):
 
 
 class Events:
-    """An open read, event by event."""
+    """A streaming read that is consumed one event at a time."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self.response = response
@@ -41,7 +41,7 @@ class Events:
             return await self._read()
 
     async def records(self, count: int) -> list[int]:
-        """Return the offsets of the next `count` records, which nothing but heartbeats parts."""
+        """Return the offsets of the next `count` records; only heartbeats may come between them."""
         offsets: list[int] = []
         while len(offsets) < count:
             event = await self.next()
@@ -249,7 +249,7 @@ async def test_records_gone_before_the_stream_opened_are_a_gap(orders) -> None:
 
 
 async def test_records_trimmed_under_a_reader_are_a_gap(orders) -> None:
-    """The reader takes nothing while its part of the log goes: what it lacks is named."""
+    """The reader pauses while its unread records are trimmed, and is told which ones it missed."""
     value = "x" * 1_000_000
     async with follow(orders) as events:
         await events.next()
@@ -281,7 +281,8 @@ async def test_stream_deletion_ends_the_event_stream_with_an_error(orders) -> No
 
 
 async def test_recreated_stream_is_not_followed(orders) -> None:
-    """It is made before the reader looks again, and is longer than what the reader has."""
+    """The stream is recreated before the reader's next read,
+    and is longer than the reader's offset."""
     await orders.append("orders", "x" * 1_000_000)
     async with follow(orders) as events:
         for _ in range(20):

@@ -22,7 +22,7 @@ async def test_follower_forwards_appends_to_the_leader(cluster) -> None:
 
 
 async def test_absolute_form_request_is_forwarded(cluster) -> None:
-    """As clients behind a proxy write it."""
+    """Clients behind a proxy send requests in this form."""
     leader, follower, _ = cluster
     url, proxy = leader.url("/v1/streams/orders"), follower.config.http_url
     async with follower.http.put(url, proxy=proxy) as response:
@@ -227,7 +227,7 @@ async def test_leadership_moves_by_a_request_to_any_node(cluster) -> None:
 
 
 async def hand_over(node, target: str) -> None:
-    """Ask `node` until `target` leads; while leadership moves, a 503 is an honest answer."""
+    """Request a transfer from `node` until `target` leads; a 503 is valid during the transfer."""
     status = 503
     async with asyncio.timeout(60):
         while status == 503:

@@ -127,7 +127,7 @@ async def test_a_lease_fences_older_holders(orders) -> None:
 
 
 async def take_over(node, member: str) -> dict[str, int]:
-    """Ask until the lease before has expired."""
+    """Request the lease until the previous one has expired."""
     async with asyncio.timeout(60):
         while True:
             async with node.http.post(node.url(LEASE), json={"member": member}) as response:
@@ -226,7 +226,7 @@ async def test_a_lease_outlives_its_leader(cluster) -> None:
 
 
 async def when_led(node, method: str, path: str, body: dict[str, object]) -> dict[str, object]:
-    """Ask until somebody leads."""
+    """Retry the request until there is a leader."""
     async with asyncio.timeout(60):
         while True:
             async with node.http.request(method, node.url(path), json=body) as response:
@@ -265,7 +265,7 @@ async def test_connection_loss_alone_does_not_end_the_lease(orders) -> None:
 
 
 async def test_reconnecting_client_keeps_an_unwatched_lease(orders) -> None:
-    """As a consumer does when too many wait at its node."""
+    """A consumer reconnects like this when too many requests are waiting at its node."""
     url = orders.url(f"{LEASE}?hold_ms=60000&timeout_ms=60000")
     body = {"member": "m1", "ttl_ms": 3_600_000}
     async with aiohttp.ClientSession() as http:
@@ -283,7 +283,7 @@ def group_names(node) -> list[str]:
 
 
 async def test_long_group_list_is_built_in_chunks(orders) -> None:
-    """A leader that answers nobody for half a second is taken for dead."""
+    """A leader that is unresponsive for half a second is considered dead."""
     groups = orders.replica.groups
     names = [f"g{number:05}" for number in range(5_000)]
     for name in names:

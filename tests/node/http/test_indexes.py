@@ -41,7 +41,7 @@ async def append(node, records: list[dict[str, Any]]) -> None:
 
 
 async def find(node, **query: Any) -> list[int]:
-    """Offsets of all pages."""
+    """Return the offsets from all pages of a search."""
     offsets: list[int] = []
     while True:
         page = await node.call("GET", SEARCH, status=200, params=query)

@@ -1,4 +1,4 @@
-"""Workers over HTTP: take, done, failed, dead letters."""
+"""Workers over HTTP: taking jobs, reporting them as done or failed, and dead letters."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_job_reports_when_it_was_taken(jobs) -> None:
 
 
 async def test_jobs_resume_from_an_existing_group_state(jobs) -> None:
-    """All are done but the second and the sixth, whose time is yet to come."""
+    """All jobs are done except the second and the sixth, which is not due yet."""
     later = {
         "value": "f",
         "headers": {"cute-not-before": str(time.time_ns() // 1_000_000 + 60_000)},
@@ -327,7 +327,7 @@ async def test_records_of_a_key_and_delayed_ones_wait(node) -> None:
 
 
 async def test_the_time_of_a_job_may_be_spelled_like_other_headers(node) -> None:
-    """Also in a batch, which is stored as it comes."""
+    """The alternative spellings also work in a batch, which is stored unchanged."""
     await node.create("jobs")
     names = ("Cute-Not-Before", "cute_not_before")
     later = "2099-01-31T12:00:00Z"
@@ -360,7 +360,7 @@ async def test_job_with_an_invalid_time_is_refused(node) -> None:
 
 
 async def test_batched_job_with_an_invalid_time_is_never_delivered(node) -> None:
-    """Batches are stored as they come, so the one who hands them out finds it."""
+    """Batches are stored unchanged, so the invalid time is found only when jobs are dispatched."""
     await node.create("jobs")
     await node.create("dead")
     rows = [RecordRow(None, b"x", {"cute-not-before": wrong}) for wrong in NO_TIMES]

@@ -245,13 +245,13 @@ async def test_pipelined_requests_are_answered_in_order(node, count) -> None:
 
 
 def large_append(value_size: int) -> dict[str, Any]:
-    """Four records, as a stream so that the client does not warn of a large body."""
+    """Return a body of four records, streamed so that the client does not warn about its size."""
     body = json.dumps({"records": [{"value": "x" * value_size}] * 4}).encode()
     return {"data": io.BytesIO(body), "headers": {"Content-Type": "application/json"}}
 
 
 def partial_body(size: int) -> bytes:
-    """The head of an append of `size + 1` bytes and all of its body but the last byte."""
+    """Return the headers of an append of `size + 1` bytes, and its body without the last byte."""
     head = (
         f"POST {RECORDS} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
         f"Content-Length: {size + 1}\r\n\r\n"

@@ -1,4 +1,4 @@
-"""Nodes are added and removed over HTTP, through whichever node is asked."""
+"""Nodes are added and removed over HTTP, through any node."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_learner_is_not_promoted(cluster: list[Any], newcomer: Any) -> Non
 
 
 async def test_address_change_keeps_the_member_role(node: Any) -> None:
-    """A distant copy that must never vote is a learner at its new address, too."""
+    """A remote replica that must never vote remains a learner at its new address."""
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     async with AsyncClient([node.config.http_url]) as client:
         await client.add_member("n4", first, "learner")
@@ -108,7 +108,8 @@ async def test_only_voter_cannot_be_removed(node: Any) -> None:
 
 
 async def test_sole_node_cannot_transfer_leadership_or_become_a_learner(node: Any) -> None:
-    """A learner would be no leader: it gives way first, and there is nobody to give way to."""
+    """A learner cannot lead, so the node would first have to transfer
+    leadership, but has no peer."""
     await node.refused("POST", "/v1/cluster/leader", "not_caught_up", json={})
     host, port = node.config.raft
     body = {"id": node.config.id, "raft": f"{host}:{port}", "role": "learner"}

@@ -1,4 +1,4 @@
-"""What a scrape tells: in a format Prometheus reads, true, and bounded."""
+"""Metrics are in Prometheus's format, correct, and bounded in number."""
 
 from __future__ import annotations
 
@@ -367,7 +367,7 @@ def test_histogram_bucket_bounds_are_inclusive(seconds, counts) -> None:
 
 
 async def test_expensive_metrics_are_cached(node, monkeypatch) -> None:
-    """A node whose workers stay away for a night would do nothing but count their jobs."""
+    """Otherwise a node whose workers are down overnight would spend all its time counting jobs."""
     counted, vitals = [], node.replica.status.vitals
 
     def slow() -> Vitals:

@@ -1,4 +1,4 @@
-"""The HTTP API as a document: valid, served, and with every header that a request may have."""
+"""The OpenAPI document is valid, is served, and lists every request header."""
 
 from __future__ import annotations
 

@@ -248,7 +248,7 @@ async def test_offset_beyond_the_end_error_reports_the_high_watermark(orders) ->
 
 
 async def waiting(node) -> None:
-    """Return once a read waits on the server."""
+    """Wait until a read is blocked on the server."""
     await node.until(lambda: bool(node.context.polls))
 
 

@@ -75,7 +75,7 @@ async def test_creation_config_of_an_older_stream_includes_newer_defaults(node) 
 
 
 async def test_repeated_create_succeeds_after_the_stream_was_altered(node) -> None:
-    """A setting may be as the stream was made with, or as it is now, however it is written."""
+    """A setting may match either its original or its current value, in any notation."""
     await node.create("orders", **{"retention.ms": "7d", "max.message.bytes": 5000})
     for retention in ("30d", "60d"):
         changes = {"retention.ms": retention, "retention.bytes": "1GiB"}

@@ -1,4 +1,4 @@
-"""Records are removed by hand or by age, bytes and count, and whoever comes too late is told so."""
+"""Records are removed by a trim or by age, size or count; a reader that missed them is told."""
 
 from __future__ import annotations
 

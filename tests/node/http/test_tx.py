@@ -153,7 +153,7 @@ async def test_all_appends_together_are_bounded(shop) -> None:
 
 
 def megabytes(count: int) -> dict[str, Any]:
-    """A request with so many appends of a megabyte."""
+    """Return a request with `count` appends of one megabyte each."""
     part = {"stream": "orders", "records": [{"value": "x" * 1_000_000}]}
     body = io.BytesIO(json.dumps({"appends": [part] * count}).encode())
     return {"data": body, "headers": {"Content-Type": "application/json"}}

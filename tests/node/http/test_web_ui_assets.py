@@ -1,4 +1,4 @@
-"""The page's files come whole from the node, and its browser is told to run nothing else."""
+"""The node serves all of the web UI's files, and tells browsers to run no other code."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_every_asset_of_the_web_ui_is_served(node) -> None:
 
 
 async def test_runbooks_are_served_and_their_links_resolve(node) -> None:
-    """Under the paths that `cute doctor`, alerts, logs and the page name."""
+    """Runbooks are served at the paths that `cute doctor`, alerts, logs and the web UI refer to."""
     verdict = (files("cute_logger.node") / "ui/verdict.js").read_text()
     named = re.findall('"([a-z-]+)"', "".join(re.findall("runbook: .*", verdict)))
     assert {"peer-down", "no-leader", "upgrade"} <= {*named}

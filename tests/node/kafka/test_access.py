@@ -1,6 +1,5 @@
-"""Who may do what, as a Kafka client: by the token that it shows as its password. A request without
-a row fails.
-"""
+"""Authorization of Kafka clients, which send their token as the password. A request type that is
+missing from the table fails the tests."""
 
 from __future__ import annotations
 
@@ -57,12 +56,12 @@ ROLES = {
     "DeleteGroups": "admin",
     "DeleteTopics": "admin",
 }
-"""The least role that each takes, in the order in which they are asked."""
+"""The minimum role for each request type, in the order in which the requests are sent."""
 FOR_ALL = {"FindCoordinator", "ListGroups", "DescribeCluster"}
-"""With any token: these tell what it may know."""
+"""Requests that any token may send; their responses contain only what the token may see."""
 FOR_STRANGERS = {"ApiVersions", "SaslHandshake", "SaslAuthenticate"}
 FORBIDDEN = {29, 30, 53}
-"""Kafka's numbers: not this topic, group, transactional id."""
+"""Kafka's error codes for a forbidden topic, group and transactional id."""
 BELOW = {"write": "read", "admin": "write"}
 VALUES = {
     "group": "billing",
@@ -78,12 +77,12 @@ VALUES = {
     "member": "m",
 }
 NEWEST = {"Fetch": 12}
-"""Versions that name topics by their names."""
+"""The newest versions that identify topics by name."""
 GENERAL = {"text": "orders", "text?": "orders", "uuid": uuid.UUID(int=0), "bytes": []}
 
 
 def some(kind: Any, name: str = "") -> Any:
-    """Return what a request may have in a field."""
+    """Return a sample value for a request field."""
     if isinstance(kind, Structure):
         return {field.name: some(field.kind, field.name) for field in kind.fields}
     if isinstance(kind, Array):
@@ -93,7 +92,7 @@ def some(kind: Any, name: str = "") -> Any:
 
 
 def errors(answer: Any) -> Iterator[int]:
-    """All of Kafka's numbers in an answer."""
+    """Yield all Kafka error codes in a response."""
     if isinstance(answer, list):
         for each in answer:
             yield from errors(each)
@@ -110,7 +109,7 @@ async def identify(end: KafkaEnd, token: str) -> int:
 
 @asynccontextmanager
 async def known(node: Any, token: str) -> AsyncIterator[KafkaEnd]:
-    """A connection of who has shown a token."""
+    """Yield a connection that has authenticated with `token`."""
     async with kafka(node.config.http) as end:
         assert await identify(end, token) == 0
         yield end
@@ -308,7 +307,8 @@ async def test_administrative_requests_are_audited(guarded: Any, tokens: dict[st
 async def test_producer_continues_after_an_authorization_error(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
-    """aiokafka ends no transaction of which it hears too early that a part is forbidden."""
+    """aiokafka does not end a transaction if it learns too early that one of
+    its writes is forbidden."""
     at = {
         "bootstrap_servers": ":".join(map(str, guarded.config.http)),
         "security_protocol": "SASL_PLAINTEXT",

@@ -1,6 +1,5 @@
-"""Whatever fields a request of a Kafka client has, it is answered, or its connection is closed: the
-node never fails at it, and holds nothing for it afterwards.
-"""
+"""Any Kafka request gets a response or a closed connection, whatever its fields. The node never
+fails on it, and leaks no resources."""
 
 from __future__ import annotations
 
@@ -19,11 +18,11 @@ NUMBERS = {"bool": 1, "int8": 7, "int16": 15, "int32": 31, "int64": 63}
 TEXTS = ("orders", "orders", "billing", "", "_audit", "a/b", "é" * 200, "compact", "-5")
 BATCHES = (batch(b"a"), batch(b"a", b"b", producer=(1, 0, 0)), b"", b"x" * 70)
 AT_MOST = {"wait_ms": 5, "rebalance_ms": 50, "session_ms": 50, "timeout_ms": 1000}
-"""Nobody has the time to wait longer."""
+"""Upper limits for timeout fields, which keep the test fast."""
 
 
 def some(kind: Any, chance: random.Random, name: str = "") -> Any:
-    """Return what a field may have, right or wrong."""
+    """Return a random field value, valid or invalid."""
     if isinstance(kind, Structure):
         return {field.name: some(field.kind, chance, field.name) for field in kind.fields}
     if isinstance(kind, Array):

@@ -1,4 +1,4 @@
-"""Batches of Kafka's clients in a stream: for its other readers they are records like any."""
+"""Batches from Kafka clients are ordinary records to a stream's other readers."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ async def test_batch_readers_get_kafka_batches_in_native_format(orders) -> None:
 
 
 async def test_batch_page_is_limited_by_decompressed_size(orders) -> None:
-    """A few bytes of Kafka's may unpack to many."""
+    """A small Kafka batch may decompress to a large size."""
     plain = kafka_batch([(1, None, bytes(1 << 20), [])])
     packed = gzip.compress(plain[KAFKA_HEADER_SIZE:])
     for _ in range(5):

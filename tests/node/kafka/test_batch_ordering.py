@@ -1,4 +1,4 @@
-"""Where the cluster takes any first sequence, a batch still does not overtake a refused one."""
+"""A batch never overtakes a refused one, even where the cluster accepts any first sequence."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def producer_id(request: Any, node: Any) -> int:
 
 
 class ThrottlingGuard(UnlessDuplicate):
-    """Refuses its command when that is about to be proposed."""
+    """A guard that refuses its command just before it is proposed."""
 
     def __init__(self) -> None:
         self.cleared = 0
@@ -119,7 +119,7 @@ async def aborted(end: KafkaEnd, who: dict[str, Any]) -> None:
 async def test_batch_after_an_abort_does_not_overtake_one_refused_by_a_follower(
     cluster: list[Any], is_late: bool
 ) -> None:
-    """If the producer aborts again meanwhile, both batches are delayed ones and are refused."""
+    """If the producer aborts again meanwhile, both batches count as delayed and are refused."""
     first, second, _ = cluster
     await first.create("orders")
     await first.until(lambda: first.replica.open_transactions.are_kept)

@@ -1,4 +1,4 @@
-"""Clients as people have them, against a cluster of three nodes."""
+"""Real Kafka client libraries against a three-node cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def address(node: Any) -> str:
 
 
 async def kcat(node: Any, *arguments: str, stdin: str = "") -> list[str]:
-    """Return the lines that it prints."""
+    """Run kcat, and return its output lines."""
     process = await asyncio.create_subprocess_exec(
         "kcat", "-b", address(node), *arguments, stdin=-1, stdout=-1, stderr=-1
     )
@@ -32,7 +32,7 @@ async def kcat(node: Any, *arguments: str, stdin: str = "") -> list[str]:
 
 @pytest.fixture
 def follower(cluster: Sequence[Any]) -> Any:
-    """Whom clients ask first: they find the leader by themselves."""
+    """The follower that clients contact first; they discover the leader themselves."""
     return cluster[1]
 
 
@@ -101,7 +101,7 @@ async def test_confluent_kafka(follower: Any) -> None:
 
 
 async def test_an_offset_is_committed_as_it_is_given(follower: Any) -> None:
-    """Also one that does not exist yet, and a note with a zero byte."""
+    """This includes an offset that does not exist yet, and metadata with a zero byte."""
     await follower.create("orders")
     place = TopicPartition("orders", 0)
     at = {"bootstrap_servers": address(follower), "group_id": "readers"}
@@ -112,7 +112,8 @@ async def test_an_offset_is_committed_as_it_is_given(follower: Any) -> None:
 
 
 async def test_negative_offset_is_stored_unchanged(node: Any) -> None:
-    """kafkajs resets a group to the earliest record so. To other clients it is no offset."""
+    """kafkajs resets a group to the earliest record this way.
+    Other clients treat it as no offset."""
     await node.create("orders")
     place = TopicPartition("orders", 0)
     at = {"bootstrap_servers": address(node), "group_id": "readers"}

@@ -1,4 +1,4 @@
-"""A Kafka client's connection, byte by byte."""
+"""A Kafka client's connection, at the byte level."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_produced_records_are_fetched(node: Any) -> None:
 async def test_fetch_does_not_wait_while_another_request_is_pending(
     node: Any, is_waiting: bool
 ) -> None:
-    """Answers come in the order of the requests, and a member has to say that it is alive."""
+    """Responses are sent in request order, and a member's heartbeat must not be delayed."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
         sent = [end.send("Fetch", 12, **fetched(wait_ms=60_000, bytes_min=2))]
@@ -72,7 +72,7 @@ async def test_fetch_does_not_wait_while_another_request_is_pending(
 
 
 async def test_pipelined_fetches_both_wait_for_records(node: Any) -> None:
-    """Else a client that sends several would do so without a pause."""
+    """Otherwise a client that pipelines fetches would send them in a busy loop."""
     await node.create("orders")
     async with kafka(node.config.http) as end, kafka(node.config.http) as other:
         sent = [end.send("Fetch", 12, **fetched(wait_ms=60_000)) for _ in range(2)]
@@ -174,7 +174,7 @@ async def test_offsets_beyond_either_end(node: Any) -> None:
 
 
 async def test_offset_for_leader_epoch_reports_no_truncation(node: Any) -> None:
-    """Consumers ask this after a failover, and some wait until they know."""
+    """Consumers send this request after a failover, and some block until it is answered."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
         await produce(end, b"a", b"b")
@@ -184,7 +184,7 @@ async def test_offset_for_leader_epoch_reports_no_truncation(node: Any) -> None:
 
 
 async def test_max_timestamp_lookup_handles_unordered_timestamps(node: Any) -> None:
-    """Clients give their records' timestamps, which need not ascend."""
+    """Clients set their records' timestamps, which need not be ascending."""
     await node.create("orders")
     asked = {"replica": -1, "isolation": 0}
     asked["topics"] = of("orders", leader_epoch=-1, timestamp=-3)
@@ -215,7 +215,7 @@ async def test_follower_responds_with_not_leader(cluster: Any) -> None:
 async def test_request_during_a_leader_change_learns_the_new_leader(
     cluster: Any, monkeypatch: Any
 ) -> None:
-    """Clients that hear of none wait a second before they ask again."""
+    """Clients that are told of no leader wait a second before they retry."""
     monkeypatch.setattr(freshness, "_SECOND_CHECK_S", 60.0)
     monkeypatch.setattr(broker, "GONE_MS", 0)
     leader, *left = node_numbers([node.config.id for node in cluster]).values()
@@ -259,7 +259,7 @@ async def test_silent_client_is_disconnected(node: Any, monkeypatch: Any) -> Non
 
 
 async def test_many_small_requests_and_a_client_that_never_reads(node: Any) -> None:
-    """A client that reads nothing is not read from any more, and costs no more than it sent."""
+    """The node stops reading from a client that reads nothing, which costs no more than it sent."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
         for _ in range(4):
@@ -273,7 +273,7 @@ async def test_many_small_requests_and_a_client_that_never_reads(node: Any) -> N
 
 
 async def test_starting_node_responds_to_find_coordinator(node: Any) -> None:
-    """aiokafka gives its producer up if the connection is closed instead."""
+    """aiokafka abandons its producer if the connection is closed instead."""
     async with kafka(node.config.http) as end:
         replica, node.context.replica = node.context.replica, None
         try:

@@ -1,4 +1,4 @@
-"""Transactions whose parts are throttled or late, on the state machine without a log around it."""
+"""Transactions with throttled or delayed writes, on a state machine without a log."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Leader:
 
 @pytest.fixture
 async def leader() -> Leader:
-    """Its producer's transaction is open, and has the batch of sequence 0."""
+    """A leader whose producer has an open transaction with the batch of sequence 0."""
     made = Leader()
     await made.open()
     assert await made.send(0) == 0
@@ -144,7 +144,8 @@ async def test_late_refusal_does_not_affect_a_committed_transaction(
 async def test_partial_transaction_is_not_committed_after_a_restore(
     leader: Leader, was_committed
 ) -> None:
-    """The first half may have gone to the lost cluster, however often partitions are added."""
+    """The first half may have gone to the lost cluster;
+    adding the partitions again does not help."""
     if was_committed:
         await leader.commit()
     before, machine = leader.records, leader.feed.machine
@@ -167,7 +168,7 @@ async def test_partial_transaction_is_not_committed_after_a_restore(
 
 @pytest.fixture
 async def committed(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> Leader:
-    """Its producer has committed and begun again, which the log does not know yet."""
+    """A leader whose producer has committed and begun a new transaction that is not logged yet."""
     monkeypatch.setattr(replicated_transactions, "BEGIN_S", 600)
     await leader.commit()
     leader.logged.clear()

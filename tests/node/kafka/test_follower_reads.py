@@ -1,4 +1,5 @@
-"""Follower fetching: the leader sends a consumer to its rack, and a follower sends it back."""
+"""Follower fetching: the leader redirects a consumer to its rack,
+and a follower redirects it back."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ OUT_OF_RANGE, NOT_LEADER, INVALID_REPLICATION_FACTOR, FENCED_LEADER_EPOCH = 1, 6
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine is no lag."""
+    """Raise the lag limit, so that a busy machine does not count as lagging."""
     monkeypatch.setattr(follower_reads, "LAG_S", DEADLINE_S)
 
 
@@ -136,7 +137,8 @@ async def test_follower_that_is_cut_off_sends_its_consumers_back(
 
 
 async def test_kafka_python_stays_at_a_follower_until_it_is_sent_back(cluster: list[Any]) -> None:
-    """It forgets its follower after any response that names none, but not after an error."""
+    """kafka-python forgets its follower after any response that names none,
+    but not after an error."""
     leader, follower, rack = await prepared(cluster)
     partition, values = TopicPartition("orders", 0), []
 
@@ -204,7 +206,7 @@ async def test_consumer_that_ignores_not_leader_is_released_to_the_leader(
 
 
 async def check_replicas(leader: Any, patch: pytest.MonkeyPatch) -> None:
-    """Check what clients are told of three voters and the learner n4."""
+    """Check the replicas that clients see for three voters and the learner n4."""
 
     async def replicas(software: str | None) -> tuple[list[int], list[int]]:
         async with kafka(leader.config.http, software) as end:

@@ -1,4 +1,4 @@
-"""A member of a group from before a forced recovery must not commit what it read back then."""
+"""A group member from before a forced recovery must not commit offsets that it read back then."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups outlive their leader: nobody joins again, and who is out stays out. Static members."""
+"""Groups survive a failover: no member rejoins, and evicted ones stay out. Also static members."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ class Reader:
         return told if told["error"] != 79 else await self.join(metadata, version)
 
     async def sync(self, *readers: Reader) -> bytes:
-        """Return the assignment; the group's leader gives each of `readers` its first id."""
+        """Return the assignment; the group's leader assigns each of
+        `readers` its first member id."""
         ids = [each.who["member"] for each in readers]
         assignments = [{"member": each, "assignment": [each.encode()]} for each in ids]
         told = await self.end.ask("SyncGroup", **self.who, assignments=assignments)
@@ -237,7 +238,8 @@ async def test_existing_groups_are_persisted_when_the_feature_level_rises(
 async def test_static_leader_restart_does_not_interrupt_the_group(
     node: Any, connect: Any, version: int
 ) -> None:
-    """From version 9 on it hears that it leads, so that it goes on watching for new partitions."""
+    """From version 9 on, the member is told that it leads,
+    so it keeps watching for new partitions."""
     await node.create("orders")
     former, other, again = [await connect(node, instance) for instance in "aba"]
     await gather(former, other)
@@ -254,7 +256,7 @@ async def test_static_leader_restart_does_not_interrupt_the_group(
 
 
 async def test_static_member_with_different_topics_is_reassigned(node: Any, connect: Any) -> None:
-    """Its new id counts at the next leader, too: being fenced would end its program."""
+    """The next leader must accept its new id too, because being fenced would end its program."""
     await node.create("orders")
     former, again = await connect(node, "a"), await connect(node, "a")
     await gather(former)
@@ -296,7 +298,7 @@ async def test_apply_validates_the_committer_of_a_negative_offset(
     assert await reader.commit(-2) == 0
 
     async def overtaken(_: str, claimed: Any) -> Any:
-        """Let it pass, as if the next roster came between this check and the commit."""
+        """Pass the check, as if the group metadata changed between this check and the commit."""
         return claimed
 
     monkeypatch.setattr(node.server.broker.coordinator, "committer", overtaken)

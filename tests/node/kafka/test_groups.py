@@ -1,4 +1,4 @@
-"""Groups: members that the leader has not heard of, below feature level 6; offsets."""
+"""Kafka groups: members that the leader does not know, below feature level 6; and offsets."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from support.kafka import kafka, of, one
 
 UNKNOWN_MEMBER, REBALANCE_IN_PROGRESS = 25, 27
 BILLING = {"group": "billing", "instance": None, "member": "reader-1", "generation": 7}
-"""A member, as it was known to the leader before."""
+"""A member as the previous leader knew it."""
 
 
 async def test_unknown_member_commits_its_progress_and_rejoins(old_node: Any) -> None:
-    """One that is told that nobody knows it reads again what it would commit in some seconds."""
+    """A member that is told it is unknown would reread the records that it
+    had not committed yet."""
     node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end:
@@ -54,7 +55,8 @@ async def test_commit_over_the_offset_limit_gets_a_non_retriable_error(
 
 @pytest.mark.parametrize("level", [5, 6])
 async def test_negative_offset_is_stored_from_level_6(node: Any, level: int) -> None:
-    """kafkajs commits one to begin anew, by hand, or where the records it wants are gone."""
+    """kafkajs commits a negative offset to start over,
+    on request or when its records were removed."""
     await node.create("orders")
     node.replica._engine.level = level
     node.replica._engine.machine.set_feature_level(level)
@@ -70,7 +72,8 @@ async def test_negative_offset_is_stored_from_level_6(node: Any, level: int) -> 
 
 
 async def test_a_follower_refuses_the_offset_of_each_partition(cluster: list[Any]) -> None:
-    """aiokafka reads only the partitions' errors: it would take none for nothing committed."""
+    """aiokafka reads only per-partition errors,
+    and would otherwise assume that nothing is committed."""
     asked = [{"name": "orders", "partitions": [0]}]
     async with kafka(cluster[1].config.http) as end:
         for version in (1, 3):

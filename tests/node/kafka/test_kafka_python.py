@@ -1,4 +1,4 @@
-"""kafka-python's own integration tests, which nobody here wrote, against three nodes."""
+"""kafka-python's own integration tests, against three nodes."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from cute_logger.testing import CuteCluster
 
 SOURCE = "kafka-python==3.0.12"
 BROKER = "3.8"
-"""Kafka's version that ours is taken for."""
+"""The Kafka version that the tests assume for our nodes."""
 NOT_THERE = ["sasl", "ssl", "acls", "elect_leaders", "log_dirs", "reassignments", "broker_resource"]
-"""What needs Kafka's own start scripts, and what docs/kafka.md says is not there."""
+"""Excluded tests: they need Kafka's start scripts,
+or features that docs/kafka.md lists as absent."""
 SERVICE = "class ExternalService:\n    def __init__(self, *place): ...\nclass SpawnedService: ..."
 """A module that the source package lacks."""
 UPDATED = "self._need_update = len(_retry_topics) > 0"
 ALL_KNOWN = f"{UPDATED} or not self._topics <= set(_new_partitions)"
-"""A client that subscribes while an answer about other topics is on its way would else never ask
-for its own: their `set_topics` has it as a TODO.
-"""
+"""A workaround: a client that subscribes while a response about other topics is in flight would
+never request its own topics. kafka-python's `set_topics` has a TODO for this."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A large transaction at a real node: every reader gets its records, linked or settled."""
+"""Every reader gets a large transaction's records, before and after they are materialized."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ALL = ["before", "meanwhile", *VALUES, "behind"]
 
 
 class Shop:
-    """A node with the stream `orders`, a transactional producer, and the settling held back."""
+    """A node with the stream `orders`, a transactional producer, and materialization paused."""
 
     def __init__(self, node: Any, producer: AIOKafkaProducer, settle: Callable[[], None]) -> None:
         self.node, self.producer, self._settle = node, producer, settle
@@ -73,7 +73,7 @@ class Shop:
         await self.node.until(lambda: not self.machine.staging_streams)
 
     async def side_file(self) -> Path:
-        """Return the first segment of the only side stream."""
+        """Return the first segment of the only staging stream."""
         (staging_id,) = self.machine.staging_streams
         path = Path(self.node.config.data, f"streams/{staging_id:010}/{0:020}.log")
         await self.node.until(path.exists)
@@ -115,7 +115,8 @@ async def offsets(node: Any, path: str = "records", **query: Any) -> list[int]:
 async def test_idle_node_removes_the_files_of_a_materialized_staging_stream(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last entry is in a checkpoint before its link is settled here, and no other follows."""
+    """The last entry is checkpointed before its segment reference is
+    materialized, and none follows."""
     node, step = shop.node, RunWork.step
     await shop.fill()
     path = await shop.side_file()
@@ -376,7 +377,7 @@ async def test_links_are_materialized_during_a_long_compaction(
 
 @pytest.mark.parametrize("way", ["trim", "deletion"])
 async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypatch, way) -> None:
-    """The segment is made after the entry, as on a follower."""
+    """The segment is written after its entry is applied, as on a follower."""
     await shop.fill()
     moves: set[Move] = set()
     step, abandon = Move.step, Move.abandon
@@ -404,7 +405,8 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
 async def test_incremental_backups_continue_while_a_link_is_materialized(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They see the transaction open, linked, settled in the state alone, and in the files."""
+    """Backups see the transaction open, referenced,
+    materialized in the state only, and in the files."""
     url, wanted = str(tmp_path / "backups"), [*VALUES]
 
     async def back_up() -> None:

@@ -32,7 +32,8 @@ async def connect() -> AsyncIterator[Connect]:
 
 
 class Till:
-    """A transactional producer. Each request takes its connection, and returns its error code."""
+    """A transactional producer. Each method takes a connection,
+    and returns the request's error code."""
 
     def __init__(self, who: dict[str, Any]) -> None:
         self.who = who

@@ -1,4 +1,4 @@
-"""What a Kafka client cannot make a node do or hold, whatever it asks for."""
+"""Limits on the work and memory that a Kafka client can demand from a node."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def joined(end: KafkaEnd, group: str = "billing", **changes: Any) -> dict[
 
 
 async def test_system_streams_are_read_only(node: Any) -> None:
-    """Nobody changes what the audit tells, not even where everybody is an administrator."""
+    """The audit log cannot be changed, even in a cluster where everyone is an administrator."""
     await node.replica.writes.note("_audit", b"{}", timeout_s=60)
     resource = {"type": 2, "name": "_audit", "settings": []}
     async with kafka(node.config.http) as end:
@@ -98,7 +98,7 @@ async def test_transaction_timeout_is_bounded(node: Any) -> None:
 
 
 async def test_non_transactional_producer_retries_without_a_leader(bare_node: Any) -> None:
-    """It has no coordinator to look for."""
+    """Such a producer has no coordinator to look for."""
     await bare_node.recover()
     async with kafka(bare_node.config.http) as end:
         for name, error in ((None, 14), ("till", NOT_COORDINATOR)):
@@ -107,7 +107,7 @@ async def test_non_transactional_producer_retries_without_a_leader(bare_node: An
 
 
 async def test_group_members_share_a_capacity_limit(node: Any) -> None:
-    """So do those that were promised a name and never came."""
+    """Members that were assigned an id and never joined count toward the limit too."""
     room = node.server.broker.coordinator.room
     room.take(MEMBERS_BYTES_MAX - 20_000)
     async with kafka(node.config.http) as end:
@@ -122,7 +122,7 @@ async def test_group_members_share_a_capacity_limit(node: Any) -> None:
 
 @pytest.mark.parametrize("rebalance_ms", [60_000, 0])
 async def test_departing_members_free_capacity(node: Any, rebalance_ms: int) -> None:
-    """Also one that does not say how long it may take to join."""
+    """This includes a member that specifies no timeout for joining."""
     async with kafka(node.config.http) as end:
         for _ in range(2):
             member = (await joined(end))["member"]

@@ -1,4 +1,4 @@
-"""A Produce above the limit of bodies is taken batch by batch, and answered as one."""
+"""A Produce request above the body limit is processed batch by batch, with a single response."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def topic(name: str, *batches: bytes) -> dict[str, Any]:
 
 
 def produce(topics: list[dict[str, Any]], version: int = 9) -> bytes:
-    """Return a request without its size."""
+    """Return a Produce request without its size prefix."""
     fields = {"acks": -1, "timeout_ms": 30_000, "topics": topics}
     return b"".join(bytes_of(BY_NAME["Produce"], version, "test", fields))[SIZE.size :]
 
@@ -71,7 +71,8 @@ def test_malformed_long_produce_is_refused(sent: Any, reason: str) -> None:
 
 
 async def test_produce_many_times_the_body_budget_is_accepted(start_node: Any) -> None:
-    """Also as a connection's first, whose size does not begin with a zero byte."""
+    """This also holds for a connection's first request,
+    whose size does not begin with a zero byte."""
     node = await start_node(body_bytes_max=MiB, bodies_bytes_max=2 * MiB)
     await node.create("orders")
     large = batch(bytes(900 * KiB))

@@ -1,4 +1,4 @@
-"""Java's producer gets the errors of a lost transaction after which it aborts and continues.
+"""For a lost transaction, Java's producer gets only errors after which it can abort and continue.
 
 It retries UNKNOWN_PRODUCER_ID in Produce until its delivery timeout, and from version 4.0 on
 INVALID_PRODUCER_ID_MAPPING is fatal to it.
@@ -40,7 +40,7 @@ async def test_java_producer_aborts_a_lost_transaction_and_continues(any_node: A
 
 
 async def test_java_producer_that_the_cluster_does_not_know_can_abort(node: Any) -> None:
-    """It asks for a new id only after an abort that succeeded."""
+    """The producer requests a new id only after a successful abort."""
     await node.create("orders")
     async with kafka(node.config.http, JAVA) as end:
         other, _ = await node.replica.producers.register("other", is_kafka=True, timeout_s=60)

@@ -1,4 +1,4 @@
-"""The table of messages, against another implementation's: kafka-python's."""
+"""The table of Kafka messages, checked against kafka-python's."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CASES = [
     for version in range(message.oldest, message.newest + 1)
 ]
 SHARED_CASES = [case for case in CASES if "ConsumerGroup" not in case.id]
-"""kafka-python lacks these; in `test_consumer_protocol.py` librdkafka sends and reads them."""
+"""Cases that kafka-python supports. `test_consumer_protocol.py` tests the rest with librdkafka."""
 
 
 def theirs(name: str) -> Any:
@@ -34,7 +34,7 @@ def theirs(name: str) -> Any:
 
 
 def made(kind: Any, chance: random.Random) -> Any:
-    """Return some value of a field."""
+    """Return a random value for a field."""
     if isinstance(kind, Structure):
         return {field.name: made(field.kind, chance) for field in kind.fields}
     if isinstance(kind, Array):

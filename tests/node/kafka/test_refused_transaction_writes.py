@@ -1,6 +1,5 @@
-"""Transactions of which a part was refused: none of them is committed, whether the client looked at
-the answer or not, and the producer goes on with the next one.
-"""
+"""A transaction with a refused write is never committed, whether or not the client checked the
+response, and the producer can continue with the next one."""
 
 from __future__ import annotations
 
@@ -27,13 +26,14 @@ MiB = 1 << 20
 
 @pytest.fixture(autouse=True)
 def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A transaction may have 4 MiB, and has a side stream before it gets there."""
+    """Limit a transaction to 4 MiB, and make it use a staging stream before
+    it reaches that size."""
     lower(monkeypatch, "kafka_transaction", 4 * MiB)
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", MiB)
 
 
 async def registered(end: KafkaEnd) -> dict[str, Any]:
-    """Return what a new producer says of itself in each request."""
+    """Register a producer, and return the fields that identify it in each request."""
     made = await end.ask(
         "InitProducerId", **TILL, transaction_ms=60_000, producer_id=-1, producer_epoch=-1
     )
@@ -49,7 +49,7 @@ async def add(end: KafkaEnd, who: dict[str, Any], topic: str = "orders") -> None
 async def send(
     end: KafkaEnd, who: dict[str, Any], sequence: int, *values: bytes, topic: str = "orders"
 ) -> int:
-    """Send records, and return Kafka's number of what was wrong."""
+    """Send records, and return Kafka's error code."""
     producer = who["producer_id"], who["producer_epoch"], sequence
     records = of(topic, records=[batch(*values, producer=producer, is_transactional=True)])
     name = who["transactional_id"]
@@ -68,7 +68,7 @@ async def commit_offset(end: KafkaEnd, who: dict[str, Any], **fields: Any) -> in
 
 
 async def stale(end: KafkaEnd, who: dict[str, Any]) -> int:
-    """Commit an offset for a group whose only member is another one."""
+    """Commit an offset for a group whose only member is a different client."""
     joining = {
         "group": "billing",
         "session_ms": 60_000,
@@ -104,7 +104,7 @@ REFUSED: dict[str, Callable[[KafkaEnd, dict[str, Any]], Awaitable[Any]]] = {
 
 @pytest.mark.parametrize("way", REFUSED)
 async def test_refused_write_fails_the_commit(any_node: Any, way: str) -> None:
-    """Also at the next leader, where the transaction outlives this one."""
+    """The commit also fails on the next leader, if the transaction survives a failover."""
     node = any_node
     await node.create("orders")
     await node.create("states", **{"cleanup.policy": "compact"})
@@ -137,7 +137,7 @@ async def test_refused_write_fails_the_commit(any_node: Any, way: str) -> None:
 async def test_write_refused_for_lack_of_space_must_be_resent(
     node: Any, monkeypatch: pytest.MonkeyPatch, error: Any, refused: Any, comes_again: bool
 ) -> None:
-    """Also if the log had no room for the refusal either."""
+    """This also holds if the log had no space to record the refusal."""
     submit = node.replica.writes.submit
 
     def crowded(command: Any, *rest: Any) -> Any:
@@ -271,7 +271,7 @@ async def values(node: Any) -> list[str]:
 
 
 async def test_aiokafka_commits_all_or_nothing(node: Any, at: str) -> None:
-    """Also where nobody awaits what became of the records; then it wants a new producer."""
+    """This also holds if the sends are never awaited; aiokafka then needs a new producer."""
     place, large = TopicPartition("orders", 0), b"large" + b"x" * 800_000
     async with AIOKafkaProducer(bootstrap_servers=at, transactional_id="till") as producer:
         with pytest.raises(Exception, match="PolicyViolation"):  # noqa: PT012
@@ -293,7 +293,7 @@ async def test_aiokafka_commits_all_or_nothing(node: Any, at: str) -> None:
 
 
 async def test_confluent_kafka_aborts_and_continues(node: Any, at: str) -> None:
-    """A batch told that it is out of order would keep the commit waiting until it times out."""
+    """An out-of-order error for a batch would block the commit until it times out."""
     errors: list[Any] = []
 
     def run() -> None:

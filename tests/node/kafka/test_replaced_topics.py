@@ -1,4 +1,4 @@
-"""Clients that go on while their topic, or their whole cluster, is made anew or restored."""
+"""Kafka clients keep working while their topic or their whole cluster is recreated or restored."""
 
 from __future__ import annotations
 
@@ -158,7 +158,8 @@ async def test_clients_survive_a_cluster_restarted_from_older_data(
 async def test_clients_survive_a_restore_from_backup(
     node: Any, clients: Clients, tmp_path: Path
 ) -> None:
-    """Its terms go on above the backup's: epochs count on that, and so do votes for a log."""
+    """The restored cluster's terms continue above the backup's;
+    epochs and elections rely on that."""
     config, url = node.config, str(tmp_path / "backups")
     await clients.send("ab")
     assert (await cute_here("backup", "create", url, "--server", node.url(""))).code == 0
@@ -180,7 +181,8 @@ async def test_clients_survive_a_restore_from_backup(
 
 
 async def test_clients_return_from_an_abandoned_cluster(node: Any, clients: Clients) -> None:
-    """After `cute recover unfence` their sequences and epochs are ahead of the old cluster's."""
+    """After `cute recover unfence`, the clients' sequences and epochs are ahead
+    of the old cluster's."""
     data, old = node.config.data, node.replica.status.cluster_id
 
     def take_over() -> None:
@@ -245,7 +247,7 @@ async def test_all_responses_report_the_same_epochs(node: Any) -> None:
 
 
 async def test_fetch_after_a_record_of_an_earlier_topic_is_refused(node: Any) -> None:
-    """kafka-python names its last record's epoch, and leaves the comparison to the broker."""
+    """kafka-python sends its last record's epoch, and leaves the comparison to the broker."""
 
     async def read(end: Any, offset: int, fetched_epoch: int) -> dict[str, Any]:
         place = {"leader_epoch": -1, "offset": offset, "fetched_epoch": fetched_epoch}
@@ -270,7 +272,7 @@ async def test_fetch_after_a_record_of_an_earlier_topic_is_refused(node: Any) ->
 async def test_commit_from_outside_a_group_is_told_that_its_epoch_is_foreign(
     node: Any, caplog: pytest.LogCaptureFixture, software: str, shift: int, error: int
 ) -> None:
-    """Whoever copies offsets from Kafka has no generation that could be invalid."""
+    """A tool that copies offsets from Kafka has no generation that could be invalid."""
 
     async def commit(epoch: int) -> int:
         outsider = {"group": "g", "generation": -1, "member": "", "instance": None}

@@ -1,4 +1,4 @@
-"""What Kafka's administrators ask for: topics, and their settings; topics by their ids."""
+"""Kafka's admin requests: topics, their settings, and topic ids."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG, LIST = 5, 7
 
 
 def test_topic_request_without_a_leader_gets_a_retriable_error() -> None:
-    """By an error about a partition's leader many clients take a topic for refused."""
+    """Many clients treat an error about a partition's leader as a refusal of the topic."""
     assert controller_refusal_of(NoLeader("nobody leads")).number == NOT_CONTROLLER
 
 
@@ -75,7 +75,7 @@ async def test_an_empty_list_of_names_asks_for_all_settings(node: Any) -> None:
 
 
 async def test_topic_is_addressed_by_id(node: Any) -> None:
-    """A later one of the same name has another: a reader hears that the first one is gone."""
+    """A recreated topic has a new id, so a reader learns that the old topic is gone."""
     asked = {"may_create": False, "wants_operations": False}
     ids = []
     async with kafka(node.config.http) as end:
@@ -161,7 +161,7 @@ async def test_listing_omits_a_topic_that_is_deleted_between_its_steps(
 
 
 async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any]) -> list[int]:
-    """Return what is wrong with the topic when it is described, and read."""
+    """Return the error codes for describing the topic and for reading it."""
     (described,) = (await end.ask("Metadata", topics=[topic], **asked))["topics"]
     place = {"index": 0, "offset": 0, "fetched_epoch": -1, "log_start_offset": -1}
     whole = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
@@ -171,7 +171,7 @@ async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any])
 
 
 async def test_empty_name_with_a_topic_id_is_treated_as_absent(node: Any) -> None:
-    """So Java's `describeTopics` asks by id."""
+    """Java's `describeTopics` requests a topic by id in this way."""
     await node.create("orders")
     topics = [
         {"name": "", "id": each} for each in (node.server.broker.topics.id_of("orders"), NO_ID)

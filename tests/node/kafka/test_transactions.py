@@ -1,6 +1,5 @@
-"""Transactions outlive their leader. Below feature level 6, or after their timeout, they are lost:
-each producer is told so by the number that lets it abort, and go on.
-"""
+"""Transactions survive a failover. Below feature level 6, or after their timeout, they are lost,
+and each producer gets an error code that lets it abort and continue."""
 
 from __future__ import annotations
 
@@ -37,7 +36,8 @@ async def test_lost_transaction_is_aborted(old_node: Any) -> None:
 
 
 async def test_connection_notified_of_a_lost_transaction_may_begin_the_next(old_node: Any) -> None:
-    """Only there: an answer that got lost with its connection told nobody anything."""
+    """Only the notified connection may: a response that was lost with its
+    connection notified no one."""
     node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end, kafka(node.config.http) as other:
@@ -51,7 +51,7 @@ async def test_connection_notified_of_a_lost_transaction_may_begin_the_next(old_
 async def test_new_partition_owner_waits_for_pending_transactional_offsets(
     any_node: Any,
 ) -> None:
-    """Else it would begin where they began, and their work be done twice."""
+    """Otherwise it would start at the old offsets, and process the transaction's input again."""
     node = any_node
     await node.create("orders")
     async with kafka(node.config.http) as end:
@@ -64,12 +64,12 @@ async def test_new_partition_owner_waits_for_pending_transactional_offsets(
 
 
 def error_of(answer: dict[str, Any]) -> int:
-    """Return the error of the only partition, or of all."""
+    """Return the response's top-level error, or else that of its only partition."""
     return answer["error"] if "error" in answer else one(answer["topics"])["error"]
 
 
 async def registered(end: KafkaEnd, transaction_ms: int = 60_000) -> dict[str, Any]:
-    """Return what a new producer says of itself in each request."""
+    """Register a producer, and return the fields that identify it in each request."""
     made = await end.ask(
         "InitProducerId", **TILL, transaction_ms=transaction_ms, producer_id=-1, producer_epoch=-1
     )
@@ -77,7 +77,7 @@ async def registered(end: KafkaEnd, transaction_ms: int = 60_000) -> dict[str, A
 
 
 async def numbers(end: KafkaEnd, who: dict[str, Any], sequence: int = 0) -> list[int]:
-    """Send what belongs into a transaction, and return Kafka's number of each answer's error."""
+    """Send the requests of a transaction, and return the Kafka error code of each response."""
     producer = *holder_of(who), sequence
     records = of("orders", records=[batch(b"a", producer=producer, is_transactional=True)])
     answers = [

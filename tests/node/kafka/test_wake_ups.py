@@ -27,7 +27,7 @@ for line in sys.stdin:
     producer.commit_transaction()
     print("committed", flush=True)
 """
-"""A transactional producer, run in a process of its own: nothing else ends a call that hangs."""
+"""A transactional producer. It runs in a separate process, the only way to end a hung call."""
 
 
 async def test_confluent_kafka_commits_offsets_after_it_lost_all_connections(node: Any) -> None:
@@ -85,7 +85,8 @@ def wake_ups_of(node: Any) -> dict[Any, asyncio.TimerHandle]:
 
 
 async def registered(end: KafkaEnd, software: str) -> dict[str, Any]:
-    """Return what a new producer of this software says of itself when it commits offsets."""
+    """Register a producer of this client software;
+    return the fields that identify it in commits."""
     await end.ask("ApiVersions", software=software, software_version="1")
     name, none = {"transactional_id": software}, {"producer_id": -1, "producer_epoch": -1}
     told = await end.ask("InitProducerId", **name, **none, transaction_ms=600_000)

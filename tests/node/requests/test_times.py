@@ -1,4 +1,4 @@
-"""Points in time, as people and programs send them."""
+"""Parsing points in time, in the formats that people and programs send."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ NOON_MS = 1_769_860_800_000
 
 @pytest.fixture
 async def log(node):
-    """`orders` has a record of 12:00 on 31 January 2026, and one of now."""
+    """A client of a node whose `orders` has a record from 12:00 on 31 January
+    2026, and a current one."""
     async with AsyncClient(node.config.http_url) as log:
         await log.create_stream("orders")
         await log.produce("orders", Record(b"old", timestamp=NOON))

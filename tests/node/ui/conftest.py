@@ -1,4 +1,4 @@
-"""Real nodes, and the page they serve in a real browser.
+"""Fixtures for real nodes, and their web UI in a real browser.
 
 The tests of a file share a browser, and so an event loop: each file has `pytestmark = ONE_LOOP`.
 """
@@ -18,12 +18,12 @@ from support.processes import PATIENT
 from support.waiting import DEADLINE_S
 
 NETWORK = "Failed to load resource"
-"""What Chromium says when a node does not answer, or refuses: the page says it, too."""
+"""Chromium's message when a node is unreachable or refuses a request; the UI reports that too."""
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    """Three running nodes; n4 may be started, and joins."""
+    """Three running nodes, and a node n4 that can be started to join them."""
     processes = ProcessCluster(tmp_path, 4, PATIENT)
     processes.initial_members = ["n1", "n2", "n3"]
     processes.start(*processes.initial_members)
@@ -33,7 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    """Three nodes for all tests of a file that harm none; each test names its own streams."""
+    """Three nodes shared by a file's non-destructive tests; each test uses its own streams."""
     processes = ProcessCluster(tmp_path_factory.mktemp("shared"), settings=PATIENT)
     processes.start()
     yield processes
@@ -50,7 +50,8 @@ async def browser() -> AsyncIterator[Any]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def visit(browser: Any) -> AsyncIterator[Callable[..., Awaitable[Any]]]:
-    """Opens an address in a tab. In the end no tab has had an error or broken its own policy."""
+    """A function that opens a URL in a tab. Fails the test on any page
+    error or policy violation."""
     wrong: list[str] = []
 
     async def visit(url: str, **options: Any) -> Any:

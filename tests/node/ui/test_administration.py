@@ -1,4 +1,4 @@
-"""Every act of an administrator, once; what is said before it is true of this very case."""
+"""Every administrative action in the web UI, and the accuracy of its confirmation text."""
 
 from __future__ import annotations
 

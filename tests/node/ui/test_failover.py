@@ -1,4 +1,4 @@
-"""Who looks at the page sees a failover as it happens, also if the page came from the dead node."""
+"""The web UI shows a failover live, even if it was loaded from the node that died."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_new_leader_is_shown_immediately_after_failover(
 
 
 async def _elected(cluster: ProcessCluster, dead: str, living: list[str]) -> tuple[str, float]:
-    """The new leader, and when a node first said so."""
+    """Return the new leader, and the time when a node first reported it."""
     while True:
         for name in living:
             _, status, _ = await http("GET", f"{cluster.url(name)}/v1/cluster")

@@ -1,4 +1,4 @@
-"""Records are found and followed on the page; what is in them is text, whatever it looks like."""
+"""Finding and following records in the web UI; their contents are always shown as plain text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The HTTP API to read and to try, by keyboard alone."""
+"""The HTTP API reference in the web UI can be read and tried with the keyboard alone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""A cluster that wants tokens: the page asks for one, and keeps it no longer than its tab lives."""
+"""If a cluster requires tokens, the web UI asks for one,
+and keeps it only while its tab is open."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ ON_A_STREAM = ["Alter", "Trim", "Delete", "Drop", "Create an index"]
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def cluster(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
-    """Nodes that have a root token, and listen."""
+    """Running nodes that have a root token."""
     secret = tmp_path / "root"
     secret.write_text(f"{ROOT}\n")
     secret.chmod(0o600)

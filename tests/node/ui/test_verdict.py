@@ -1,4 +1,4 @@
-"""What the page says of a cluster, in words."""
+"""The web UI's verdict on a cluster's health."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ MERGED = """async (members) => {
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    """A node that serves the page."""
+    """A single node that serves the web UI."""
     node = ProcessCluster(tmp_path_factory.mktemp("alone"), 1)
     node.start()
     yield node
@@ -41,7 +41,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def say(alone: ProcessCluster, visit) -> Any:
-    """Asks for the verdict on a cluster of `count` nodes; `changes` are of n3."""
+    """A function that returns the verdict on a cluster of `count` nodes; `changes` apply to n3."""
     await alone.leader()
     tab = await visit(alone.url("n1"))
 
@@ -96,7 +96,7 @@ async def test_verdict_shows_fault_tolerance_and_current_problems(say) -> None:
 
 
 async def test_repeated_node_reports_are_one_event(say) -> None:
-    """Two nodes say once a minute that n3 is not heard, then that it is over; it happens again."""
+    """Two nodes report n3 as silent once a minute, then as recovered; then this repeats."""
 
     def line(minute: int, event: str, **facts: Any) -> dict[str, Any]:
         return {"at": minute * 60_000, "level": "warning", "event": event, "facts": facts}

@@ -1,4 +1,4 @@
-"""Every view of the page, with every kind of stream that there is."""
+"""Every view of the web UI, with every kind of stream."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ LINKS = "[...document.querySelectorAll('a[href^=\"#/\"]')].map((each) => each.ha
 ONE = re.compile(
     "#/groups/group-|#/streams/[^/?]+(/|.follow=)|#/streams/(?!indexed)[^/?]+.show=(groups|indexes)"
 )
-"""What has the same elements once more."""
+"""Matches the views that only repeat another view's elements."""
 OPEN = "document.querySelectorAll('details').forEach((each) => { each.open = true; })"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[str, str]]:
-    """The address of the only node, which has all of it, and a token that may read `jobs*`."""
+    """The URL of a single node with every kind of stream, and a token that may read `jobs*`."""
     folder = tmp_path_factory.mktemp("views")
     secret = folder / "root"
     secret.write_text(f"{ROOT}\n")
@@ -54,7 +54,7 @@ async def signed_in(visit, url: str, token: str = ROOT) -> Any:
 
 
 async def is_whole(tab: Any) -> None:
-    """Wait until all that is shown is there; nothing failed."""
+    """Wait until the view has finished loading, and check that it shows no failure."""
     await tab.wait_for_selector("body:not(:has(.loading, [aria-busy=true]))")
     assert await tab.locator(".failure").all_inner_texts() == [], tab.url
 

@@ -1,4 +1,4 @@
-"""Deliberate bugs in what is refused, and in what outlives a stream."""
+"""Deliberate bugs in admission control, and in state that outlives a stream."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deliberate bugs in what nodes take for the time."""
+"""Deliberate bugs in how nodes determine the time."""
 
 from __future__ import annotations
 

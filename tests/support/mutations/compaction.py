@@ -1,4 +1,4 @@
-"""What makes compaction safe."""
+"""Deliberate bugs in compaction."""
 
 from __future__ import annotations
 

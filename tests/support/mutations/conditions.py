@@ -74,7 +74,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a repeat breaks its own condition", "Guard.check", CLAIMS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    """Only apply knows repeats."""
+    """Make only apply detect duplicates."""
     patch.setattr(guards, "FirstReceipt", ())
     original = Guard.check
 

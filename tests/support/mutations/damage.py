@@ -1,4 +1,4 @@
-"""Deliberate bugs in what repairs damaged files."""
+"""Deliberate bugs in the repair of damaged files."""
 
 from __future__ import annotations
 

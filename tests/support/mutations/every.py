@@ -1,4 +1,4 @@
-"""All deliberate bugs: to import this registers them."""
+"""Importing this module registers all deliberate bugs."""
 
 from support.mutations import (  # noqa: F401
     admission,

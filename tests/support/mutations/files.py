@@ -1,4 +1,4 @@
-"""How far a log was written, synced or not."""
+"""The current state of a log, including data that is not synced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deliberate bugs in how a node takes damage to its own folder."""
+"""Deliberate bugs in how a node handles damage to its data folder."""
 
 from __future__ import annotations
 

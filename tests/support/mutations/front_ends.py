@@ -1,4 +1,5 @@
-"""Deliberate bugs in the client and the three protocols, for `cute sim --mode whole` to notice."""
+"""Deliberate bugs in the client and the three protocols,
+which `cute sim --mode whole` must detect."""
 
 from __future__ import annotations
 
@@ -13,11 +14,11 @@ class Bug(NamedTuple):
     function: str
     right: str
     wrong: str
-    """The source text that takes the place of `right`."""
+    """The source text that replaces `right`."""
     clients: str
     """The scenario's clients that take part."""
     faults: str = ""
-    """The only kinds of fault, for a bug that shows too rarely among the usual ones."""
+    """Restricts the kinds of fault, for a bug that shows too rarely with the usual ones."""
 
 
 BUGS = {
@@ -199,7 +200,7 @@ BUGS = {
 
 
 def with_bug(name: str) -> Any:
-    """Put the bug in, and return the scenario; called in the simulator's process."""
+    """Inject the bug, and return the scenario; called in the simulator's process."""
     bug = BUGS[name]
     function = inspect.unwrap(pkgutil.resolve_name(f"cute_logger.{bug.function}"))
     source = textwrap.dedent(inspect.getsource(function))

@@ -33,11 +33,11 @@ CONSUMERS = Mode(
     has_operator=False,
     varies=False,
 )
-"""So many that they are in each other's way."""
+"""A mode with enough consumers that they compete with each other."""
 
 
 def _forgive(patch: pytest.MonkeyPatch, kind: type[Refused]) -> None:
-    """Commits are not refused for this reason."""
+    """Disable this reason for refusing commits."""
     original = GroupTable.refusal_of
 
     def refusal_of(self: GroupTable, commit: CommitOffset, next_offset: int) -> Refused | None:

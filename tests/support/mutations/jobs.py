@@ -1,4 +1,4 @@
-"""Deliberate bugs in what workers share."""
+"""Deliberate bugs in job queues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deliberate bugs in large Kafka transactions: side streams, links and their settling."""
+"""Deliberate bugs in large Kafka transactions: staging, segment references and materialization."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What keeps the log, the state and the answers right."""
+"""Deliberate bugs in the Raft log, the replicated state and responses."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("the leader counts itself before its fsync", "Wal.durable_index", SLOW_DISKS)
 def all_is_durable(patch: pytest.MonkeyPatch) -> None:
-    """Whatever is appended is said to be on the disk."""
+    """Report every appended entry as durable."""
     claimed = property(lambda self: self.last_index, lambda self, index: None)
     patch.setattr(Wal, "durable_index", claimed, raising=False)
 
@@ -251,5 +251,5 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[..., None])
 
 
 def _index_zero_for_votes(self: RaftCore) -> int:
-    """Stock code asks for the last index to compare logs only while it does not lead."""
+    """Report index 0 in elections; upstream code compares logs only while it is not the leader."""
     return self.journal.last_index if self.is_leader else 0

@@ -1,4 +1,4 @@
-"""What makes a change of members safe."""
+"""Deliberate bugs in membership changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deliberate bugs in the one order."""
+"""Deliberate bugs in the global order."""
 
 from __future__ import annotations
 

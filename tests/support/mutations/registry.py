@@ -1,4 +1,4 @@
-"""Deliberate bugs, and how soon the simulator has to notice each."""
+"""The registry of deliberate bugs, and how soon the simulator must detect each."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ Break = Callable[[pytest.MonkeyPatch], None]
 class Mutation:
     name: str
     breaks: str
-    """The function that does not do what it should."""
+    """The function that the bug breaks."""
     break_it: Break
     mode: str | Mode
     is_rare: bool
-    """It takes more than some four seconds: `make mutations` plays it, the tests do not."""
+    """Whether detection takes over about four seconds. If so, only `make mutations` runs it."""
 
     @property
     def mode_name(self) -> str:
@@ -51,7 +51,7 @@ def mutation(
 
 
 def play(mutation: Mutation, seeds: int = SEEDS) -> Noticed | None:
-    """Break it, and play seeds until one notices, or `seeds` have passed."""
+    """Inject the bug, and run up to `seeds` seeds until one detects it."""
     with pytest.MonkeyPatch.context() as patch:
         mutation.break_it(patch)
         for number in range(seeds):

@@ -1,4 +1,4 @@
-"""Deliberate bugs in clusters that are made of a copy."""
+"""Deliberate bugs in clusters that are restored from a copy."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     original = SimNode.restore
 
     def restore(self: SimNode, copy: SimDisk, cluster_id: str) -> None:
-        """That of a cluster which has nothing yet."""
+        """Restore from an empty cluster's disk instead of from `copy`."""
         other = SimDisk(Random(0))
         other.is_usable = True
         open_folder(self._config(), other).close()

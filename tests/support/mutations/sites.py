@@ -1,4 +1,4 @@
-"""Deliberate bugs in the fence, and in what else a second site needs."""
+"""Deliberate bugs in fencing and other features for a second site."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What makes a checkpoint, a snapshot and a trim safe; and bugs that were there, put back."""
+"""Deliberate bugs in checkpoints, snapshots and trims, including reintroduced past bugs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def trimmed_files_go_first(patch: pytest.MonkeyPatch) -> None:
 @mutation("a snapshot is put in place by half", "install.finish_install", "snapshots")
 def put_in_place_by_half(patch: pytest.MonkeyPatch) -> None:
     def finish(files: FileSystem, folder: DataFolder) -> None:
-        """The checkpoint replaces the old one before all pieces are where they belong."""
+        """Replace the old checkpoint before all pieces are in place."""
         fetched = checkpoint.path_in(folder.path) + install.FETCHED
         if files.exists(fetched):
             files.rename(fetched, checkpoint.path_in(folder.path))

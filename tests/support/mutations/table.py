@@ -1,4 +1,4 @@
-"""Plays every deliberate bug and prints how it was noticed: `make mutations`."""
+"""Run every deliberate bug, and print how it was detected: `make mutations`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What lets nodes of two versions work side by side."""
+"""Deliberate bugs in the compatibility between nodes of two versions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RESTLESS = Mode(
     has_indexes=False,
     varies=False,
 )
-"""Nothing happens but that machines get other builds."""
+"""A mode whose only fault is that machines switch builds."""
 
 
 @mutation(

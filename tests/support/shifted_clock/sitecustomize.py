@@ -1,7 +1,7 @@
-"""Imported by a Python that starts with this folder in PYTHONPATH: its wall clock can be set.
+"""Shift the wall clock of any Python process that has this folder in PYTHONPATH.
 
-What the file named by CLOCK_SHIFT_FILE holds, milliseconds as text, is added to the time. Monotonic
-clocks stay as they are, as on a machine whose wall clock jumps.
+The file named by CLOCK_SHIFT_FILE holds the milliseconds to add, as text. Monotonic clocks are
+unaffected, as on a machine whose wall clock jumps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Write down what a release has: `python -m support.surface VERSION COMMIT`, oldest first."""
+"""Record a release's public surface: `python -m support.surface VERSION COMMIT`, oldest first."""
 
 from __future__ import annotations
 

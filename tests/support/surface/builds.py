@@ -1,4 +1,4 @@
-"""A build's facts: of its code, and of a node that runs it."""
+"""A build's public surface, collected from its code and from a running node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _OF_CODE = Path(__file__).with_name("code_facts.py")
 
 
 def facts_of(folder: Path, build: Path | None = None) -> dict[str, str]:
-    """Return each subject with its detail, of the `build` in a folder, or of the one installed.
+    """Return the surface (detail by subject) of the `build` in a folder, or of the installed one.
 
     The node keeps its data in `folder`.
     """

@@ -1,4 +1,4 @@
-"""A build's public surface as its code has it: names, signatures, flags, settings, exit codes.
+"""A build's public surface in its code: names, signatures, flags, settings, exit codes.
 
 Runs with that build's packages, so it imports nothing else. Prints each subject with its detail.
 """
@@ -23,7 +23,7 @@ PROTOCOLS: Final = (
     *("__aenter__", "__aiter__", "__anext__", "__await__", "__call__", "__contains__"),
     *("__enter__", "__eq__", "__getitem__", "__iter__", "__len__", "__next__"),
 )
-"""Of the methods with underscores, those that a user's code calls without naming them."""
+"""The special methods that a user's code calls implicitly."""
 
 
 def facts() -> Iterator[tuple[str, object]]:
@@ -74,7 +74,7 @@ def _class(subject: str, kind: type, exported: Sequence[str]) -> Iterator[tuple[
 
 
 def _assigned(kind: type) -> set[str]:
-    """Return the attributes that instances get when they are made."""
+    """Return the attributes that instances get on construction."""
     bodies = [each.__init__ for each in kind.__mro__ if "__init__" in vars(each)]
     steps = [step for body in bodies if inspect.isfunction(body) for step in get_instructions(body)]
     return {step.argval for step in steps if step.opname == "STORE_ATTR"}
@@ -88,7 +88,7 @@ def _function(
 
 
 def _parameters(subject: str, function: Any, skipped: int = 0) -> Iterator[tuple[str, object]]:
-    """A parameter's detail: its place, if it has one, and its default, or that it is needed."""
+    """Describe each parameter: its position, if any, and its default or that it is required."""
     try:
         parameters = list(inspect.signature(function).parameters.values())[skipped:]
     except ValueError:  # a type made by C code says nothing of its parameters
@@ -105,7 +105,7 @@ def _parameters(subject: str, function: Any, skipped: int = 0) -> Iterator[tuple
 
 
 def _shown(default: object) -> str:
-    """Return a default as a line can hold it."""
+    """Format a default value for a single line."""
     is_plain = default is None or isinstance(default, str | int | float | bytes | tuple)
     return repr(default) if is_plain else "…"
 

@@ -1,7 +1,8 @@
-"""A build's HTTP API as a client meets it: requests to a running node, and what its answers hold.
+"""A build's HTTP API as a client sees it: requests to a running node, and the response fields.
 
-Each line of `tests/surface/requests.txt` is sent as it is; `$lease` stands for the field `lease` of
-an earlier answer. New fields and routes get a line there, so that they are kept once released.
+Each line of `tests/surface/requests.txt` is sent verbatim; `$lease` stands for the field `lease` of
+an earlier response. Add a line there for each new field and route, so that it is kept once
+released.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 OPEN: Final = ("config", "facts", "headers", "settings")
-"""Fields whose names are the user's, or have a list of their own."""
+"""Fields whose keys are user-defined, or are listed separately."""
 
 JSON: Final = ("application/json", "application/problem+json")
 
@@ -25,9 +26,9 @@ REQUESTS: Final = Path(__file__).parents[2] / "surface/requests.txt"
 
 
 def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
-    """Yield the status of each request, and the fields of each answer that is a success.
+    """Yield the status of each request, and the fields of each successful response.
 
-    The node at `url` is alone; `spare` is an address for the log of another.
+    The node at `url` is a single-node cluster; `spare` is a Raft address for a second node.
     """
     known = {"spare": spare}
     for line in REQUESTS.read_text().splitlines():

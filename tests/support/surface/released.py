@@ -1,7 +1,7 @@
-"""What was released, in `tests/surface`, and how another build differs from it.
+"""The released surface in `tests/surface`, and how another build differs from it.
 
-`released.txt` has a line for each fact: the version that brought it, the subject, its detail.
-`corrected.txt` has the lines that no longer hold on purpose, each with its reason behind a `#`.
+`released.txt` has a line for each fact: the version that introduced it, its subject and its detail.
+`corrected.txt` has the lines that intentionally no longer hold, each with its reason after a `#`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Fact(NamedTuple):
 
     @property
     def age(self) -> tuple[int, ...]:
-        """Smaller for older releases."""
+        """A sort key that puts older releases first."""
         return tuple(int(number) for number in self.version.split("."))
 
 
@@ -45,7 +45,7 @@ def corrected() -> set[str]:
 
 
 def add_release(version: str, facts: Mapping[str, str]) -> None:
-    """Write down what the release has and those before it have not."""
+    """Record the facts of this release that no earlier release has."""
     known = released()
     there = {(fact.subject, fact.detail) for fact in known}
     new = [
@@ -59,12 +59,12 @@ def add_release(version: str, facts: Mapping[str, str]) -> None:
 
 
 def _is_refusal(detail: str) -> bool:
-    """Is it the answer to a request that this build does not take?"""
+    """Return whether the detail is the response to a request that the build refuses."""
     return re.match(r"[45]\d\d ", detail) is not None
 
 
 def _is_inherited(subject: str, facts: Mapping[str, str]) -> bool:
-    """Does the class have it from another one that is listed?"""
+    """Return whether the class inherits this member from another listed class."""
     member = re.match(r"(\w+\.)(\w+)([.( ].+)", subject)
     if member is None:
         return False
@@ -77,7 +77,7 @@ def _is_inherited(subject: str, facts: Mapping[str, str]) -> bool:
 def breaks(facts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield each released line that does not hold in a build with these facts, and why.
 
-    What callers have to name and did not have to before comes as a line of its own.
+    A newly required argument is yielded as a separate line.
     """
     known = released()
     for fact in known:
@@ -96,6 +96,6 @@ def breaks(facts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 
 def _holds(released: str, now: str) -> bool:
-    """An argument may get a place or a default; all else stays as it is."""
+    """Return whether a fact still holds: an argument may only gain a position or a default."""
     (where, _, need), (where_now, _, need_now) = (each.partition(", ") for each in (released, now))
     return where in (where_now, "by name") and need in (need_now, "needed")

@@ -1,4 +1,4 @@
-"""A program that prints what sockets, asyncio and threads do. It runs for real and simulated."""
+"""A program that prints the behaviour of sockets, asyncio and threads, both real and simulated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small scenarios, one for each seed: `test_cases.py` says what each must come to."""
+"""Small scenarios, one per seed; `test_cases.py` has the expected outcome of each."""
 
 from __future__ import annotations
 

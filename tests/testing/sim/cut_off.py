@@ -1,4 +1,4 @@
-"""Clients ask a node that is cut off, and has not heard of their stream and their token."""
+"""Clients send requests to a partitioned node that does not know their stream or token yet."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The simulated system behaves as the real one, or refuses; and each verdict has its cause."""
+"""The simulated system behaves like the real one or raises an error;
+each verdict names its cause."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The guide's programs fail as it says and pass once cured; the recipes run as they are printed."""
+"""The guide's programs fail as documented and pass once fixed; the recipes run as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A subscriber whose node loses power goes on at another one soon."""
+"""A subscriber whose node loses power soon resumes on another node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Whole nodes with real clients keep their promises, and a deliberate bug does not get through."""
+"""Simulated whole nodes with real clients keep their guarantees,
+and deliberate bugs are detected."""
 
 from __future__ import annotations
 

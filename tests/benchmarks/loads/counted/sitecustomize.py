@@ -1,6 +1,6 @@
-"""Has Python count calls in each process that finds this folder in PYTHONPATH.
+"""Count Python calls in each process that has this folder in PYTHONPATH.
 
-SIGUSR2 writes what was called since the last one into the folder COUNTED, and begins anew.
+SIGUSR2 writes the counts to the folder named by COUNTED, and resets them.
 """
 
 import json

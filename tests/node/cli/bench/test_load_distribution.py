@@ -1,4 +1,4 @@
-"""A case becomes jobs, the shares of the jobs an outcome."""
+"""Splitting a benchmark case into jobs, and merging their results into an outcome."""
 
 from __future__ import annotations
 

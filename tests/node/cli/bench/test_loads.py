@@ -1,4 +1,4 @@
-"""Loads on a log in memory whose speed is known."""
+"""Benchmark loads against an in-memory log of known speed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cute_logger.node.cli.bench.target import Acknowledged, Sender, Target
 
 @dataclass
 class MemoryLog:
-    """Keeps what is appended; `stall_s` is how long its first append takes."""
+    """An in-memory log whose first append takes `stall_s`."""
 
     stall_s: float = 0.0
     failure: Exception | None = None
@@ -86,7 +86,8 @@ def test_due_times_do_not_drift() -> None:
 
 
 async def test_stall_counts_toward_every_append_due_during_it() -> None:
-    """One append takes 0.2 s and 19 others wait behind it: not one slow sample, but twenty."""
+    """One append takes 0.2 s and 19 others wait for it,
+    which makes twenty slow samples, not one."""
     case = Case(Kind.FIXED_RATE, value_bytes=10, rate=100, seconds=0.4, warm_up_s=0)
     share = await play(MemoryLog(stall_s=0.2), case)
     assert share.records == 40

@@ -1,4 +1,4 @@
-"""Records leave as lines of JSON and come back the same."""
+"""Records round-trip through JSON lines unchanged."""
 
 from __future__ import annotations
 

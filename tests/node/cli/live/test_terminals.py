@@ -1,4 +1,4 @@
-"""What clients have sent gives no orders to a terminal, and stays in its field of a table."""
+"""Client data cannot send control sequences to a terminal, or break out of its table cell."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def orders(node):
 
 
 def seen(*arguments: str) -> str:
-    """Run `cute` on a terminal of its own."""
+    """Run `cute` on a new pseudo-terminal."""
     ours, terminal = pty.openpty()
     with subprocess.Popen([*CUTE, *arguments], stdin=terminal, stdout=terminal, stderr=terminal):
         os.close(terminal)

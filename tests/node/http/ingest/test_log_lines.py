@@ -484,7 +484,7 @@ async def test_a_refused_request_is_charged_for_what_it_expanded_to(node, monkey
 
 
 def _large(kind: str, size: int) -> tuple[bytes, str, int]:
-    """Return a body of up to `size` bytes that hardly compresses, its path, and its lines."""
+    """Return a nearly incompressible body of up to `size` bytes, its path, and its lines."""
     texts = [random.Random(number).randbytes(50_000).hex() for number in range(size // 100_100)]
     if kind == LINES:
         return "\n".join(texts).encode(), PATH, len(texts)

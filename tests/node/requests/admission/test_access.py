@@ -1,4 +1,4 @@
-"""Every way to the data, with every kind of token. A route or frame without a row fails."""
+"""Every route and frame, with every kind of token. One that is missing from the tables fails."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ ROOT = "the-root-token"
 
 
 class Way(NamedTuple):
-    """How a route is asked, and the least role it takes."""
+    """A sample request for a route, and the minimum role that it requires."""
 
     role: str | None
     path: str
     body: dict[str, Any] | None = None
     is_bounded: bool = True
-    """By the patterns of a token."""
+    """Whether a token's patterns restrict the route."""
 
 
 S, G, P = "/v1/streams/orders", "/v1/groups/billing", "/v1/groups/billing/streams/orders"
@@ -118,11 +118,10 @@ WAYS = {
     "GET /metrics": Way("read", "/metrics", is_bounded=False),
     "DELETE /v1/streams/{stream}": Way("admin", S),
 }
-"""In the order in which they are asked."""
+"""All routes, in the order in which they are requested."""
 FRAMES = {"APPEND", "FOLLOW", "CREDIT", "UNFOLLOW", "TOKEN"}
-"""What clients send. The first two are judged each by itself (`test_frames_are_authorized…`), the
-others reach only what their connection has opened.
-"""
+"""The frames that clients send. The first two are authorized individually
+(`test_frames_are_authorized…`); the others affect only what their connection has opened."""
 PROBLEM_MEMBERS = {
     *("type", "title", "status", "detail", "code", "retryable", "side_effect", "request_id")
 }
@@ -151,7 +150,7 @@ def root(node: Any) -> AsyncClient:
 
 @pytest.fixture
 async def tokens(guarded: Any) -> AsyncIterator[dict[str, str]]:
-    """Of every role: for `orders` and `billing`, and for other names; one ended, one revoked."""
+    """Tokens of every role, for `orders` and `billing` or other names; one expired, one revoked."""
     async with root(guarded) as log:
         made = {"admin": await log.create_token("admin", "admin")}
         for role in ("read", "write"):
@@ -168,7 +167,7 @@ async def tokens(guarded: Any) -> AsyncIterator[dict[str, str]]:
 
 
 async def ask(node: Any, route: str, token: str | None, path: str | None = None) -> tuple[int, str]:
-    """Return the answer's status and body."""
+    """Send a request, and return the response's status and body."""
     way = WAYS[route]
     headers = {} if token is None else {"Authorization": f"Bearer {token}"}
     url = node.url(path or way.path)
@@ -285,7 +284,7 @@ def test_forbidden_error_names_the_missing_permission(role: Any, stream: str, mi
 async def test_every_part_of_a_transaction_is_authorized(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
-    """One part that is allowed opens no other: neither conditions nor commits."""
+    """An allowed part grants no access to the others, including conditions and commits."""
     allowed = {"stream": "orders"} | RECORD
     condition = {"no_match": {"index": "by-key", "eq": "k", "after": -1}}
     for part, body in (
@@ -311,7 +310,7 @@ async def test_every_part_of_a_transaction_is_authorized(
 
 
 async def test_lease_is_inaccessible_to_other_tokens(guarded: Any, tokens: dict[str, str]) -> None:
-    """Neither its holder is told, nor can it be ended, renewed or used."""
+    """Other tokens cannot see the lease's holder, or release, renew or use the lease."""
     async with root(guarded) as log:
         await log.lease("billing", "orders", member="holder")
     for token in ("read", "write elsewhere"):
@@ -325,7 +324,7 @@ async def test_lease_is_inaccessible_to_other_tokens(guarded: Any, tokens: dict[
 async def test_shared_idempotency_keys_and_producers_leak_nothing(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
-    """Who guesses another token's gets into none of its streams, and keeps nothing out of them."""
+    """Guessing another token's key or producer neither opens its streams nor blocks its appends."""
 
     async def post(token: str, path: str, body: dict[str, Any]) -> dict[str, Any]:
         headers = {"Authorization": f"Bearer {tokens[token]}", "Idempotency-Key": "k"}
@@ -412,7 +411,7 @@ async def test_revoking_a_token_ends_its_open_reads(guarded: Any, tokens: dict[s
 async def test_a_body_that_comes_after_its_token_was_revoked_is_refused(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
-    """Whoever sends slowly keeps no right that is gone."""
+    """Sending a body slowly must not preserve a revoked permission."""
     body = json.dumps(RECORD).encode()
     head = (
         f"POST {S}/records HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {tokens['write']}\r\n"
@@ -463,7 +462,7 @@ async def test_support_bundle_uses_the_token_but_does_not_contain_it(
 
 
 async def test_single_pattern_is_not_split_into_characters(guarded: Any) -> None:
-    """The last letter of `orders*` alone would open every stream and group."""
+    """The last character of `orders*` alone would grant access to every stream and group."""
     async with root(guarded) as log:
         await log.create_token("one", "write", streams="orders*", groups="billing*")
         one = next(token for token in await log.tokens() if token.name == "one")
@@ -488,7 +487,7 @@ async def test_exceeding_a_quota_delays_requests(guarded: Any) -> None:
 
 
 async def test_leader_authorizes_forwarded_requests_itself(cluster: Any) -> None:
-    """Whoever passes a request on says nothing about who asks."""
+    """The leader does not trust a forwarding node to identify the caller."""
     leader, follower, _ = cluster
     leader.context.access = Access([ROOT], leader.context.live_replica)
     path = follower.url("/v1/streams/orders")

@@ -1,4 +1,4 @@
-"""The stream `_audit` tells who did what, and nobody can change what it tells."""
+"""The stream `_audit` records who did what, and cannot be modified."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from .test_access import WAYS
 
 ROOT = "the-root-token"
 HOST = "127.0.0.9"
-"""A client's address that no node has."""
+"""A client address that differs from every node's."""
 
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However busy the machine is, an answer waits for its note, and a refusal is no news."""
+    """Lengthen timeouts: responses wait for their audit event,
+    and repeated refusals are not logged."""
     monkeypatch.setattr(audit, "RESPONSE_S", 30.0)
     monkeypatch.setattr(audit, "QUIET_S", 600.0)
 
@@ -51,7 +52,7 @@ async def told(node: Any) -> list[tuple[str, str, str]]:
 
 
 async def ask(node: Any, method: str, path: str, token: str = ROOT, **options: Any) -> int:
-    """Ask from `HOST`; return the answer's status."""
+    """Send a request from `HOST`, and return the response's status."""
     headers = {"Authorization": f"Bearer {token}"} | options.pop("headers", {})
     async with (
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(local_addr=(HOST, 0))) as http,

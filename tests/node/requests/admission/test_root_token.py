@@ -1,4 +1,4 @@
-"""The root token's file: what is wrong with it is said with its path, what it holds is not."""
+"""Errors about the root token's file name its path, but never its contents."""
 
 from __future__ import annotations
 

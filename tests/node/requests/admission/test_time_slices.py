@@ -1,4 +1,4 @@
-"""Who asks for little does not wait for those that want much, and nobody waits for ever."""
+"""Time slices: small requests do not wait for large ones, and no request starves."""
 
 from __future__ import annotations
 

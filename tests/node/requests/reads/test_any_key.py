@@ -1,4 +1,4 @@
-"""Keys of any length and any bytes are found by every way that looks for one."""
+"""Every kind of key look-up finds keys of any length and any bytes."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def test_client_finds_the_key_on_older_nodes(
 async def test_long_query_is_parsed_on_a_thread(
     node: Any, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A megabyte in which each byte is escaped takes longer than a node may be silent."""
+    """Parsing a fully escaped megabyte takes longer than a node may be unresponsive."""
     threads = []
 
     def parse(*args: Any, **options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Reads are bounded by what stored batches expand to, and heavy ones stay off the event loop."""
+"""Reads are bounded by the decompressed size of batches, and heavy ones run off the event loop."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.kafka import kafka, of, one
 from support.kafka_batches import kafka_batch
 
 CALLS_MAX = 50_000
-"""Function calls that one callback may make."""
+"""Maximum number of function calls in one callback."""
 RECORDS = "/v1/streams/s/records"
 
 

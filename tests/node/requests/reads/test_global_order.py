@@ -1,4 +1,4 @@
-"""The one order over HTTP and in Python: its pages, filters, gaps, rights and limits."""
+"""The global order over HTTP and in Python: pages, filters, gaps, permissions and limits."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ COMPACTED = {"cleanup.policy": "compact", "segment.bytes": "16KiB", "min.compact
 
 @pytest.fixture
 async def node(start_node) -> Any:
-    """A node that reads most batches from its files, and is quick to compact."""
+    """A node that reads most batches from its files, and compacts without delay."""
     node = await start_node(cache_bytes=8000, compaction_period=100, compaction_bytes_per_s=1 << 30)
     await node.until(lambda: node.replica._engine.machine.feature_level >= 6)
     for name in (*NAMES, "other"):
@@ -53,7 +53,7 @@ async def page(node: Any, **query: Any) -> dict[str, Any]:
 
 
 async def paged(node: Any, **query: Any) -> list[dict[str, Any]]:
-    """Return the records of all pages, as a client of HTTP alone gets them."""
+    """Return the records of all pages, as a plain HTTP client gets them."""
     records = []
     while True:
         found = await page(node, **query)
@@ -86,7 +86,7 @@ async def compact(node: Any, log: AsyncClient) -> None:
 
 
 async def transactions(log: AsyncClient) -> list[list[str]]:
-    """Write at once, so that transactions share entries; return the values of each."""
+    """Write concurrently, so that transactions share entries; return the values of each."""
 
     async def write(seed: int) -> list[list[str]]:
         rng, written = random.Random(seed), []

@@ -1,4 +1,4 @@
-"""The one order for those who stay: events, the feeds that they share, groups, and rights."""
+"""Subscribers of the global order: server-sent events, shared feeds, groups and permissions."""
 
 # ruff: noqa: F811  # the fixtures are imported
 

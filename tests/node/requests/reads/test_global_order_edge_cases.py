@@ -1,4 +1,4 @@
-"""The one order where a reader could lose or double records, or hear of a gap that is none."""
+"""Edge cases of the global order that could lose or duplicate records, or report a false gap."""
 
 # ruff: noqa: F811  # the fixtures are imported
 

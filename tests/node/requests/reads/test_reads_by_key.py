@@ -1,4 +1,4 @@
-"""Reads by key use the index on keys by themselves, and answer as they do without one."""
+"""Reads by key use the key index automatically, and return the same results as without it."""
 
 from __future__ import annotations
 

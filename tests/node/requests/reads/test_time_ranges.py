@@ -1,4 +1,4 @@
-"""A range of time is exact whatever the order of timestamps, and reads little besides itself."""
+"""Time ranges are exact for any order of timestamps, and read little data outside the range."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ async def log(node: Node) -> AsyncIterator[AsyncClient]:
 
 @pytest.fixture
 def touched(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    """The offsets of the batches that requests have read, in pieces as small as the blocks."""
+    """The offsets of the batches that requests have read;
+    reads are kept as small as a time block."""
     offsets: set[int] = set()
     batches = BatchReads.batches
 
@@ -62,7 +63,7 @@ def touched(monkeypatch: pytest.MonkeyPatch) -> set[int]:
 
 
 def ways(log: AsyncClient, size: int = 500) -> dict[str, Callable[..., Awaitable[list[Record]]]]:
-    """Every way to read a range of time of the stream `s`."""
+    """Return every way to read a time range of the stream `s`."""
 
     async def read(**options: Any) -> list[Record]:
         return [each async for each in log.read_iter("s", page_records=size, **options)]

@@ -1,4 +1,4 @@
-"""A read ends at a time, and a time in the place of an offset is not passed over in silence."""
+"""A read can end at a time, and a time given instead of an offset is not silently ignored."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A read has as many records as were asked for, unless its range ends."""
+"""A read returns as many records as requested, unless its range ends first."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_truncated_read_warns_once(
 async def test_a_read_without_a_limit_has_64_mib_at_most(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who takes the first record of it pays for the others, too."""
+    """A caller that uses only the first record still pays for the whole read."""
     monkeypatch.setattr("cute_logger.client.api.gathered.BYTES_MAX", 2_000_000)
     for _ in range(5):
         await log.produce("orders", LARGE)
@@ -96,7 +96,7 @@ async def test_long_poll_finds_a_first_match_after_many_other_records(
 
 
 def between_pages(monkeypatch: pytest.MonkeyPatch, log: AsyncClient, change: Any) -> None:
-    """Have `change` done once, when the first page has come."""
+    """Run `change` once, after the first page has arrived."""
     ask = log._page
 
     async def page(*args: Any, **options: Any) -> Any:

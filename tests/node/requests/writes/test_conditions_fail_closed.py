@@ -1,4 +1,4 @@
-"""Conditions on replaced streams, on topics with partitions, and beside a bulk load."""
+"""Conditions on replaced streams, on topics with partitions, and during a bulk load."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a body holds is found out in two ways; both say what one plain way says."""
+"""Both ways of inspecting a batch's body agree with a simple reference implementation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from cute_logger.storage.errors import CorruptBatch
 
 
 def plainly(body: bytes) -> Contents | None:
-    """The plain way: decode, encode again, compare, and look at each record. None: refused."""
+    """The reference: decode, re-encode, compare, and inspect each record. None means refused."""
     try:
         rows = decode_rows(body)
     except CorruptBatch:
@@ -74,7 +74,7 @@ def test_single_record_is_accepted_only_with_a_header_that_the_general_checks_ac
 
 
 def length_forms(size: int, short: int | None, forms: dict[int, str]) -> list[bytes]:
-    """The ways to write a length: in the type's byte if it is small, or behind the type."""
+    """Return the encodings of a length: within the type byte if it is small, or after that byte."""
     ways = [bytes([short | size])] if short is not None and size < short_end(short) else []
     return ways + [
         bytes([kind]) + struct.pack(">" + code, size)
@@ -92,7 +92,7 @@ def array_forms(size: int) -> list[bytes]:
 
 
 def forms(value: Any) -> list[bytes]:
-    """All bytes that stand for `value`, the right ones first, and some that are nearly it."""
+    """Return all encodings of `value`, the canonical ones first, and some nearly valid ones."""
     if value is None:
         return [b"\xc0"]
     if isinstance(value, bytes):
@@ -149,7 +149,7 @@ def test_both_body_scanners_agree_on_records(records: list[Any]) -> None:
 
 @given(rows, st.data())
 def test_body_is_accepted_only_in_canonical_encoding(records: list[Any], data: Any) -> None:
-    """Some of its parts are written in another way than the first."""
+    """Some parts of the body use a non-canonical encoding."""
     parts = [array_forms(len(records))] + [
         part for row in records for part in (array_forms(4), *map(forms, row))
     ]

@@ -1,4 +1,5 @@
-"""An append that the applied records rule out is refused without an entry, by a leader only."""
+"""An append that conflicts with applied records is refused without an entry,
+but only by a leader."""
 
 from __future__ import annotations
 
@@ -54,7 +55,7 @@ async def test_a_transaction_names_its_first_part_that_fails(log: AsyncClient) -
 
 
 async def test_unconfirmed_leader_makes_no_early_refusal(cluster) -> None:
-    """Another may lead by now, and have created the stream or the index, or made them anew."""
+    """Another node may be the leader by now, and have created or recreated the stream or index."""
     leader, *followers = cluster
     await leader.create("s")
     await leader.append("s", "v")

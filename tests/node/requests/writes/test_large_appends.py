@@ -1,4 +1,5 @@
-"""What is too large is refused at once, whichever way it comes, and the limit is named."""
+"""Oversized appends are refused immediately in every protocol,
+with an error that names the limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records of up to 16 MiB, where a stream's `max.message.bytes` says so."""
+"""Records of up to 16 MiB, if a stream's `max.message.bytes` allows them."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ async def test_large_kafka_record_is_readable_by_all_clients(
 
 
 async def write(node: Any, log: AsyncClient, way: str, value: bytes) -> None:
-    """Append one record. Raises what the client does, also for a request made by hand."""
+    """Append one record. Raises the client's exceptions, even for a raw request."""
     way, _, codec = way.partition("+")
     if way == "frames":
         await log.produce("films", value, compression=codec or None)

@@ -1,4 +1,4 @@
-"""Jobs that are removed before they are done: workers and operators learn of it."""
+"""Workers and operators are told about jobs that are removed before they are done."""
 
 from __future__ import annotations
 

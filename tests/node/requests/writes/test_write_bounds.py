@@ -1,4 +1,4 @@
-"""Appends take bounded memory, and little of the event loop, however dense their content is."""
+"""Appends use bounded memory and little event loop time, however dense their content is."""
 
 from __future__ import annotations
 

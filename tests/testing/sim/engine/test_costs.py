@@ -1,6 +1,5 @@
-"""What a small append costs three nodes, in calls: a simulated cluster makes as many each time, on
-any machine. `make counts` has the rest.
-"""
+"""The number of calls for a small append on three nodes, which is deterministic in a simulated
+cluster. `make counts` measures the other costs."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ CALLS_MAX = 695
 
 
 def test_append_call_count_is_bounded(tmp_path: Path) -> None:
-    """One after the other. Whoever makes them cheaper lowers the bounds."""
+    """The appends are sequential. Lower the bounds when you make appends cheaper."""
     called: Counter[str] = Counter()
 
     def count(frame: FrameType, event: str, _: object) -> None:
@@ -52,7 +51,8 @@ def test_append_call_count_is_bounded(tmp_path: Path) -> None:
 def test_leader_waits_for_its_disk_only_with_one_entry_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With more of them it has requests to read meanwhile, and followers to hear."""
+    """With more entries in flight, the leader has requests and followers'
+    messages to read meanwhile."""
     waits: list[bool] = []
 
     async def work(leader: Process) -> None:
@@ -105,7 +105,7 @@ async def append_to(leader: Process) -> None:
 
 
 def run_on_leader(work: Callable[[Process], Awaitable[None]], folder: Path) -> None:
-    """Do some work in a cluster without faults that has a stream `s`."""
+    """Run `work` on a fault-free cluster that has a stream `s`."""
 
     async def whole() -> None:
         assert leader.process is not None

@@ -1,4 +1,4 @@
-"""One seed is one run, byte for byte."""
+"""The same seed always gives the same run, byte for byte."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.extent import beyond_sample, extent
 
 SHORT = replace(MODES["evil"], duration_s=4.0)
 SEED = extent(6, 5)
-"""Both restart nodes more than ten times; 5 takes three times as long."""
+"""The seed to run. Both restart nodes more than ten times; seed 5 takes three times as long."""
 
 PROGRAM = f"""
 from dataclasses import replace

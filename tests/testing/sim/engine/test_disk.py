@@ -1,4 +1,4 @@
-"""The simulated disk forgets what it may forget, and nothing else; and the log lives with that."""
+"""The simulated disk loses only data that a real one may lose, and the log tolerates that."""
 
 from __future__ import annotations
 
@@ -133,7 +133,8 @@ def test_the_event_loop_must_not_touch_the_disk(disk: SimDisk) -> None:
 
 
 def test_wal_rewrites_what_a_failed_fsync_lost(disk: SimDisk) -> None:
-    """The kernel takes the pages of a failed fsync for clean: they are read, but never written."""
+    """The kernel marks the pages of a failed fsync as clean: they can be read,
+    but are never written."""
     wal = Wal.open("/d/wal", files=disk)
     wal.append(1, 1, b"synced")
     flush(wal)

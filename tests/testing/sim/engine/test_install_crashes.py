@@ -1,4 +1,4 @@
-"""A snapshot's installation, ended at every single change it makes to the disk."""
+"""A snapshot's installation, interrupted at each change that it makes to the disk."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_interrupted_install_leaves_the_old_or_the_new_state(power: bool) -> Non
 
 
 def test_installed_files_survive_a_power_loss_after_an_interrupted_start() -> None:
-    """The process that goes on finds files in their places whose names nobody has synced."""
+    """The next process finds the files in place, but their names have not been synced."""
     for change in range(changes_in_all()):
         for seed in range(5):
             disk, staging, pieces, held = fetched(seed)
@@ -69,7 +69,7 @@ def test_installed_files_survive_a_power_loss_after_an_interrupted_start() -> No
 
 
 def test_a_piece_of_an_earlier_fetch_that_is_not_wanted_any_more_is_not_installed() -> None:
-    """The node caught up by the log meanwhile: it has the segment, and a part of it was staged."""
+    """The node has since caught up from the log: it has the segment, part of which was staged."""
     disk, staging, pieces, held = fetched(0)
     base_offset, size = held[1].state.segments[0]
     staging.write_piece(Piece(1, base_offset, 0, size), 0, b"torn")
@@ -79,7 +79,7 @@ def test_a_piece_of_an_earlier_fetch_that_is_not_wanted_any_more_is_not_installe
 
 
 def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_state() -> None:
-    """Another offer came, or the log would do after all, while the last one was being verified."""
+    """During verification, another offer arrived, or the log turned out to be sufficient."""
     disk, staging, pieces, held = fetched(0)
     staging.commit(pieces, held)
     before = disk.changes
@@ -128,7 +128,7 @@ def test_a_flipped_bit_is_noticed_and_nothing_is_kept() -> None:
 
 
 def test_bytes_that_break_the_digest_chain_are_detected() -> None:
-    """Another log's bytes, right by themselves: the chain of digests does not fit."""
+    """The bytes come from another log and are valid by themselves, but break the digest chain."""
     _, staging, pieces, held = fetched(0)
     strange = {1: LocalExtent(held[1].state, bytes(15) + b"\1")}
     with pytest.raises(BadSnapshot, match="does not follow"):

@@ -1,8 +1,8 @@
-"""The simulator notices when a rule that keeps promises is broken.
+"""The simulator detects deliberate violations of the rules behind the guarantees.
 
-The bugs are in support/mutations, each with the mode in which the simulator has to see it. Bugs
-that chance finds too rarely are in test_rules.py and test_snapshot_rules.py. `make mutations` plays
-all of them and prints a table.
+The bugs are in support/mutations, each with the mode in which the simulator must detect it. Bugs
+that random runs find too rarely are in test_rules.py and test_snapshot_rules.py. `make mutations`
+runs all of them and prints a table.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SAMPLE = (
 )
 """Bugs of many modules and kinds of violation, each of which is found within two seconds."""
 SEEDS = 30
-"""A bug that takes more seeds is rare: it would hold up the tests for minutes."""
+"""Seeds per bug. A bug that needs more counts as rare: it would delay the tests by minutes."""
 COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
 
 
@@ -63,7 +63,7 @@ def test_simulator_notices_the_injected_bug(name: str) -> None:
 
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_every_mutation_can_be_injected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bugs replace functions by name: a rename fails here, also for those that are not played."""
+    """Bugs replace functions by name, so a rename fails here, even for bugs that are not run."""
     MUTATIONS[name].break_it(monkeypatch)
 
 
@@ -73,7 +73,7 @@ def test_every_mutation_can_be_injected(name: str, monkeypatch: pytest.MonkeyPat
 def test_interruption_is_not_a_violation(
     owner: type, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a bug that is never found counts as noticed once the test's time is up."""
+    """Otherwise a bug that is never found would count as detected when the test times out."""
 
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""An old disk comes back only if Raft can survive it: a majority has the entries that it loses."""
+"""A disk is rolled back only if Raft can survive that: a majority has the entries that it loses."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
-"""`cute recover force`, ended at every single change it makes to the disk: the folder is the old
-cluster's, whole, and the same command may be given again; or it is the new one's.
-"""
+"""`cute recover force`, interrupted at each change that it makes to the disk. The folder is either
+the old cluster's, intact and ready for a retry of the command, or the new cluster's."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ CLUSTER = {name: (name, 1) for name in ("n1", "n2", "n3")}
 
 
 def crashed(seed: int) -> SimDisk:
-    """The disk of a node with a checkpoint of entry `HERE`, and a log up to `THERE`."""
+    """Return the disk of a node with a checkpoint of entry `HERE`, and a log up to `THERE`."""
     disk, node = grown(seed, HERE)
     node.close()
     node = open_folder(CONFIG, disk)
@@ -38,7 +37,7 @@ def forced(disk: SimDisk) -> Recovery:
 
 
 def has_all(node: Recovered) -> bool:
-    """Are all records there, with those of the log behind the checkpoint?"""
+    """Return whether all records are present, including those in the log after the checkpoint."""
     machine, files = node.machine, node.stream_files
     while machine.applied_index < node.wal.last_index:
         for entry in node.wal.load(machine.applied_index + 1, 1 << 20)():
@@ -48,7 +47,7 @@ def has_all(node: Recovered) -> bool:
 
 
 def put_back(disk: SimDisk) -> None:
-    """Make the folder the old cluster's again, of what was kept."""
+    """Restore the old cluster's folder from the saved copy."""
     kept = f"/data/replaced-{OLD}"
     disk.remove_folder("/data/wal")
     disk.make_folder("/data/wal")

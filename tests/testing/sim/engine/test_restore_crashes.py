@@ -1,6 +1,5 @@
-"""`cute backup restore`, ended at every single change it makes to the disk: no node starts with the
-folder, and the same command may be given again; or all of the backup is there.
-"""
+"""`cute backup restore`, interrupted at each change that it makes to the disk. Either no node
+starts with the folder and the command can be retried, or the whole backup is restored."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ OLD = "0" * 32
 
 @pytest.fixture
 def place(tmp_path: Path) -> BackupLocation:
-    """Holds a backup of a node that has applied `THERE` entries."""
+    """A location with a backup of a node that has applied `THERE` entries."""
     disk, node = grown(0, THERE)
     place = Folder(str(tmp_path))
     path = checkpoint.path_in(node.folder.path)
@@ -58,7 +57,7 @@ def is_whole(disk: SimDisk) -> bool:
 
 
 def stops(place: BackupLocation, disk: SimDisk, change: int, *, power: bool) -> bool:
-    """Restore up to a change; did it end before it was done?"""
+    """Restore, stopping after `change` disk changes; return whether the restore was interrupted."""
     disk.stop_after = change
     has_stopped = False
     try:

@@ -1,4 +1,5 @@
-"""Rules that chance tests too rarely: one core, its real log on a simulated disk, messages by hand.
+"""Raft rules that random runs test too rarely, checked on one core with its real log on a simulated
+disk, and with scripted messages.
 
 Each rule is tested twice: it holds, and the test fails if the rule is broken on purpose.
 """
@@ -49,13 +50,13 @@ from support.mutations.members import a_majority_founds
 PEERS = ["n1", "n2", "n3", "n4"]
 NOBODY = Config(())
 FAR_S = 5.0
-"""Beyond every election timeout."""
+"""A time longer than every election timeout."""
 SOON_S = 0.35
-"""Before any election timeout, and after the wait of those who are all there."""
+"""A time below any election timeout, but above the wait when all nodes are connected."""
 
 
 class Nobody:
-    """Waits for an entry and does not care."""
+    """A waiter for an entry that ignores the outcome."""
 
     def applied(self, result: Any) -> None: ...
     def replaced(self) -> None: ...
@@ -80,7 +81,7 @@ class Applied:
 
 
 class Lone:
-    """The core of node n0 in a cluster of five, whose other nodes are the test."""
+    """The Raft core of node n0 in a cluster of five; the test acts as the other nodes."""
 
     journal: RaftJournal
     gate: Gate
@@ -121,7 +122,7 @@ class Lone:
         self.restart()
 
     def flush(self) -> None:
-        """An fsync, with what the engine does after it."""
+        """Run an fsync, and the engine's steps that follow it."""
         flush = self.journal.wal.begin_flush()
         if flush is not None:
             flush.run()
@@ -131,24 +132,24 @@ class Lone:
             self.core.doTick(0.0)
 
     def take(self, kind: type[Message]) -> list[tuple[str, Any]]:
-        """What was sent of a kind since the last time."""
+        """Return the messages of one kind that were sent since the last call."""
         found = [(peer, message) for peer, message in self.sent if isinstance(message, kind)]
         self.sent.clear()
         return found
 
     def tell(self, peer: str, message: Message) -> None:
-        """A message arrives, and the turn after it."""
+        """Deliver a message, and run the next iteration."""
         self.core.receive(peer, message)
         self.core.doTick(0.0)
 
     def follow(self, term: int, *terms: int, leader: str = "n1", commit: int = 0) -> None:
-        """A leader sends entries with these terms, as the whole log."""
+        """Receive a whole log from a leader, as entries with these terms."""
         entries = [Entry(COMMAND + b"%d" % each, at + 1, each) for at, each in enumerate(terms)]
         self.tell(leader, AppendEntries(term, 1, commit, 0, 0, entries))
         self.flush()
 
     def campaign(self) -> VoteRequest:
-        """The election timer runs out, and two others have nothing against it."""
+        """Let the election timer expire, and have two other nodes grant the pre-vote."""
         self.now += FAR_S
         self.core.doTick(0.0)
         (_, asked), *_ = self.take(PreVoteRequest)
@@ -162,7 +163,7 @@ class Lone:
         return request
 
     def lead(self) -> int:
-        """Win an election; returns its term."""
+        """Win an election, and return its term."""
         term = self.campaign().term
         for peer in ("n1", "n2"):
             self.tell(peer, Vote(term))
@@ -198,7 +199,7 @@ def a_vote_waits_for_its_fsync(lone: Lone) -> bool:
 
 
 def a_vote_request_waits_for_its_fsync(lone: Lone) -> bool:
-    """The candidate's own vote is in it: after a power loss it might vote for somebody else."""
+    """The request implies the candidate's own vote, which a power loss could otherwise undo."""
     lone.now += FAR_S
     lone.core.doTick(0.0)
     (_, asked), *_ = lone.take(PreVoteRequest)
@@ -218,7 +219,7 @@ def a_gathered_majority_does_not_wait_for_the_timer(lone: Lone) -> bool:
 
 
 def who_led_longest_ago_stands_first(lone: Lone) -> bool:
-    """The order of ids goes round: after n4 comes n0, after n1 it comes last."""
+    """The order of ids wraps around: n0 is first after leader n4, and last after leader n1."""
     stood = []
     for term, leader in ((5, PEERS[-1]), (6, PEERS[0])):
         lone.follow(term, leader=leader)
@@ -258,7 +259,7 @@ def a_cluster_is_not_founded_early_without_a_member(lone: Lone) -> bool:
 
 
 def found(lone: Lone, *others: str) -> bool:
-    """Can n0 found a cluster of five nodes with these others?"""
+    """Return whether n0 can bootstrap a cluster of five nodes with these other nodes."""
     lone.restart(Members("n0", "", Config.of(Member(name, name, 0) for name in ["n0", *PEERS])))
     lone.now += FAR_S
     lone.core.tick()
@@ -279,7 +280,7 @@ def a_cluster_is_founded_by_all_its_nodes(lone: Lone) -> bool:
 
 
 def nobody_helps_to_found_a_cluster_beside_data(lone: Lone) -> bool:
-    """Somebody said that n1 is lost; this node is connected to it, and it has data."""
+    """An operator declared n1 lost, but this node is connected to n1, which has data."""
     lone.restart(Members("n0", "", Config.of(Member(name, name, 0) for name in ["n0", *PEERS])))
     hello = Hello(PROTOCOL, "n1", "c", None, "", ("n1", 0), 2, "n0")
     lone.core.bootstrap.introduced(hello)
@@ -289,7 +290,7 @@ def nobody_helps_to_found_a_cluster_beside_data(lone: Lone) -> bool:
 
 
 def the_entry_that_founded_the_cluster_is_never_overwritten(lone: Lone) -> bool:
-    """It is not known to be committed, as after a restart."""
+    """The entry is not known to be committed, as after a restart."""
     initial_members = Config.of(Member(name, name, 0, disk_id="") for name in ["n0", *PEERS])
     lone.restart(Members("n0", "", initial_members))
     entries = [Entry(NOOP, 1, 1), Entry(MEMBERS + encode_config(initial_members), 2, 1)]
@@ -332,7 +333,7 @@ def an_acknowledgement_of_an_earlier_term_does_not_count(lone: Lone) -> bool:
 
 
 def entries_of_earlier_terms_are_not_counted(lone: Lone) -> bool:
-    """Figure 8 of the Raft paper: on a majority, and yet another leader may overwrite them."""
+    """Figure 8 of the Raft paper: another leader may overwrite entries that are on a majority."""
     lone.follow(1, 1, 1)
     term = lone.lead()
     lone.flush()
@@ -370,14 +371,15 @@ def a_committed_entry_is_never_overwritten(lone: Lone) -> bool:
 
 
 def a_longer_log_is_not_committed_unseen(lone: Lone) -> bool:
-    """The tail was another leader's: this one vouches for the first entry only."""
+    """The log's tail is from another leader; the current one confirms only the first entry."""
     lone.follow(1, 1, 1, 1)
     lone.tell("n2", AppendEntries(2, 1, 3, 0, 0, [Entry(COMMAND + b"1", 1, 1)]))
     return lone.core.commit_index() == 1
 
 
 def a_notice_commits_what_is_the_leaders_own(lone: Lone) -> bool:
-    """The new leader's commit index lies in a tail of the old one's: it is not the same entry."""
+    """The new leader's commit index points into the old leader's tail,
+    which has different entries."""
     lone.follow(1, 1, 1, 1)
     lone.tell("n2", AppendEntries(2, 1, 0, 0, 0, [Entry(COMMAND + b"1", 1, 1)]))
     lone.tell("n2", CommitNotice(2, 3, 2))
@@ -394,7 +396,8 @@ def a_notice_of_an_earlier_leader_does_not_count(lone: Lone) -> bool:
 
 
 def the_leader_gives_notice_of_what_it_committed(lone: Lone) -> bool:
-    """With nothing else to send, well before the next heartbeat; nobody is asked to answer."""
+    """An idle leader sends its commit index well before the next heartbeat,
+    and needs no response."""
     term = lone.lead()
     lone.flush()
     for peer in ("n1", "n2"):
@@ -408,7 +411,7 @@ def the_leader_gives_notice_of_what_it_committed(lone: Lone) -> bool:
 
 
 def what_was_acknowledged_is_not_called_lost(lone: Lone) -> bool:
-    """A message was lost, and the next one meets the tail of another leader's log."""
+    """A message was lost, and the next one conflicts with the tail of another leader's log."""
     lone.follow(2, 1, 1, 2, 2, commit=1)
     lone.tell("n2", AppendEntries(3, 1, 1, 2, 1, []))
     lone.flush()
@@ -489,7 +492,7 @@ def a_cold_read_from_before_a_truncation_is_not_used(lone: Lone) -> bool:
 
 
 def an_answer_to_an_earlier_process_is_not_taken(lone: Lone) -> bool:
-    """The leader may have answered before entries were acknowledged that this process must see."""
+    """The leader may have responded before entries that this process must see were acknowledged."""
     lone.follow(1, 1)
     ReadBarrier(lone.core, lone.gate, "00a1b2c3d4e5").ask(lambda index: None)
     ((_, asked),) = lone.take(ReadIndexRequest)
@@ -598,7 +601,7 @@ def another_disk_under_a_voters_id_does_not_count(lone: Lone) -> bool:
 
 
 def a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bool:
-    """It would truncate that list, and cannot if it is turned away."""
+    """That leader would truncate the uncommitted list, but cannot if it is rejected."""
     members = lone.core.members
     members.add(7, members.newest.without("n1"))
     members.hear("n2", 2, ("n0", "n1", "n2"))
@@ -607,7 +610,7 @@ def a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bo
 
 
 def a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bool:
-    """No other node may be left to speak for it, and it may need this node's vote."""
+    """No other node may be left to vouch for the candidate, and it may need this node's vote."""
     members = lone.core.members
     members.add(7, members.newest.without("n1"))
     members.is_leaderless = True

@@ -1,4 +1,4 @@
-"""Whole clusters under every kind of trouble keep their word."""
+"""Simulated clusters keep their guarantees under every kind of fault."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ SEEDS = extent(
     dict.fromkeys(MODES, 1) | {"evil": 4, "members": 2},
     dict.fromkeys(MODES, 4) | {"quiet": 2, "evil": 8, "members": 6},
 )
-"""Number of seeds by mode; `cute sim` plays as many as one likes."""
+"""Number of seeds by mode; `cute sim` can run any number."""
 SHORT = 0.3
-"""Long runs notice no more in the same time: ten of them took as long as sixty short ones."""
+"""Runs are kept short: sixty short ones take as long as ten long ones, and find as much."""
 
 
 def sample() -> Iterator[tuple[str, int]]:

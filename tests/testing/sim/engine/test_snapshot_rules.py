@@ -1,6 +1,5 @@
-"""Rules of snapshots and of the log behind them that chance tests too rarely, each with a bug that
-breaks it: the rule holds, and does not hold with the bug.
-"""
+"""Rules for snapshots and the log after them that random runs test too rarely. Each is checked to
+hold, and to fail with a deliberate bug."""
 
 from __future__ import annotations
 
@@ -88,7 +87,7 @@ def a_log_that_does_not_follow_is_noticed() -> bool:
 
 
 def test_sound_pieces_that_end_in_another_batch_are_noticed() -> None:
-    """A folder that rejoins may bring them along."""
+    """A node that rejoins may have such pieces in its folder."""
     _, staging, (*pieces, last), held = fetched(0)
     with pytest.raises(BadSnapshot, match="its last batch"):
         staging.commit([*pieces, replace(last, digest=bytes(15) + b"\1")], held)
@@ -175,7 +174,7 @@ def what_a_failed_fsync_lost_is_written_again() -> bool:
 
 
 def what_a_failed_fsync_lost_of_a_piece_is_written_again() -> bool:
-    """The process after it, which takes the piece for whole, must not believe the page cache."""
+    """The next process considers the piece complete, and must not trust the page cache."""
     disk, staging, pieces, _ = fetched(0)
     piece = pieces[1]
     whole = staging.staged_bytes(piece)
@@ -197,7 +196,8 @@ def what_a_failed_fsync_lost_of_a_piece_is_written_again() -> bool:
 
 
 def a_disk_error_in_a_fetch_that_was_given_up_is_not_overlooked() -> bool:
-    """Only the last write of a process may be in doubt, for the next one writes no more again."""
+    """Only a process's last write may be in doubt,
+    because the next process rewrites only that one."""
     disk, node = grown(0, 10)
     sent: list[SnapshotRead] = []
     runtime = InTurn()
@@ -301,7 +301,7 @@ def test_broken_snapshot_rule_is_detected(
 
 
 def test_nothing_is_due_once_the_stream_it_was_for_is_deleted() -> None:
-    """Else the node takes one turn after the other, and none of them does anything."""
+    """Otherwise the node would spin through iterations that do nothing."""
     disk, node = grown(0, THERE)
     persistence = persistence_of(node, node.wal, disk)
     node.machine.apply(THERE + 1, 1, payload(THERE + 1))
