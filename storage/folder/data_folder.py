@@ -261,7 +261,10 @@ def check_format(files: FileSystem, path: str) -> None:
 def _check_empty(files: FileSystem, path: str) -> None:
     for name in files.listdir(path):
         if name not in _HARMLESS_NAMES and not name.endswith(TEMPORARY_SUFFIX):
-            raise WrongFormat(path, f'not a data folder: it contains "{name}" but no format file')
+            reason = f'not a data folder: it contains "{name}" but no format file'
+            if files.exists(f"{path}/{name}/{FORMAT_NAME}"):
+                reason += f"; did you mean {path}/{name}?"
+            raise WrongFormat(path, reason)
 
 
 def read_small(files: FileSystem, path: str) -> bytes:

@@ -110,6 +110,10 @@ class TestRefused:
         assert 'contains "thesis.doc"' in self.refused(tmp_path)
         assert not (tmp_path / "node").exists()
 
+    def test_parent_of_a_data_folder_is_refused_with_a_hint(self, tmp_path: Path) -> None:
+        DataFolder.open(str(tmp_path / "n1"), "a").close()
+        assert f"did you mean {tmp_path}/n1?" in self.refused(tmp_path)
+
     def test_data_without_a_format_file_is_refused(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "format").unlink()
