@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..plain_text import plain_file
+from .pem import pem_file
 
 
 def end_of(certificate: Mapping[str, Any]) -> float:
@@ -20,7 +20,7 @@ def issuer_ends(path: str, *, is_accepted: bool) -> list[float]:
     If the chain `is_accepted` today, an expired one is not needed, and is left out.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    with plain_file(path) as plain:
+    with pem_file(path) as plain:
         context.load_verify_locations(plain)
     ends = map(end_of, context.get_ca_certs())
     return [end for end in ends if not is_accepted or end > time.time()]
