@@ -10,7 +10,7 @@
 written for the release may fail, too: restore the behaviour. Only if the test touches an internal,
 quotes a message or expects a wrong result, add a line there.
 
-`make test` runs a fixed sample across the files, and `make test-all` runs all. The variable
+`make test-slow` runs a fixed sample across the files, and `make test-all` all. The variable
 `RELEASED` selects files or folders, and runs all of their tests:
 
     RELEASED="tests/node/test_backups.py tests/client" pytest -s tests/test_released_tests.py
@@ -41,7 +41,7 @@ CHANGES = BUILDS / "tests-0.4.0.toml"
 TABLES = tomllib.loads(CHANGES.read_text())
 SELECTED = os.environ.get("RELEASED", "").split()
 EVERY = 1 if SELECTED else extent(21, 1)
-"""One test function in this many runs."""
+"""The sampling interval: one in this many test functions runs."""
 COSTLY = ("tests/cluster", "tests/node/ui")
 """Folders outside the sample: their tests start clusters or browsers."""
 

@@ -15,11 +15,12 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.processes import http
 from support.runbooks import Runbook
+from support.waiting import DEADLINE_S
 
 
 @pytest.fixture
 def waiting(tmp_path: Path) -> Iterator[ProcessCluster]:
-    """Two of three nodes."""
+    """A cluster of three nodes, of which only two are started."""
     processes = ProcessCluster(tmp_path)
     processes.start("n1", "n2")
     yield processes
@@ -27,8 +28,8 @@ def waiting(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 
 async def unready(cluster: ProcessCluster, name: str, *missing: str) -> Any:
-    """What /readyz says once the node misses those and no others."""
-    async with asyncio.timeout(60):
+    """Wait until /readyz lists exactly the given nodes as missing, and return its response."""
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
                 status, body, _ = await http("GET", f"{cluster.url(name)}/readyz")

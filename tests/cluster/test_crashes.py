@@ -1,4 +1,4 @@
-"""Real processes, killed and frozen under load: nothing acknowledged is lost or doubled."""
+"""Real processes, killed and frozen under load: nothing acknowledged is lost or duplicated."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, start_cute
 from support.extent import extent
 from support.history import History, served_by
+from support.waiting import DEADLINE_S
 
 
 @contextlib.asynccontextmanager
 async def load_on(cluster: ProcessCluster, timeout_s: float = 600) -> AsyncIterator[History]:
-    """Writers on all nodes; on leaving, checks what every node serves against what they saw.
+    """Run writers on all nodes; on exit, check every node's records against their receipts.
 
-    Their default timeout exceeds the tests' deadlines, so they must find a new leader without it.
+    The writers' default timeout exceeds the tests' deadlines, so they must find a new leader
+    without waiting for it.
     """
     async with AsyncClient(cluster.urls) as client:
         await client.create_stream("load")
@@ -39,8 +41,8 @@ async def load_on(cluster: ProcessCluster, timeout_s: float = 600) -> AsyncItera
 
 
 async def served_alike(cluster: ProcessCluster) -> list[bytes | None]:
-    """Return what all nodes serve: what a writer gave up may still be appended meanwhile."""
-    async with asyncio.timeout(60):
+    """Wait until all nodes serve the same records: an abandoned append may still be applied."""
+    async with asyncio.timeout(DEADLINE_S):
         while True:
             served = [await served_by(url, "load") for url in cluster.urls]
             if served[0] == served[1] == served[2]:
@@ -68,7 +70,7 @@ async def test_killing_all_at_once_under_load(cluster: ProcessCluster) -> None:
 async def test_forced_recovery_from_one_node_keeps_all_acknowledged_records(
     cluster: ProcessCluster,
 ) -> None:
-    """A majority is lost for ever, and the command that begins anew is itself killed once."""
+    """A majority is lost permanently, and the recovery command is itself killed once."""
     await cluster.leader()
     async with load_on(cluster, timeout_s=20) as history:
         cluster.kill()
@@ -107,7 +109,7 @@ async def test_sigterm_hands_leadership_over_and_exits_cleanly(cluster: ProcessC
     leader = await cluster.leader()
     async with load_on(cluster) as history:
         cluster.signal(signal.SIGTERM, leader)
-        assert await asyncio.to_thread(cluster.processes[leader].wait, 60) == 0
+        assert await asyncio.to_thread(cluster.processes[leader].wait, DEADLINE_S) == 0
         await history.wait_acknowledged(len(history.acknowledged) + 100)
         cluster.start(leader)
     assert "transferred leadership" in cluster.log_of(leader)

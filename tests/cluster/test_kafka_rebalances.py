@@ -1,6 +1,5 @@
-"""confluent-kafka with `group.protocol=consumer`: members come, go and crash while partitions are
-added and leaders die, and no partition is ever read by two.
-"""
+"""confluent-kafka with `group.protocol=consumer`: members join, leave and crash while partitions
+are added and leaders die, and no partition ever has two readers."""
 
 from __future__ import annotations
 
@@ -47,7 +46,6 @@ STEPS = ("join", "leave", "join", "add", "crash", "join", "add", "failover")
 
 
 @pytest.mark.beyond_sample
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("assignor", ["uniform", "range"])
 async def test_no_partition_is_read_by_two_members(tmp_path: Path, assignor: str) -> None:
     cluster = ProcessCluster(tmp_path, settings=("--kafka-session-timeout=10s",))

@@ -1,4 +1,4 @@
-"""A cluster of an earlier build is upgraded node by node under load, and goes back if it must."""
+"""A cluster of an earlier build is upgraded node by node under load, and can be rolled back."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, LEVEL_7, command_of
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
+from support.waiting import DEADLINE_S
 
 SMALL_LOG = (
     *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),
     *("--checkpoint-bytes", "1MiB", "--checkpoint-period", "1s"),
 )
-"""Whoever is away for a few megabytes needs a snapshot."""
+"""Settings with which a node that misses a few megabytes needs a snapshot."""
 
 
 class MixedCluster(ProcessCluster):
@@ -35,7 +36,7 @@ class MixedCluster(ProcessCluster):
         self._earlier = earlier
 
     def downgrade(self, *names: str) -> None:
-        """From their next start on these run the earlier build."""
+        """Make the named nodes run the earlier build from their next start."""
         for name in names:
             self.sites[name] = replace(self.sites[name], prefix=self._earlier)
 
@@ -43,9 +44,9 @@ class MixedCluster(ProcessCluster):
         self.sites[name] = replace(self.sites[name], prefix=())
 
     async def restart(self, name: str) -> None:
-        """Stop the node in order and start it; return once all are ready."""
+        """Stop the node gracefully and start it again; return once all nodes are ready."""
         self.signal(signal.SIGTERM, name)
-        assert await asyncio.to_thread(self.processes[name].wait, 60) == 0
+        assert await asyncio.to_thread(self.processes[name].wait, DEADLINE_S) == 0
         self.start(name)
         await self.leader()
 
@@ -55,7 +56,7 @@ def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
     made: list[MixedCluster] = []
 
     def of(*earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = ()) -> MixedCluster:
-        """Three nodes that start; those named run the earlier build."""
+        """Start three nodes, of which those named run the earlier build."""
         made.append(MixedCluster(tmp_path, command_of(build), settings))
         made[-1].downgrade(*earlier)
         made[-1].start()
@@ -67,25 +68,25 @@ def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
 
 
 async def level_of(url: str) -> int | None:
-    """The cluster's feature level, as a node says it; earlier builds say none."""
+    """Return the feature level that a node reports; earlier builds report none."""
     async with AsyncClient([url]) as client:
         return (await client.cluster()).feature_level
 
 
 async def versions(url: str) -> list[str | None]:
-    """Which builds the nodes run, as one of them says it."""
+    """Return the versions of all nodes, as one node reports them."""
     async with AsyncClient([url]) as client:
         return [node.version for node in (await client.cluster()).nodes]
 
 
 async def until_level(cluster: ProcessCluster, wanted: int) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while {await level_of(url) for url in cluster.urls} != {wanted}:
             await asyncio.sleep(0.05)
 
 
 async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str) -> str:
-    """What a Kafka client is told that sends a batch."""
+    """Return the error that a Kafka client gets when it sends a batch."""
     async with AsyncClient(cluster.urls) as client:
         await client.transfer_leadership(leader)
     async with kafka(("127.0.0.1", cluster.http[leader])) as end:
@@ -131,7 +132,7 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 async def claim(client: AsyncClient, name: str) -> None:
-    """Take an id that looks like a number, as a text, once. The number 7 is taken already."""
+    """Claim a number-like id as text, which succeeds once. The number 7 is already taken."""
     record = Record(json.dumps({"id": name}).encode(), key=name.encode())
     with pytest.raises(ConditionFailed):
         await client.produce("ids", record, only_if=NoMatch("by-id", "7", -1))
@@ -151,7 +152,7 @@ async def claim(client: AsyncClient, name: str) -> None:
 async def test_number_like_text_stays_text_on_both_builds(
     make: Callable[..., MixedCluster],
 ) -> None:
-    """The earlier one takes no type of a term."""
+    """The earlier build does not accept a type in a query term."""
     cluster = make("n1", "n2", build=LEVEL_5)
     await cluster.leader()
     clients = {name: AsyncClient(cluster.url(name)) for name in ("n1", "n3")}
@@ -211,9 +212,9 @@ async def test_an_earlier_build_is_refused_once_the_level_is_raised(
     await until_level(cluster, NEWEST_LEVEL)
     cluster.downgrade("n1")
     cluster.signal(signal.SIGTERM, "n1")
-    assert await asyncio.to_thread(cluster.processes["n1"].wait, 60) == 0
+    assert await asyncio.to_thread(cluster.processes["n1"].wait, DEADLINE_S) == 0
     cluster.start("n1")
-    assert await asyncio.to_thread(cluster.processes["n1"].wait, 60) != 0
+    assert await asyncio.to_thread(cluster.processes["n1"].wait, DEADLINE_S) != 0
     assert "a section is not understood" in cluster.log_of("n1")
     cluster.upgrade("n1")
     cluster.start("n1")

@@ -1,4 +1,4 @@
-"""The units as they are shipped, on a machine that systemd boots."""
+"""The shipped systemd units, on a machine that boots systemd."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ data = "/var/lib/cute"
 cluster = { n1 = "127.0.0.1:9101" }
 """
 START_S = 120
-"""A busy machine boots slowly."""
+"""Startup timeout; a busy machine boots slowly."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory, product: Path) -> Iterator
 
 
 def service(machine: Machine) -> dict[str, str]:
-    """What systemd knows of the service; nothing before the machine has booted."""
+    """Return systemd's properties of the service; empty until the machine has booted."""
     names = "ActiveState,StatusText,Result,ExecMainStatus,MainPID,NRestarts"
     lines = machine.run("systemctl", "show", "cute", "--property", names).splitlines()
     return dict(line.split("=", 1) for line in lines if "=" in line)
@@ -59,6 +59,7 @@ async def test_service_starts_restarts_and_stops(machine: Machine) -> None:
     await until(lambda: service(machine)["NRestarts"] == "1" and leads(), "it is back", START_S)
 
     check_backups(machine)
+    check_history(machine)
     await check_reloads(machine)
 
     machine.run("systemctl", "stop", "cute")
@@ -81,7 +82,7 @@ async def check_reloads(machine: Machine) -> None:
 
 
 def check_backups(machine: Machine) -> None:
-    """The timer's service makes one as its own user, wherever its file says."""
+    """Check that the timer's service backs up as its own user, to the configured location."""
     names = [unit.name for unit in UNITS]
     assert machine.run("systemd-analyze", "verify", *names) == ""
     (machine.root / "etc/cute/backup.env").write_text("CUTE_BACKUP_URL=/mnt/backups\n")
@@ -101,6 +102,18 @@ def check_backups(machine: Machine) -> None:
     )
     machine.run("systemctl", "stop", "cute-archive")
     assert "success" in machine.run("systemctl", "show", "--property", "Result", "cute-archive")
+
+
+def check_history(machine: Machine) -> None:
+    machine.run("sh", "-c", "cd /opt/cute/bin; ./cute create logs; seq 3 | ./cute produce logs")
+    (machine.root / "etc/cute/history.env").write_text("CUTE_HISTORY_OPTIONS=--trim-older-than 1ms")
+    told = machine.run("systemctl", "start", "cute-history")
+    journal = machine.run("journalctl", "--unit", "cute-history", "--output", "cat")
+    assert not told, journal
+    assert machine.run("/opt/cute/bin/cute", "history", "ls", "/var/lib/cute-history")[:4] == "logs"
+    assert not machine.run("/opt/cute/bin/cute", "read", "logs").endswith("3")
+    machine.run("systemctl", "enable", "--now", "cute-history.timer")
+    assert "cute-history.service" in machine.run("systemctl", "list-timers")
 
 
 async def test_service_starts_on_data_recovered_or_restored_by_root(machine: Machine) -> None:

@@ -1,4 +1,4 @@
-"""Real nodes, and the page they serve in a real browser.
+"""Fixtures for real nodes, and their web UI in a real browser.
 
 The tests of a file share a browser, and so an event loop: each file has `pytestmark = ONE_LOOP`.
 """
@@ -14,15 +14,17 @@ import pytest_asyncio
 
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import chromium, missing
+from support.processes import PATIENT
+from support.waiting import DEADLINE_S
 
 NETWORK = "Failed to load resource"
-"""What Chromium says when a node does not answer, or refuses: the page says it, too."""
+"""Chromium's message when a node is unreachable or refuses a request; the UI reports that too."""
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    """Three running nodes; n4 may be started, and joins."""
-    processes = ProcessCluster(tmp_path, 4)
+    """Three running nodes, and a node n4 that can be started to join them."""
+    processes = ProcessCluster(tmp_path, 4, PATIENT)
     processes.initial_members = ["n1", "n2", "n3"]
     processes.start(*processes.initial_members)
     yield processes
@@ -31,8 +33,8 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    """Three nodes for all tests of a file that harm none; each test names its own streams."""
-    processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
+    """Three nodes shared by a file's non-destructive tests; each test uses its own streams."""
+    processes = ProcessCluster(tmp_path_factory.mktemp("shared"), settings=PATIENT)
     processes.start()
     yield processes
     processes.kill(*processes.processes)
@@ -48,13 +50,14 @@ async def browser() -> AsyncIterator[Any]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def visit(browser: Any) -> AsyncIterator[Callable[..., Awaitable[Any]]]:
-    """Opens an address in a tab. In the end no tab has had an error or broken its own policy."""
+    """A function that opens a URL in a tab. Fails the test on any page
+    error or policy violation."""
     wrong: list[str] = []
 
     async def visit(url: str, **options: Any) -> Any:
-        context = await browser.new_context(**options)
+        context = await browser.new_context(**{"reduced_motion": "reduce"} | options)
         tab = await context.new_page()
-        tab.set_default_timeout(60_000)
+        tab.set_default_timeout(DEADLINE_S * 1000)
         tab.on("pageerror", lambda error: wrong.append(str(error)))
         tab.on("dialog", lambda dialog: wrong.append(f"a dialog: {dialog.message}"))
         tab.on(
