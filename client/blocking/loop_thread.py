@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -347,7 +348,7 @@ class _Runner:
             return
         self._ended.wait()
         if self._thread is not None and not threads_are_greenlets():
-            run_shielded(self._thread.join)
+            run_shielded(partial(_wait_for_end, self._thread))
 
     def _serve(self, own: _Started) -> None:
         loop = own.loop
@@ -402,6 +403,12 @@ class _Runner:
                 await asyncio.gather(*others, return_exceptions=True)
         finally:
             loop.stop()
+
+
+def _wait_for_end(thread: threading.Thread) -> None:
+    """Wait for a thread's last steps. `join` would leave its caller in `threading.enumerate`."""
+    while thread.is_alive():
+        time.sleep(0.0002)
 
 
 def _other_tasks() -> set[asyncio.Task[Any]]:

@@ -89,6 +89,13 @@ def test_closed_client_refuses_calls_and_close_is_idempotent(remote: ScriptedNod
         log.read("s")
 
 
+def test_closed_client_leaves_no_thread(remote: ScriptedNode) -> None:
+    before = set(threading.enumerate())
+    with Client([remote.url]) as log:
+        log.produce("s", b"a")
+    assert set(threading.enumerate()) <= before
+
+
 def test_wrong_urls_start_no_thread() -> None:
     before = threading.active_count()
     with pytest.raises(ValueError, match="base URL"):
