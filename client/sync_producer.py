@@ -91,6 +91,8 @@ class SyncProducer:
             size = len(value) + BARE_ROW_BYTES
         else:
             row, size = sized_row(value, json, key, headers, timestamp, delay)
+        if self._producer._is_closed and not self._thread.is_closed:  # by the flush at exit
+            raise ClientUnusable("the producer is closed")
         outcome: SentFuture[int] = SentFuture()
         while not self._enqueue(row, size, outcome):
             self._thread.run(self._wait_for_room(size))

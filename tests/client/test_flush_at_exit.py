@@ -84,6 +84,20 @@ asyncio.run(send())
     assert "sent to stream s but not acknowledged: 1000 (" in ended.stderr
 
 
+def test_send_after_the_flush_at_exit_raises(remote: ScriptedNode) -> None:
+    script = """
+import atexit, sys
+atexit.register(lambda: p.send("late"))  # before the client's hook, so it runs after it
+from cute_logger.client import Client
+p = Client([sys.argv[1]]).producer("s")
+p.send("early")
+"""
+    command = [sys.executable, "-c", script, remote.url]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert remote.values == [b"early"]
+    assert "ClientUnusable: the producer is closed" in ended.stderr
+
+
 @pytest.mark.parametrize("script", LEFT.values(), ids=LEFT)
 def test_records_for_an_unreachable_cluster_are_reported_at_exit(script: str) -> None:
     ended = run_script(script.replace('producer("s"', 'producer("s", timeout=0.5'), NOBODY)
