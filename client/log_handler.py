@@ -81,6 +81,9 @@ class _JsonFormatter(logging.Formatter):
             return to_json({_as_text(k): _encodable(v) for k, v in line.items()}).decode()
 
 
+_STATELESS_FORMATTERS = (type(None), logging.Formatter, _JsonFormatter)
+
+
 def _span_ids(record: logging.LogRecord) -> dict[str, str]:
     """Return the ids of the current OpenTelemetry span, if the program has one."""
     current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
@@ -249,9 +252,9 @@ class LogHandler(logging.Handler):
         _ASYNCIO_LOG.isEnabledFor(logging.DEBUG)
         if not (passed := self.filter(record)):
             return False
-        # Only a subclass's `emit` needs the lock; see the rule in `blocking/__init__.py`.
-        is_own_emit = type(self).emit is LogHandler.emit
-        with nullcontext() if is_own_emit else self.lock or nullcontext():
+        # Only the program's own code may rely on the lock; see the rule in `blocking/__init__.py`.
+        is_builtin = type(self) is LogHandler and type(self.formatter) in _STATELESS_FORMATTERS
+        with nullcontext() if is_builtin else self.lock or nullcontext():
             self.emit(passed if isinstance(passed, logging.LogRecord) else record)
         if (self._waits or _process_end.is_reached) and not _is_from_new_loop(record):
             self._flush_unless_stalled(monotonic() + CLOSING_S)

@@ -10,6 +10,7 @@ import runpy
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections import UserDict
 from collections.abc import Iterator
@@ -53,6 +54,31 @@ def test_a_record_has_text_level_logger_and_time(
     assert record.value == rb"INFO no apples: \ud800"
     assert record.headers == {"level": "INFO", "logger": "shop.cart"}
     assert record.timestamp == int(entry.created * 1000)
+
+
+def test_a_custom_formatter_runs_on_one_thread_at_a_time(
+    cute_cluster: CuteCluster, logger: logging.Logger
+) -> None:
+    log = cute_cluster.client()
+    log.create_stream("app")
+    other = threading.Thread(target=logger.error, args=("second",))
+
+    class ByLevel(logging.Formatter):
+        def format(self, record: logging.LogRecord) -> str:
+            self._style._fmt = f"{record.levelname} %(message)s"
+            if record.msg == "first":
+                other.start()
+                other.join(0.2)
+            return super().format(record)
+
+    handler = LogHandler(cute_cluster.urls, "app")
+    handler.setFormatter(ByLevel())
+    logger.addHandler(handler)
+    logger.info("first")
+    other.join()
+    handler.close()
+    values = [record.value for record in log.read("app", consistency="linearizable")]
+    assert values == [b"INFO first", b"ERROR second"]
 
 
 def test_handler_never_blocks_on_a_hung_cluster_and_reports_dropped_records(
