@@ -268,7 +268,7 @@ def text_of(file: str, words: Sequence[str], *, is_rows: bool = False) -> str | 
             f"no such file: {text!r}; to send it as a record: cute produce STREAM --value"
             f" {shlex.quote(text)}"
         )
-    click.echo(f"cute: not a file name, so sending it as one record: {text}", err=True)
+    click.echo(f"cute: no file has this name, so sending it as one record: {text}", err=True)
     return text
 
 

@@ -99,12 +99,13 @@ def test_arguments_that_are_not_files_become_a_record(
     [
         *("order.created", "order.paid", "com.example.OrderPlaced", "v1.2.3", "ann@example.com"),
         *("[ERROR]", "part-*", "*", "5?", "a\\b", "https://example.com/a.csv", ".log"),
-        *("rotated app.log", "sales report.csv", "a.b c.d", "GET /a /b"),
+        *("rotated app.log", "sales report.csv", "a.b c.d", "GET /a /b", "events.jsno"),
     ],
 )
 def test_text_that_resembles_a_file_name_is_a_record(
-    words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     first, *rest = words.split()
     assert text_of(first, rest) == words
+    assert f"no file has this name, so sending it as one record: {words}" in capsys.readouterr().err
