@@ -145,16 +145,16 @@ def send(request: Request, response: web.Response) -> None:
     body = response.body or b""
     assert isinstance(body, bytes)
     _add_headers(request, response.headers)
-    _write(request, response.status, response.headers, body)
+    _write(request, _head(request, response.status, response.headers, len(body)), body)
     request.response = response
 
 
 def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
     """Send the receipts of a vector, or pass errors to the handlers; then let those return.
 
-    Consecutive receipts share all headers but their request id and length.
+    Consecutive receipts whose heads differ only in the request id share one serialized head.
     """
-    previous, shared = None, CIMultiDict[str]()
+    previous, before, after = None, b"", b""
     for (request, sent), outcome in zip(calls, outcomes, strict=True):
         if sent.done():
             continue
@@ -163,14 +163,15 @@ def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
             continue
         try:
             kind, encode = (MSGPACK, _to_msgpack) if prefers_msgpack(request) else (JSON, _to_json)
-            like = kind, request.names, request.parameters, request.allowed_origin
+            body, id_line = encode(outcome), f"Cute-Request-Id: {request.id}".encode()
+            framing = kind, len(body), request.version, request.keeps_alive
+            like = framing, request.names, request.parameters, request.allowed_origin
             if like != previous:
-                shared = CIMultiDict({hdrs.CONTENT_TYPE: kind})
-                _add_headers(request, shared)
+                headers = CIMultiDict({hdrs.CONTENT_TYPE: kind})
+                _add_headers(request, headers)
+                before, _, after = _head(request, 200, headers, len(body)).partition(id_line)
                 previous = like
-            headers = shared.copy()
-            headers[_REQUEST_ID] = request.id
-            _write(request, 200, headers, encode(outcome))
+            _write(request, before + id_line + after, body)
         except Exception as error:
             sent.set_exception(error.with_traceback(None))
         else:
@@ -178,19 +179,22 @@ def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
             sent.set_result(_SENT)
 
 
-def _write(request: Request, status: int, headers: CIMultiDict[str], body: bytes) -> None:
-    transport = request.connection.transport
-    if transport is None or transport.is_closing():
-        raise ConnectionResetError("the client disconnected")
-    request.caller.charge(len(body))
+def _head(request: Request, status: int, headers: CIMultiDict[str], body_bytes: int) -> bytes:
     if status not in _WITHOUT_BODY:
-        headers[hdrs.CONTENT_LENGTH] = str(len(body))
+        headers[hdrs.CONTENT_LENGTH] = str(body_bytes)
     is_old = request.version == HttpVersion10
     if not request.keeps_alive:
         headers[hdrs.CONNECTION] = "close"
     elif is_old:
         headers[hdrs.CONNECTION] = "keep-alive"
-    head = _serialize_headers(_status_line(0 if is_old else 1, status), headers)
+    return _serialize_headers(_status_line(0 if is_old else 1, status), headers)
+
+
+def _write(request: Request, head: bytes, body: bytes) -> None:
+    transport = request.connection.transport
+    if transport is None or transport.is_closing():
+        raise ConnectionResetError("the client disconnected")
+    request.caller.charge(len(body))
     transport.write(head if request.method == "HEAD" else head + body)
 
 

@@ -243,6 +243,28 @@ async def test_receipts_of_one_vector_have_their_own_headers(node: Any, end: End
     assert indexes == {node.replica.status.applied_index}
 
 
+async def test_receipts_of_one_vector_have_their_own_version_and_length(
+    node: Any, end: End
+) -> None:
+    """Offset 10 makes a receipt longer than the one before."""
+    versions = [b"HTTP/1.1", b"HTTP/1.0", *[b"HTTP/1.1"] * 10]
+    ends = [End(*await asyncio.open_connection(*node.config.http)) for _ in versions]
+    for each in ends:
+        each.write(LIVE)
+        await each.json()
+    for each, version in zip(ends, versions, strict=True):
+        each.write(post("x").replace(b"HTTP/1.1", version + b"\r\nConnection: keep-alive"))
+    offsets = []
+    for each, version in zip(ends, versions, strict=True):
+        line, headers = await each.head()
+        assert line == f"{version.decode()} 200 OK"
+        async with asyncio.timeout(DEADLINE_S):
+            body = await each.reader.readexactly(int(headers["Content-Length"]))
+        offsets.append(json.loads(body)["first_offset"])
+        each.close()
+    assert sorted(offsets) == list(range(len(versions)))
+
+
 async def test_requests_leave_nothing_to_the_garbage_collector(node: Any, end: End) -> None:
     """The collector runs seldom, and bodies may be large."""
     await node.create("small", **{"max.message.bytes": 1000})
