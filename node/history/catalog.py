@@ -12,6 +12,7 @@ it adds a commit, so a run may be killed at any step. Every method blocks.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from ..backup.location import BackupLocation
 COMMITS = "_history/commits"
 STAGED = "_history/staged"
 FORMAT = 1
+_FILE_NAME = re.compile(r"/([0-9]+)-([0-9]+)-([0-9]{20})\.parquet\Z")
 
 
 class HistoryError(StorageError):
@@ -146,8 +148,23 @@ class Catalog:
         return {
             path: stored.size
             for path, stored in self.location.files(f"stream={self.stream}").items()
-            if path.rpartition("/")[2].startswith(f"{self.partition}-")
+            if _partition_of(path) == self.partition
         }
+
+    def check_head(self, noted: int, group: str) -> None:
+        """Raise HistoryError if the commits end before the files do, or before number `noted`."""
+        files, head = self.data_files(), self.head()  # a file is committed before it is published
+        end = (self.partition, head.generation, head.end) if head else (self.partition, 1, 0)
+        if stray := [path for path in files if _place_of(path) >= end]:
+            raise HistoryError(
+                "the location has its files but not its commits: restore _history/,"
+                f" which lacks {min(stray)}"
+            )
+        if noted > (head.number if head else 0):
+            raise HistoryError(
+                f"the location lacks commit {noted}, which an earlier run made: mount or restore"
+                f" it. To continue without what it lost, run `cute group rm {group}`"
+            )
 
     def append(self, commit: Commit, contents: Sequence[IO[bytes]]) -> bool:
         """Commit and publish files; return False if another run has committed first."""
@@ -197,6 +214,17 @@ class Catalog:
         return copy
 
 
+def _place_of(path: str) -> tuple[int, ...]:
+    """Return the partition, generation and offset in a file's name; zeros for a foreign name."""
+    named = _FILE_NAME.search(path)
+    return tuple(map(int, named.groups())) if named else (0, 0, 0)
+
+
+def _partition_of(path: str) -> int | None:
+    """Return None for a file that engines do not read."""
+    return _place_of(path)[0] if path.endswith(".parquet") else None
+
+
 def checksum_of(file: IO[bytes]) -> str:
     file.seek(0)
     digest = xxhash.xxh3_128()
@@ -206,9 +234,15 @@ def checksum_of(file: IO[bytes]) -> str:
 
 
 def catalogs_in(location: BackupLocation, root: str, stream: str = "") -> Iterator[Catalog]:
-    """Yield the partitions, of one stream or all, that have files in `COMMITS` or `STAGED`."""
+    """Yield the partitions, of one stream or all, that have files in `COMMITS` or `STAGED`.
+
+    With `COMMITS`, those streams' partitions that have lost all their commits are included.
+    """
     paths = (path.split("/") for path in location.files(f"{root}/{stream}".rstrip("/")))
     found = {(each[2], int(each[3])) for each in paths if len(each) > 4 and each[3].isdigit()}
+    for name in {name for name, _ in found if root == COMMITS}:
+        numbers = map(_partition_of, location.files(f"stream={name}"))
+        found |= {(name, number) for number in numbers if number is not None}
     return (Catalog(location, *each) for each in sorted(found))
 
 

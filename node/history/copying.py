@@ -67,7 +67,8 @@ async def sources_of(
     await client.read_log_page(pattern, until=0, consistency="linearizable")
     names = filter(Patterns(pattern).match, (each.name for each in await client.streams()))
     parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in names)
-    return [Source(client, Catalog(location, *each), group) for each in parts]
+    generations: dict[str, int | None] = {}
+    return [Source(client, Catalog(location, *each), group, generations) for each in parts]
 
 
 def is_compacted(info: StreamInfo) -> bool:
@@ -89,8 +90,11 @@ async def copy(
     while True:
         bounds = await source.bounds()  # after the head, so that it has all of that
         stop = stops.setdefault(bounds.stream_id, bounds.high_watermark)
-        draft, reason = await _resume(source, head, bounds)
         generation = head.generation if head else 1
+        if await _is_idle(source, head, bounds):
+            done.generation, done.end = generation, bounds.high_watermark
+            break
+        draft, reason = await _resume(source, head, bounds)
         is_changed = head is not None and (draft.generation, draft.last) != (generation, head.last)
         if (draft.start < stop or is_changed) and (reason is None or may_diverge):
             commit = await _commit(source, head, draft, stop, progress)
@@ -101,22 +105,37 @@ async def copy(
                 done.gaps += commit.gaps
                 may_diverge = False
         previous, head = head, await asyncio.to_thread(catalog.head)
-        if head == previous:  # else this or a concurrent run has committed
-            break
-    if reason is not None:
-        raise Diverged(f"not the stream that was copied to this location: {reason}")
-    done.generation, done.end = generation, draft.start
-    await source.note(
-        bounds.stream_id, max(stop, done.end), head
-    )  # it may end in compacted offsets
+        if head != previous:  # this or a concurrent run has committed
+            continue
+        if reason is not None:
+            source.generations[catalog.stream] = None
+            raise Diverged(f"not the stream that was copied to this location: {reason}")
+        done.generation, done.end = generation, draft.start
+        end = max(stop, done.end)  # the stream may end in compacted offsets
+        await source.note(bounds.stream_id, end, draft.number - 1, head)
+        break
+    if (newest := source.generations.get(catalog.stream, 1)) is not None:
+        source.generations[catalog.stream] = max(newest, done.generation)
     return head
+
+
+async def _is_idle(source: Source, head: Commit | None, bounds: Page) -> bool:
+    """Return whether the partition is empty, and the group and the location are at its end.
+
+    The group is then left alone, because even a lease restarts the time of `delete.idle.ms`.
+    """
+    end = head.end if head else 0
+    if source.is_system or not bounds.log_start_offset == bounds.high_watermark == end:
+        return False
+    return await source.client.committed_offset(source.group, source.name) == end
 
 
 async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Commit, str | None]:
     """Return the next commit, still empty, and the reason if it starts a new generation."""
-    draft = Commit(FORMAT, 1, secrets.token_hex(8), 1, bounds.stream_id, 0, 0)
+    newest = source.generations.get(source.catalog.stream, 1)
+    draft = Commit(FORMAT, 1, secrets.token_hex(8), newest or 1, bounds.stream_id, 0, 0)
     if head is None:
-        return draft, None
+        return draft, None if newest else "another of its partitions differs"
     draft = replace(draft, number=head.number + 1, generation=head.generation)
     same = replace(draft, start=head.end, end=head.end)
     is_long_enough = bounds.high_watermark >= head.end
@@ -131,7 +150,9 @@ async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Co
             return replace(same, last=head.last), None
         is_same_id = head.stream_id == bounds.stream_id
         is_fixed = is_same_id and source.is_system  # it has no group, and is never recreated
-        if found is None and (is_fixed or head.token in await source.note(bounds.stream_id, 0)):
+        if found is None and (
+            is_fixed or head.token in await source.note(bounds.stream_id, 0, head.number)
+        ):
             # Under another id the records may have other Raft indexes.
             return replace(same, last=head.last if is_same_id else None), None
     commits = await asyncio.to_thread(source.catalog.lineage, head, bounds.log_start_offset)
@@ -142,8 +163,8 @@ async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Co
         reason = reason or "no copied record is left to compare, and the group has no note of it"
     if reason is None:
         return same, None
-    start = equal_until or 0
-    return replace(draft, generation=head.generation + 1, start=start, end=start), reason
+    start, generation = equal_until or 0, max(head.generation + 1, newest or 1)
+    return replace(draft, generation=generation, start=start, end=start), reason
 
 
 async def _commit(
@@ -159,10 +180,8 @@ async def _commit(
     """
     catalog, end, last = source.catalog, draft.start, draft.last
     await asyncio.to_thread(check_exclusive_writes, catalog.location)
-    if head is None and await asyncio.to_thread(
-        lambda: catalog.data_files() and not catalog.head()
-    ):
-        raise HistoryError("the location has its files but not its commits: restore _history/")
+    if source.is_system:  # for other streams, `note` decides when this is needed
+        await asyncio.to_thread(catalog.check_head, 0, source.group)
     gaps: list[tuple[int, int]] = []
     with Writer(catalog, draft.generation) as writer:
         async for records in source.pages(last.index - 1 if last else 0, end):
@@ -183,7 +202,8 @@ async def _commit(
         now_ms = int(time.time() * 1000)
         commit = replace(draft, end=end, last=last, copied_at=now_ms, files=files, gaps=gaps)
         # This also proves that all pages, which are read by name, are of the same stream.
-        await source.note(draft.stream_id, draft.start, commit, head if is_continued else None)
+        proven = (commit, head if is_continued else None)
+        await source.note(draft.stream_id, draft.start, draft.number - 1, *proven)
         return commit if await asyncio.to_thread(catalog.append, commit, contents) else None
 
 

@@ -113,10 +113,14 @@ def select(
 ) -> list[Selection]:
     """Return the files that may have records with a timestamp in `times`, by ascending offset.
 
-    Raises HistoryError if they are of several generations and `generations` names none;
-    MissingFile, unless `skips_missing`.
+    Raises HistoryError if they are of several generations and `generations` names none. Unless
+    `skips_missing`, raises MissingFile, and HistoryError for a file whose commit is missing.
     """
+    unknown = set(catalog.data_files())  # see `survey`
     found, commits, present = [], commits_of(catalog), catalog.data_files()
+    unknown -= {file.name for commit in commits for file in commit.files}
+    if unknown and not skips_missing:
+        raise HistoryError(f"{min(unknown)} belongs to no commit: --skip-gaps imports the rest")
     for commit in commits:
         if generations and commit.generation not in generations:
             continue

@@ -43,6 +43,10 @@ class Source:
     client: AsyncClient
     catalog: Catalog
     group: str
+    generations: dict[str, int | None]
+    """By stream, the newest generation of the partitions that this run has copied; None if one has
+    diverged. All sources of a run share it.
+    """
 
     @property
     def name(self) -> str:
@@ -75,23 +79,29 @@ class Source:
                 return
             after, within = page.next, page.within
 
-    async def note(self, stream_id: str | None, offset: int, *commits: Commit | None) -> list[str]:
+    async def note(
+        self, stream_id: str | None, offset: int, head_number: int, *commits: Commit | None
+    ) -> list[str]:
         """Advance the group to `offset`, add the commits' tokens to its metadata, and return all.
 
         A token there proves that the cluster descends from the state that its commit was copied
         from: a deletion, restore or rollback that loses those records loses the later note too.
-        Raises UnknownStream if the stream has been recreated.
+        Conversely, the head's number there reveals a location that has lost commits.
+
+        Raises HistoryError for such a location; UnknownStream if the stream has been recreated.
         """
         attempts_left = _LEASE_ATTEMPTS
         while not self.is_system:
             try:
                 # The lease only makes the update atomic; it holds until another run takes it.
                 lease = await self.client.lease(self.group, self.name, ttl_ms=1)
-                at, *noted = lease.metadata.split() or [""]
-                noted = noted if at == str(lease.offset) else []  # else the group was moved
+                is_ours = lease.metadata.startswith(f"{lease.offset} ")  # else the group was moved
+                _, word, *noted = (lease.metadata if is_ours else "0 0").split()
+                if not 0 < (number := int(word)) <= head_number:
+                    await asyncio.to_thread(self.catalog.check_head, number, self.group)
                 tokens = [*dict.fromkeys([*(each.token for each in commits if each), *noted])]
                 offset = max(offset, lease.offset or 0)
-                text = " ".join([str(offset), *tokens[:_TOKENS_MAX]])
+                text = " ".join([str(offset), str(max(number, head_number)), *tokens[:_TOKENS_MAX]])
                 if (text, stream_id) != (lease.metadata, lease.stream_id):
                     await self.client.commit_offset(
                         *(self.group, self.name, offset),
@@ -115,8 +125,8 @@ class Source:
         Raises HistoryError for a damaged file; MissingFile, unless `skips_missing`.
         """
         equal_until, start = None, bounds.log_start_offset
-        if commits and commits[0].start > start and not skips_missing:
-            raise MissingFile(f"the commit before offset {commits[0].start} is missing")
+        if (first := commits[0].start if commits else end) > start and not skips_missing:
+            raise MissingFile(f"the commit before offset {first} is missing")
         for commit in commits:
             first = max(start, commit.start)
             copies = _ascending(self.catalog, commit, first)

@@ -80,13 +80,18 @@ async def _needs(source: Source) -> list[Limit]:
         return [Limit(0, "it is a system stream")]
     if info.config.get("immutable") or is_compacted(info):
         return [Limit(0, f"the stream is {'compacted' if is_compacted(info) else 'immutable'}")]
-    return [
-        Limit(offset, f"group {group.name} has {'open jobs' if position.jobs else 'not read them'}")
-        for group in await source.client.groups()
-        for position in group.streams
-        if group.name != source.group
-        if (offset := await _first_needed(source, position)) is not None
-    ]
+    limits = []
+    for group in await source.client.groups():
+        if group.name == source.group:
+            continue
+        unread, names = f"group {group.name} has not read them", [p.stream for p in group.streams]
+        if source.name not in names and source.catalog.stream in (n.split("@")[0] for n in names):
+            limits.append(Limit(0, unread))  # it reads the stream, and has yet to commit here
+        for position in group.streams:
+            if (offset := await _first_needed(source, position)) is not None:
+                reason = f"group {group.name} has open jobs" if position.jobs else unread
+                limits.append(Limit(offset, reason))
+    return limits
 
 
 async def _first_needed(source: Source, position: GroupPosition) -> int | None:

@@ -80,6 +80,9 @@ def _records_at(
         chosen = [select(each, times, generations, skips_missing=skip_gaps) for each in catalogs]
     except MissingFile as error:
         raise HistoryError(f"{error}: use --from, or --skip-gaps for the rest") from error
+    if generations and not any(chosen):
+        numbers = " or ".join(map(str, generations))
+        raise HistoryError(f"{stream} has no files of generation {numbers} in that range of time")
     for selection in (each for some in chosen for each in some):
         name = selection.catalog.name
         for start, end in selection.commit.gaps:

@@ -72,7 +72,7 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
 def _time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     position = None if value is None else PositionType().convert(value, param, ctx)
     if position is not None and position.timestamp is None:
-        raise click.BadParameter(f"expected a time such as 2026-01-31 or -30d, got {value}")
+        raise click.BadParameter(f"expected a time such as 2026-01-31, got {value}")
     return None if position is None else position.timestamp
 
 
@@ -132,7 +132,7 @@ async def import_(
 
     A line that names a partition goes to the partition of STREAM with the same number.
 
-    FILE can also be a location of `cute history`, its folder stream=NAME, or one of its files.
+    FILE can also be a location of `cute history`, its folder stream=NAME, or one local file of it.
     """
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
     if is_history(file) and is_rows:

@@ -75,7 +75,8 @@ async def _copy(run: Run, pattern: str, partitions: list[Partition], *, trims: b
     errors = {each["stream"]: each["errors"] for each in json.loads(done.stdout)["streams"]}
     copied = run.notes.setdefault("history", set())
     for partition in partitions:
-        may_diverge = run.model.is_recreated(partition) and partition not in copied
+        first = run.model.topic(partition.topic)[0]
+        may_diverge = run.model.is_recreated(first) and partition not in copied
         for error in errors[partition.name]:
             is_fine = error.startswith("gap: ") or (may_diverge and "--new-generation" in error)
             require(is_fine, f"the copy of {partition.name}: {error}")

@@ -411,3 +411,72 @@ async def test_location_that_ignores_conditional_writes_is_refused(
     monkeypatch.setattr(Folder, "create", Folder.write)
     assert "If-None-Match" in (await site.cute("history", "copy", "*", site.path, code=1)).stderr
     assert not site.files()
+
+
+@pytest.mark.parametrize("state", ["unmounted", "restored"])
+async def test_location_that_lost_commits_is_refused(site: Site, state: str) -> None:
+    older, whole = site.path.with_name("older"), site.path.with_name("whole")
+    await site.append("a")
+    await site.copy()
+    shutil.copytree(site.path, older)
+    await site.append("b")
+    await (site.trim() if state == "unmounted" else site.copy())
+    site.path.rename(whole)
+    if state == "restored":
+        older.rename(site.path)
+    await site.append("c")
+    for _ in range(2):
+        assert "lacks commit 2" in (await site.trim(code=1))["errors"][0]
+    shutil.rmtree(site.path)
+    whole.rename(site.path)
+    await site.trim()
+    assert site.rows() == numbered("abc")
+
+
+@pytest.mark.parametrize("group", ["history", "another"])
+async def test_commits_that_are_older_than_the_files_cause_no_duplicates(
+    site: Site, group: str
+) -> None:
+    commits, older = site.path / "_history", site.path.with_name("older")
+    for value in "abc":
+        await site.append(value)
+        await site.copy("--group", "history")
+        if value == "a":
+            shutil.copytree(commits, older)
+    shutil.rmtree(commits)
+    older.rename(commits)
+    await site.copy("--group", group, code=1)
+    assert site.rows() == numbered("abc")
+
+
+async def test_moved_location_continues_with_its_group(site: Site) -> None:
+    await site.append("a")
+    await site.trim()
+    (group,) = await site.log.groups()
+    site.path = site.path.rename(site.path.with_name("moved"))
+    await site.append("b")
+    assert (await site.trim("--group", group.name))["trimmed"] == 1
+    assert site.rows() == numbered("ab")
+
+
+async def test_new_partitions_of_a_recreated_stream_join_its_new_generation(site: Site) -> None:
+    await site.append("a")
+    await site.copy()
+    await site.log.delete_stream("logs")
+    await site.log.create_stream("logs", partitions=2)
+    await site.append("x")
+    await site.log.produce("logs@1", "y")
+    await site.copy(code=1)
+    assert site.rows() == numbered("a")
+    await site.copy("--new-generation")
+    assert site.rows() == [(1, 0, "a"), (2, 0, "x"), (2, 0, "y")]
+
+
+async def test_copy_of_an_empty_stream_is_no_use_that_delays_its_deletion(site: Site) -> None:
+    """Any write to a group's position restarts the time of `delete.idle.ms`."""
+    await site.log.create_stream("logs", partitions=2)
+    await site.append("a")
+    await site.trim()
+    before = (await site.log.produce("other", "x", create=True)).index
+    await site.trim()
+    assert (await site.log.produce("other", "x")).index == before + 1

@@ -7,6 +7,7 @@ import shutil
 
 import pyarrow as pa
 import pyarrow.parquet as pq
+import pytest
 
 from cute_logger.client import Record
 from support.awkward import ODD_JSON, ODD_MSGPACK
@@ -90,6 +91,7 @@ async def test_wrong_input_is_named(site: Site) -> None:
         (("import", "logs", other), 1, "got other columns"),
         (("import", "logs", text), 1, "invalid Parquet file"),
         (("import", "replay", site.path), 1, "expected LOCATION/stream=NAME"),
+        (("import", "logs", site.path, "--generation", "2"), 1, "no files of generation 2"),
         (("import", "logs", site.path, "--from", "5"), 2, "expected a time"),
         (("import", "logs", "--from", "-1d"), 2, "history only"),
         (("history", "verify", site.path / "typo"), 1, "has no history"),
@@ -109,3 +111,28 @@ async def test_verify_finds_duplicate_files_and_lost_commits(site: Site) -> None
     )
     (site.path / "_history/commits/logs/0/0/2.json").unlink()
     assert "commit 2 of logs" in (await site.cute("history", "verify", site.path, code=1)).stderr
+
+
+@pytest.mark.parametrize("lost", ["0/0/1.json", "1"])
+async def test_files_without_their_commits_are_not_passed_over(site: Site, lost: str) -> None:
+    await site.log.create_stream("logs", partitions=2)
+    await site.log.create_stream("replay")
+    await site.log.produce("logs@1", "c")
+    for value in "ab":
+        await site.append(value)
+        await site.copy()
+    (site.path / "_history/commits/logs" / lost).rename(site.path.with_name("lost"))
+    for words in (
+        ("history", "verify", site.path),
+        ("import", "replay", f"{site.path}/stream=logs"),
+    ):
+        assert "belongs to no commit" in (await site.cute(*words, code=1)).stderr
+
+
+async def test_verify_finds_a_file_with_a_foreign_name(site: Site) -> None:
+    await site.append("a")
+    await site.copy()
+    site.files()[0].with_name(".DS_Store").touch()
+    await site.cute("history", "verify", site.path)
+    shutil.copy(site.files()[-1], site.files()[-1].with_name("data_0.parquet"))
+    assert "data_0" in (await site.cute("history", "verify", site.path, code=1)).stderr

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cute_logger.node.backup.location import location_at
-from support.command import cute
+from support.command import start_cute
 
 from ..backup.test_object_storage import DENIED, Guarded, storage  # noqa: F401
 from .conftest import Site
@@ -29,9 +29,10 @@ def bucket(site: Site, storage: dict[str, str], request: Any) -> Iterator[Site]:
 async def test_concurrent_runs_then_trim_verify_and_import(bucket: Site) -> None:
     await bucket.append(*"abc")
     words = ("history", "copy", "logs", bucket.path, "--json", "--server", bucket.server)
-    runs = await asyncio.gather(*(cute(*words, **bucket.variables) for _ in range(2)))
-    assert [run.stderr for run in runs] == ["", ""]
-    assert sum(json.loads(run.stdout)["streams"][0]["records"] for run in runs) == 3
+    runs = [await start_cute(*words, **bucket.variables) for _ in range(2)]
+    outputs = await asyncio.gather(*(run.communicate() for run in runs))
+    assert [stderr for _, stderr in outputs] == [b"", b""]
+    assert sum(json.loads(stdout)["streams"][0]["records"] for stdout, _ in outputs) == 3
     await bucket.append("d")
     assert (await bucket.trim())["trimmed"] == 4
     await bucket.cute("history", "verify", bucket.path)
@@ -83,3 +84,25 @@ async def test_refused_write_and_missing_bucket_trim_nothing(
     for name, value in bucket.variables.items():
         monkeypatch.setenv(name, value)
     assert len(await asyncio.to_thread(location_at(bucket.path).files, "stream=logs")) == 1
+
+
+async def test_refused_deletion_trims_nothing_and_adds_no_duplicate(
+    bucket: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve = Guarded.__call__
+
+    def refusing(self: Guarded, environ: dict[str, Any], start: Any) -> Any:
+        if environ["REQUEST_METHOD"] not in ("DELETE", "POST"):
+            return serve(self, environ, start)
+        start("403 Forbidden", [("Content-Type", "application/xml")])
+        return [DENIED]
+
+    await bucket.append("a")
+    words = ("history", "copy", "logs", bucket.path, "--trim-older-than=1d")
+    with monkeypatch.context() as patch:
+        patch.setattr(Guarded, "__call__", refusing)
+        for _ in range(2):
+            assert "delete permissions" in (await bucket.cute(*words, code=1)).stderr
+    assert await bucket.start() == 0
+    result = await bucket.trim()
+    assert (result["records"], result["trimmed"]) == (0, 1)

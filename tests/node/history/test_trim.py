@@ -138,3 +138,27 @@ async def test_group_that_appears_during_the_comparison_holds_records_back(
     await site.append(*"ab")
     monkeypatch.setattr(source.Source, "compare", slow)
     assert (await site.trim())["trimmed"] == 1
+
+
+async def test_group_holds_back_a_partition_that_it_has_not_started(site: Site) -> None:
+    await site.log.create_stream("logs", partitions=2)
+    await site.log.produce("logs@1", Record("a", timestamp=10**12))
+    await site.log.commit_offset("billing", "logs", 0)
+    await site.trim()
+    assert (await site.log.stream("logs@1")).log_start_offset == 0
+    await site.log.commit_offset("billing", "logs@1", 1)
+    await site.trim()
+    assert (await site.log.stream("logs@1")).log_start_offset == 1
+
+
+async def test_lost_commit_before_an_empty_one_stops_the_trim(site: Site, tmp_path: Path) -> None:
+    await site.append("a")
+    await site.copy()
+    await site.cute("backup", "create", tmp_path / "backups")
+    await site.log.delete_stream("logs")
+    await site.cute("backup", "restore-stream", tmp_path / "backups", "logs")
+    assert (await site.copy())["records"] == 0
+    shutil.rmtree(site.path / "stream=logs")
+    (site.path / "_history/commits/logs/0/0/1.json").unlink()
+    assert "is missing" in (await site.trim(code=1))["errors"][0]
+    assert await site.start() == 0
