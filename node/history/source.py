@@ -7,7 +7,7 @@ import random
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import xxhash
@@ -17,7 +17,7 @@ from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Reco
 from .catalog import Catalog, Commit, LastRecord, MissingFile
 from .parquet import read_back
 
-PAGE = {"limit": 10_000, "max_bytes": 4 << 20}
+PAGE: dict[str, Any] = {"limit": 10_000, "max_bytes": 4 << 20}
 _LEASE_ATTEMPTS = 50
 _TOKENS_MAX = 12
 """Number of tokens that fit into a group's metadata."""
@@ -44,7 +44,7 @@ class Source:
     catalog: Catalog
     group: str
     generations: dict[str, int | None]
-    """By stream, the newest generation of the partitions that this run has copied; None if one has
+    """The newest generation of the partitions that this run has copied, by stream; None if one has
     diverged. All sources of a run share it.
     """
 
@@ -70,9 +70,7 @@ class Source:
         """Yield the records after a Raft index and from an offset on, with their Raft indexes."""
         within = None
         while True:
-            page = await self.client.read_log_page(
-                self.pattern, after, within=within, limit=PAGE["limit"], max_bytes=PAGE["max_bytes"]
-            )
+            page = await self.client.read_log_page(self.pattern, after, within=within, **PAGE)
             if records := [each for each in page.records if each.offset >= start]:
                 yield records
             if not page.more:

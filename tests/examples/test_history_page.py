@@ -22,14 +22,16 @@ PAGE = (Path(__file__).parents[2] / "docs" / "history.md").read_text()
 DUCKDB, WITH_TODAY, POLARS, SPARK = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 DAY_MS = 86_400_000
 NOW_MS = int(time.time()) * 1000
-NAMES = ["007", "1e3", "2024", "2026-01-01", "a.b_c-d", "true"]
+NAMES = ["007", "1e3", "2024", "2026-01-01", "a.b_c-d", "true", "null"]
 """Streams whose names look like something else."""
 PROGRAMS = {
     "duckdb": f"""{DUCKDB}{WITH_TODAY}
 assert orders_per_customer == [("alice", 3), ("bob", 2)], orders_per_customer
+assert duckdb.sql("SELECT value FROM history WHERE stream = 'null'").fetchall() == [("x",)]
 streams = duckdb.sql("SELECT stream, count(timestamp + INTERVAL 1 DAY) FROM history GROUP BY 1")
 results = errors_per_day, customer, streams.fetchall()""",
     "polars": f"""{POLARS}
+assert history.filter(stream="null").collect().height == 1
 streams = history.group_by("stream").agg(pl.col("timestamp").count()).collect()
 results = errors_per_day.rows(), customer.rows(), streams.rows()""",
     "spark": f"""{SPARK}
