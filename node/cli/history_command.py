@@ -121,7 +121,7 @@ async def _copy_one(
             records, kept = await trimming.trim(source, head, age_ms)
             trim = {"trimmed": records, "kept": kept and kept._asdict()}
     except copying.Diverged as error:
-        errors.append(f"{error}. Use another location, or continue with --new-generation")
+        errors.append(f"{error}. If it was restored or recreated, continue with --new-generation")
     except (HistoryError, Forbidden) as error:
         errors.append(f"{failed}: {error}")
     except UnknownStream:

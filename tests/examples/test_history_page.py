@@ -26,17 +26,16 @@ NAMES = ["007", "1e3", "2024", "2026-01-01", "a.b_c-d", "true", "null"]
 """Streams whose names look like something else."""
 PROGRAMS = {
     "duckdb": f"""{DUCKDB}{WITH_TODAY}
-assert orders_per_customer == [("alice", 3), ("bob", 2)], orders_per_customer
 assert duckdb.sql("SELECT value FROM history WHERE stream = 'null'").fetchall() == [("x",)]
 streams = duckdb.sql("SELECT stream, count(timestamp + INTERVAL 1 DAY) FROM history GROUP BY 1")
-results = errors_per_day, customer, streams.fetchall()""",
+results = errors_per_day, customer, orders_per_customer, streams.fetchall()""",
     "polars": f"""{POLARS}
 assert history.filter(stream="null").collect().height == 1
 streams = history.group_by("stream").agg(pl.col("timestamp").count()).collect()
-results = errors_per_day.rows(), customer.rows(), streams.rows()""",
+results = errors_per_day.rows(), customer.rows(), orders_per_customer.rows(), streams.rows()""",
     "spark": f"""{SPARK}
 streams = spark.sql("SELECT stream, count(timestamp) FROM history GROUP BY 1").collect()
-results = errors_per_day, customer, streams""",
+results = errors_per_day, customer, orders_per_customer, streams""",
 }
 
 
@@ -81,7 +80,8 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
         printed = subprocess.check_output(  # noqa: ASYNC221
             (*variables, sys.executable, "-c", program), cwd=tmp_path
         )
-        errors, customer, streams = json.loads(printed.splitlines()[-1])
+        errors, customer, orders, streams = json.loads(printed.splitlines()[-1])
         assert errors == [[days[0], 1], [days[1], 2]], engine
         assert customer == [["pear"], ["plum"]], engine
+        assert orders == [["alice", 3], ["bob", 2]], engine
         assert dict(streams) == dict.fromkeys(NAMES, 1) | {"logs": 8, "orders": 3}, engine

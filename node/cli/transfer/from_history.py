@@ -30,30 +30,31 @@ async def import_history(
     url: str,
     stream: str,
     times: range,
+    offset: int,
     generations: Collection[int],
     *,
     skip_gaps: bool,
 ) -> None:
-    """Append the records at `url` with a timestamp in `times`, each partition in its order.
+    """Append the records at `url` from `offset` on that have a timestamp in `times`.
 
-    `stream` is the source, unless `url` names one.
+    Each partition keeps its order. `stream` is the source, unless `url` names one.
     """
     require_extra()
     from ...history.source import content_of
 
     with told():
-        found = _records_at(url, stream, times, generations, skip_gaps)
+        found = _records_at(url, stream, times, offset, generations, skip_gaps)
         while some := await asyncio.to_thread(next, found, None):
             source, records = some
             for record in records:
-                if record.timestamp in times:
+                if record.timestamp in times and record.offset >= offset:
                     said = msgspec.msgpack.encode(content_of(record))
                     await importing.add_record(record, said, source, len(said))
         await importing.send()
 
 
 def _records_at(
-    url: str, stream: str, times: range, generations: Collection[int], skip_gaps: bool
+    url: str, stream: str, times: range, offset: int, generations: Collection[int], skip_gaps: bool
 ) -> Iterator[tuple[str | None, list[Record]]]:
     """Yield records with the name of their partition; check first that no file is missing."""
     from ...history.inventory import select
@@ -76,6 +77,8 @@ def _records_at(
             f"{location.url} has no history of {stream}: expected LOCATION/stream=NAME,"
             " with --from and --to for a part of it"
         )
+    if offset and len(catalogs) > 1:
+        raise HistoryError(f"{stream} has several partitions: give --from a time, or name one file")
     try:
         chosen = [select(each, times, generations, skips_missing=skip_gaps) for each in catalogs]
     except MissingFile as error:
@@ -83,7 +86,7 @@ def _records_at(
     if generations and not any(chosen):
         numbers = " or ".join(map(str, generations))
         raise HistoryError(f"{stream} has no files of generation {numbers} in that range of time")
-    for selection in (each for some in chosen for each in some):
+    for selection in (each for some in chosen for each in some if each.commit.end > offset):
         name = selection.catalog.name
         for start, end in selection.commit.gaps:
             click.echo(f"cute: the history of {name} lacks offsets {start} to {end - 1}", err=True)

@@ -96,7 +96,7 @@ def _source(ctx: click.Context, param: click.Parameter, value: str) -> str:
     is_flag=True,
     help="Append all records again if the beginning of an earlier import has been removed.",
 )
-@click.option("since", "--from", metavar="TIME", callback=_time_ms, help="History: the first time.")
+@click.option("start", "--from", type=PositionType(), help="History: the first offset or time.")
 @click.option(
     "until", "--to", metavar="TIME", callback=_time_ms, help="History: the end, exclusive."
 )
@@ -116,7 +116,7 @@ async def import_(
     file: str,
     is_rows: bool,
     is_again: bool,
-    since: int | None,
+    start: Position | None,
     until: int | None,
     generations: tuple[int, ...],
     skip_gaps: bool,
@@ -134,10 +134,13 @@ async def import_(
 
     FILE can also be a location of `cute history`, its folder stream=NAME, or one local file of it.
     """
+    since, offset = (start.timestamp, start.offset or 0) if start else (None, 0)
+    if offset < 0:
+        raise click.UsageError(f"--from: expected a time or an offset from 0 on, got {offset}")
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
     if is_history(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
-    if not is_history(file) and (generations or skip_gaps or (since, until) != (None, None)):
+    if not is_history(file) and (generations or skip_gaps or (start, until) != (None, None)):
         raise click.UsageError("--from, --to, --generation and --skip-gaps apply to history only")
     if not times:
         raise click.UsageError("--to must be later than --from")
@@ -151,7 +154,7 @@ async def import_(
             with importing.accounted():
                 if is_history(file):
                     await import_history(
-                        importing, file, stream, times, generations, skip_gaps=skip_gaps
+                        importing, file, stream, times, offset, generations, skip_gaps=skip_gaps
                     )
                 else:
                     await _import_lines(importing, source, file, is_rows)

@@ -47,6 +47,8 @@ async def test_import_returns_equal_records_to_their_partitions_once(site: Site)
         done = await site.cute("import", "replay", site.path / "stream=logs", "--json")
         assert json.loads(done.stdout)["repeated"] == repeated
         assert [await contents(site, name) for name in ("replay", "replay@1")] == expected
+    done = await site.cute("import", "replay", site.path / "stream=logs", "--from", "1", code=1)
+    assert "several partitions" in done.stderr
 
 
 async def test_import_selects_by_time_and_needs_only_those_files(site: Site) -> None:
@@ -63,6 +65,15 @@ async def test_import_selects_by_time_and_needs_only_those_files(site: Site) -> 
     await site.cute("import", "rest", folder, "--skip-gaps")
     await site.cute("import", "one", site.files()[0])
     assert [await values(site, name) for name in ("replay", "rest", "one")] == ["bcd", "bcde", "c"]
+
+
+async def test_import_from_an_offset_separates_records_of_one_millisecond(site: Site) -> None:
+    for some in ("a", "bcd"):
+        await site.append(*some, at=OLD_MS)
+        await site.copy()
+    await site.log.create_stream("replay")
+    await site.cute("import", "replay", site.path / "stream=logs", "--from", "2")
+    assert await values(site) == "cd"
 
 
 async def test_import_does_not_mix_generations_unasked(site: Site) -> None:
@@ -92,7 +103,8 @@ async def test_wrong_input_is_named(site: Site) -> None:
         (("import", "logs", text), 1, "invalid Parquet file"),
         (("import", "replay", site.path), 1, "expected LOCATION/stream=NAME"),
         (("import", "logs", site.path, "--generation", "2"), 1, "no files of generation 2"),
-        (("import", "logs", site.path, "--from", "5"), 2, "expected a time"),
+        (("import", "logs", site.path, "--to", "5"), 2, "expected a time"),
+        (("import", "logs", site.path, "--from", "-5"), 2, "an offset from 0 on"),
         (("import", "logs", "--from", "-1d"), 2, "history only"),
         (("history", "verify", site.path / "typo"), 1, "has no history"),
         (("history", "copy", "logs,lgos", site.path), 1, "matches lgos"),
