@@ -29,7 +29,7 @@ def to_json(value: object) -> bytes:
     try:
         data = _encoder.encode(value)
         if b"null" in data:  # msgspec also writes null for NaN and the infinities
-            _check_finite(msgspec.to_builtins(value, enc_hook=_simplified))
+            _check_finite(msgspec.to_builtins(value, enc_hook=_to_encodable))
     except TypeError as error:
         raise TypeError(f"json: {error}") from error
     except RecursionError:
@@ -39,7 +39,7 @@ def to_json(value: object) -> bytes:
     return data
 
 
-def _simplified(value: Any) -> object:
+def _to_encodable(value: Any) -> object:
     """Convert a value that msgspec cannot encode into one that it can (msgspec's `enc_hook`)."""
     # msgspec encodes these itself, except as the keys of a dict.
     if value is None or isinstance(value, bool):
@@ -49,7 +49,7 @@ def _simplified(value: Any) -> object:
     if is_pydantic(type(value)):
         from pydantic_core import to_jsonable_python  # the value's class has imported it
 
-        fallback = partial(msgspec.to_builtins, str_keys=True, enc_hook=_simplified)
+        fallback = partial(msgspec.to_builtins, str_keys=True, enc_hook=_to_encodable)
         return to_jsonable_python(value, by_alias=True, fallback=fallback)
     for base, convert in _CONVERSIONS:
         if isinstance(value, base):
@@ -70,7 +70,7 @@ _CONVERSIONS: Sequence[tuple[type, Callable[[Any], object]]] = (
     (Mapping, dict),
     (Sequence, list),
 )
-_encoder = msgspec.json.Encoder(enc_hook=_simplified)
+_encoder = msgspec.json.Encoder(enc_hook=_to_encodable)
 _strict_encoder = json.JSONEncoder(allow_nan=False, check_circular=False)
 
 
@@ -99,10 +99,10 @@ def decoder_for(kind: Any) -> Callable[[bytes | str], Any]:
             from pydantic import TypeAdapter
 
             return TypeAdapter(kind).validate_json
-    return msgspec.json.Decoder(kind, dec_hook=_converted).decode
+    return msgspec.json.Decoder(kind, dec_hook=_convert_json).decode
 
 
-def _converted(kind: Any, value: Any) -> object:
+def _convert_json(kind: Any, value: Any) -> object:
     """Return parsed JSON as an instance of a type that msgspec does not know."""
     if not is_pydantic(kind):
         if isinstance(value, kind):

@@ -28,7 +28,7 @@ from .blocking.waiting import Latch
 from .errors import ClientUnusable
 from .json_values import to_json
 from .lazy import LazyAttribute
-from .native import original, thread_id
+from .native import thread_id, unpatched
 from .producer.producer import BatchingProducer, ProducerConfig
 from .record import Record
 from .sync_client import Client
@@ -274,7 +274,7 @@ class LogHandler(logging.Handler):
         if len(self._entries) < DEFERRED_MAX:
             self.emit(passed if isinstance(passed, logging.LogRecord) else record)
         else:
-            self._lose(1, "the send buffer is full")
+            self._count_lost(1, "the send buffer is full")
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -291,7 +291,7 @@ class LogHandler(logging.Handler):
         if self._producer._pending_bytes > self._config.buffer_bytes // 4:
             # Threads that log in a loop starve the client's thread of the interpreter lock, and
             # would fill the buffer although the cluster is idle.
-            original("time", "sleep")(0)
+            unpatched("time", "sleep")(0)
 
     def _entry_of(self, record: logging.LogRecord) -> Record | None:
         try:
@@ -323,16 +323,16 @@ class LogHandler(logging.Handler):
         """
         outcome = _Outcome(count, self._on_done)
         try:
-            is_accepted = self._offer(record, outcome)
+            is_accepted = self._try_send(record, outcome)
         except Exception as failure:  # such as an invalid logger name, or no thread or descriptor
-            self._lose(count, failure)
+            self._count_lost(count, failure)
             return
         if is_accepted:
             self._accepted_count += count
         else:
-            self._lose(count, "the send buffer is full")
+            self._count_lost(count, "the send buffer is full")
 
-    def _offer(self, record: Record, outcome: _Outcome) -> bool:
+    def _try_send(self, record: Record, outcome: _Outcome) -> bool:
         while True:
             opened = self._opened
             if opened.client._thread.is_closed:
@@ -345,11 +345,11 @@ class LogHandler(logging.Handler):
     def _on_done(self, count: int, failure: object) -> None:
         self._resolved_count += count
         if failure is not None:
-            self._lose(count, failure)
+            self._count_lost(count, failure)
 
     # --- losses
 
-    def _lose(self, count: int, reason: object) -> None:
+    def _count_lost(self, count: int, reason: object) -> None:
         self._lost.append(count)
         if monotonic() >= self._reported_at + REPORT_EVERY_S:
             self._reported_at = monotonic()
@@ -478,7 +478,7 @@ _handlers: WeakSet[LogHandler] = WeakSet()
 """All handlers. The list in `logging` lacks those that `dictConfig` has closed."""
 
 
-def _for_all(method: Callable[[LogHandler, float], None]) -> None:
+def _call_on_handlers(method: Callable[[LogHandler, float], None]) -> None:
     deadline = monotonic() + CLOSING_S
     for handler in [*_handlers]:
         method(handler, deadline)
@@ -491,8 +491,8 @@ def _reset_in_child() -> None:
 
 
 _process_end = ProcessEnd(
-    flush=partial(_for_all, LogHandler._flush_unless_stalled),
-    finish=partial(_for_all, LogHandler._finish),
+    flush=partial(_call_on_handlers, LogHandler._flush_unless_stalled),
+    finish=partial(_call_on_handlers, LogHandler._finish),
 )
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_reset_in_child)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, overload
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from ..common.headers import HeaderList, ShownHeaders, mapping_of, merged, pairs_of
-from ..common.moments import due_header, due_ms, is_doubtful, moment_ms
+from ..common.headers import HeaderList, HeadersView, mapping_of, merge_headers, pairs_of
+from ..common.moments import due_header, due_ms, is_ambiguous_number, moment_ms
 from .json_values import decoder_for, to_json
 
 T = TypeVar("T")
@@ -174,7 +174,7 @@ def record_of(
         headers, timestamp = record.headers, record.timestamp
         header_list = super(Record, record).header_list
         if header_list is not None:
-            headers = merged(headers, header_list)
+            headers = merge_headers(headers, header_list)
     return Record(
         value=_bytes_of("value", value),
         key=_bytes_of("key", key),
@@ -244,7 +244,7 @@ def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
 
     If `is_copy` (the record was read from a stream), its `cute-not-before` header is not validated.
     """
-    if isinstance(headers, ShownHeaders):
+    if isinstance(headers, HeadersView):
         if not is_copy:
             _due_ms(headers)
         return mapping_of(pairs_of(headers))
@@ -279,7 +279,7 @@ def _checked_timestamp(timestamp: object) -> int:
     ms = moment_ms("timestamp", timestamp)
     if not 0 <= ms <= TIMESTAMP_MAX:
         raise ValueError(f"timestamp: {timestamp} is not between 0 and 2**63 - 1 ms")
-    if is_doubtful(ms):
+    if is_ambiguous_number(ms):
         _warn_of_seconds()
     return ms
 

@@ -11,7 +11,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-def takes_as(
+def same_parameters_as(
     model: Callable[Concatenate[Any, P], object],
 ) -> Callable[[Callable[Concatenate[S, ...], T]], Callable[Concatenate[S, P], T]]:
     """Declare that a method passes all its arguments on to `model`.

@@ -15,7 +15,7 @@ from .consumer.consumer import Consumer
 from .errors import ClientUnusable
 from .models.groups import TxReceipt
 from .record import Record
-from .signatures import takes_as
+from .signatures import same_parameters_as
 from .work.job import Job
 from .work.worker import Worker
 
@@ -168,13 +168,13 @@ class SyncConsumer(_SyncLoop[Record]):
         super().__init__(thread, consumer, consumer.take)
         self._consumer = consumer
 
-    @takes_as(Consumer.batch)
+    @same_parameters_as(Consumer.batch)
     def batch(self, size: int = 500, *, timeout: float | None = None) -> list[Record]:
         # Records are taken on this thread, so that an interrupted wait loses none.
         self._thread.run(self._consumer._wait_for_batch(size, timeout))
         return self._consumer._take_batch(size)
 
-    @takes_as(Consumer.transact)
+    @same_parameters_as(Consumer.transact)
     def transact(self, *args: Any, **options: Any) -> TxReceipt:
         return self._thread.run(self._consumer.transact(*args, **options))
 
@@ -190,6 +190,6 @@ class SyncWorker(_SyncLoop[Job]):
         super().__init__(thread, worker, worker.take)
         self._worker = worker
 
-    @takes_as(Worker.transact)
+    @same_parameters_as(Worker.transact)
     def transact(self, *args: Any, **options: Any) -> TxReceipt:
         return self._thread.run(self._worker.transact(*args, **options))

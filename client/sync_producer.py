@@ -115,14 +115,14 @@ class SyncProducer:
         self._handed.append(handed := (row, size, outcome))
         this_round = self._round
         if self._handed_bytes >= self._batch_bytes and self._urgent_round != this_round:
-            self._expect(0, self.take_over, handed)
+            self._schedule_drain(0, self.take_over, handed)
             self._lingering_round = self._urgent_round = this_round
         elif self._lingering_round != this_round:
-            self._expect(self._linger_s, self._send_queued, handed)
+            self._schedule_drain(self._linger_s, self._send_queued, handed)
             self._lingering_round = this_round
         return True
 
-    def _expect(self, seconds: float, taking: Callable[[], None], handed: _Handed) -> None:
+    def _schedule_drain(self, seconds: float, taking: Callable[[], None], handed: _Handed) -> None:
         """Schedule the callback `taking`, which drains the queue, on the event loop in `seconds`.
 
         If the producer or the client is closed, remove `handed` from the queue and raise

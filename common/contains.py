@@ -25,7 +25,7 @@ _parse_json = json.JSONDecoder(strict=False).decode
 
 
 class Contains:
-    """A text to search for. Immutable, so requests and threads share it through `contains_of`."""
+    """A text to search for. Immutable, so requests and threads share it via `contains_filter`."""
 
     def __init__(self, text: str, *, ignore_case: bool) -> None:
         """Raises UnicodeEncodeError if `text` has surrogates."""
@@ -49,7 +49,7 @@ class Contains:
 
 
 @lru_cache(maxsize=128)
-def contains_of(text: str, ignore_case: bool) -> Contains:  # a key of the cache
+def contains_filter(text: str, ignore_case: bool) -> Contains:  # a key of the cache
     """Return the filter for `text`. Raises ValueError if it is too long, or not UTF-8."""
     if len(text) > CONTAINS_CHARS_MAX:
         raise ValueError(f"expected at most {CONTAINS_CHARS_MAX} characters, got {len(text)}")

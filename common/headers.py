@@ -31,27 +31,27 @@ _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).en
 _ESCAPES: Final = {0xDC00 + byte: f"\\x{byte:02x}" for byte in range(0x80, 0x100)}
 
 
-class ShownHeaders(dict[str, str]):
+class HeadersView(dict[str, str]):
     """A lossy view of a record's headers as a mapping; `pairs` has them in full."""
 
     def __init__(self, pairs: HeaderList) -> None:
-        super().__init__((name, _shown(value)) for name, value in pairs)
+        super().__init__((name, _display_value(value)) for name, value in pairs)
         self.pairs = pairs
 
 
 def mapping_of(pairs: object) -> dict[str, str]:
-    """Return (name, value) pairs as a dict, or as `ShownHeaders` if a dict would be lossy.
+    """Return (name, value) pairs as a dict, or as `HeadersView` if a dict would be lossy.
 
     Bytes may be given in their JSON form, `{"b64": …}`. Raises TypeError, ValueError.
     """
     if not isinstance(pairs, Sequence):
         raise TypeError(f"header_list: expected a list of pairs, got {type(pairs).__name__}")
-    listed = [_checked(pair) for pair in pairs]
+    listed = [_checked_pair(pair) for pair in pairs]
     texts = {name: value for name, value in listed if isinstance(value, str)}
-    return texts if len(texts) == len(listed) else ShownHeaders(listed)
+    return texts if len(texts) == len(listed) else HeadersView(listed)
 
 
-def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
+def merge_headers(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
     """Return a record's headers from `pairs`, checking that `headers`, if given, agrees.
 
     Raises ValueError if the two differ, and what `mapping_of` raises.
@@ -64,14 +64,14 @@ def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
 
 def pairs_of(headers: Mapping[str, str]) -> HeaderList:
     """Return headers as pairs: the original ones, or the mapping's items if it was modified."""
-    if isinstance(headers, ShownHeaders) and headers == ShownHeaders(headers.pairs):
+    if isinstance(headers, HeadersView) and headers == HeadersView(headers.pairs):
         return headers.pairs
     return list(headers.items())
 
 
 def to_stored(headers: M) -> M | dict[str, str]:
     """Return headers as they are stored and sent: with HEADER_LIST where it is needed."""
-    if not isinstance(headers, ShownHeaders):
+    if not isinstance(headers, HeadersView):
         return headers
     return {**headers, HEADER_LIST: f"[{list_items(headers.pairs)}]"}
 
@@ -79,7 +79,7 @@ def to_stored(headers: M) -> M | dict[str, str]:
 def list_items(pairs: HeaderList) -> str:
     """Return header pairs as the JSON of a HEADER_LIST value, without the outer brackets."""
     slices = (pairs[at : at + _SLICE] for at in range(0, len(pairs), _SLICE))
-    return ",".join([_to_json(in_json(some))[1:-1] for some in slices])
+    return ",".join([_to_json(pairs_to_json(some))[1:-1] for some in slices])
 
 
 def escaped(data: bytes) -> str:
@@ -100,11 +100,11 @@ def from_stored(headers: Mapping[str, str]) -> Mapping[str, str]:
         found = mapping_of(json.loads(text))
     except (TypeError, ValueError, RecursionError):
         return headers
-    is_list = isinstance(found, ShownHeaders) and {**found, HEADER_LIST: text} == headers
+    is_list = isinstance(found, HeadersView) and {**found, HEADER_LIST: text} == headers
     return found if is_list else headers
 
 
-def in_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
+def pairs_to_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
     """Return header pairs in their JSON form: bytes become `{"b64": …}`."""
     return [
         (name, {"b64": base64.b64encode(value).decode()} if isinstance(value, bytes) else value)
@@ -112,7 +112,7 @@ def in_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
     ]
 
 
-def _checked(pair: object) -> tuple[str, str | bytes | None]:
+def _checked_pair(pair: object) -> tuple[str, str | bytes | None]:
     if not isinstance(pair, list | tuple) or len(pair) != 2 or not isinstance(pair[0], str):
         raise TypeError(f"header_list: expected (name, value) pairs, got {pair!r}")
     name, value = _text(pair[0]), pair[1]
@@ -139,7 +139,7 @@ def _text(text: str) -> str:
     return str.__str__(text)
 
 
-def _shown(value: str | bytes | None) -> str:
+def _display_value(value: str | bytes | None) -> str:
     if isinstance(value, bytes):
         return escaped(value)
     return value or ""

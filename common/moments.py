@@ -18,7 +18,7 @@ from functools import cache
 from math import ceil
 from typing import Final
 
-from .units import parse_span_ms, plain, shown
+from .units import normalize_text, parse_span_ms, quote_short
 
 END_MS: Final = 2**63 - 1
 """A timestamp later than any record's, in ms."""
@@ -72,19 +72,21 @@ def parse_position(text: str, local: Local = Local.NONE) -> int:
 
 def parse_moment(text: str, local: Local = Local.NONE) -> int:
     """Return the ms since the epoch that `text` means, at least 0. Raises ValueError."""
-    short = plain(text)
+    short = normalize_text(text)
     if re.fullmatch("[0-9]{1,19}|@[0-9]{1,11}", short):
         ms = int(short[1:]) * 1000 if short[0] == "@" else int(short)
         if ms >= _YEAR_10000_MS:
-            raise ValueError(f"{shown(text)} is after the year 9999: expected ms since the epoch")
+            raise ValueError(
+                f"{quote_short(text)} is after the year 9999: expected ms since the epoch"
+            )
         return ms
     before = _BEFORE.fullmatch(short)
     if before is not None or short.lower() == "now":
         ago_ms = parse_span_ms(before[1] or before[2]) if before is not None else 0
         return max(0, to_ms(datetime.now(UTC)) - ago_ms)
     if _is_span(short):
-        raise ValueError(f"{shown(text)} is a duration: add a minus, as in -{short}")
-    return max(0, to_ms(_dated(text, short, local)))
+        raise ValueError(f"{quote_short(text)} is a duration: add a minus, as in -{short}")
+    return max(0, to_ms(_parse_date_or_time(text, short, local)))
 
 
 def timestamp_us(text: str) -> int | None:
@@ -110,7 +112,7 @@ def timestamp_us(text: str) -> int | None:
 
 def _as_iso(text: str) -> str:
     """Rewrite a date and time with a zone as ISO 8601; return "" for other text."""
-    for pattern in _other_timestamps():
+    for pattern in _timestamp_patterns():
         if found := pattern.fullmatch(text):
             month = found["month"]
             if month.isalpha():
@@ -121,13 +123,13 @@ def _as_iso(text: str) -> str:
 
 
 @cache
-def _other_timestamps() -> list[re.Pattern[str]]:
+def _timestamp_patterns() -> list[re.Pattern[str]]:
     return [re.compile(date + _CLOCK_AND_ZONE, re.ASCII | re.IGNORECASE) for date in _DATES]
 
 
 def is_relative(text: str) -> bool:
     """Return whether `text` is a duration, or a time whose meaning depends on when it is read."""
-    short = plain(text)
+    short = normalize_text(text)
     is_named = short.lower() == "now" or (short and _ON_DAY.fullmatch(short))
     return bool(is_named or _BEFORE.fullmatch(short) or (not short.isdigit() and _is_span(short)))
 
@@ -186,12 +188,14 @@ def due_ms(text: object) -> int:
     elif re.fullmatch(r"-?[0-9]{1,19}\.[0-9]{0,30}", text, re.ASCII):
         number = float(text)
         ms = ceil(number * 1000 if looks_like_seconds(int(number)) else number)
-    elif (moment := _iso(plain(text), text, f"{_ISO} or ms since the epoch")).tzinfo is not None:
+    elif (
+        moment := _parse_iso(normalize_text(text), text, f"{_ISO} or ms since the epoch")
+    ).tzinfo is not None:
         ms = to_ms(moment)
     else:
-        raise ValueError(f"{shown(text)} has no time zone: {_ZONED}")
-    if is_doubtful(ms):
-        raise ValueError(f"{shown(text)} is {moment_text(ms)}: expected ms since the epoch")
+        raise ValueError(f"{quote_short(text)} has no time zone: {_ZONED}")
+    if is_ambiguous_number(ms):
+        raise ValueError(f"{quote_short(text)} is {moment_text(ms)}: expected ms since the epoch")
     return max(0, ms)
 
 
@@ -231,37 +235,37 @@ def is_time_not_offset(end: int, start: int | None) -> bool:
     return end > 10**12 and (start or 0) < end // 2 and is_recent(end)
 
 
-def is_doubtful(ms: int) -> bool:
+def is_ambiguous_number(ms: int) -> bool:
     """Return whether `ms` looks like seconds or microseconds: early in 1970, or after 9999."""
     return looks_like_seconds(ms) or ms >= _YEAR_10000_MS
 
 
-def _dated(text: str, short: str, local: Local) -> datetime:
-    """Parse a date or a time of day into a datetime with a zone; `short` is `plain(text)`."""
+def _parse_date_or_time(text: str, short: str, local: Local) -> datetime:
+    """Parse a date or a time of day into an aware datetime; `short` is `normalize_text(text)`."""
     on_day = _ON_DAY.fullmatch(short) if short else None
     try:
-        moment = _iso(short, text) if on_day is None else _on_day(text, *on_day.groups())
+        moment = _parse_iso(short, text) if on_day is None else _on_day(text, *on_day.groups())
         if moment.tzinfo is not None:
             return moment
         if local is Local.ALL or (local is Local.WORDS and on_day is not None):
-            return _in_own_zone(text, moment, is_day=on_day is not None and on_day[2] is None)
+            return _in_local_zone(text, moment, is_day=on_day is not None and on_day[2] is None)
     except OverflowError as error:
-        raise ValueError(f"{shown(text)} is outside of the years 1 to 9999") from error
+        raise ValueError(f"{quote_short(text)} is outside of the years 1 to 9999") from error
     if on_day is not None:
         zoned = f"{short}Z" if on_day[2] else f"{short} 00:00Z"
         raise ValueError(
-            f"{shown(text)} has no time zone: write {zoned}, or an offset such as +01:00"
+            f"{quote_short(text)} has no time zone: write {zoned}, or an offset such as +01:00"
         )
-    raise ValueError(f"{shown(text)} has no time zone: {_ZONED}")
+    raise ValueError(f"{quote_short(text)} has no time zone: {_ZONED}")
 
 
 def _on_day(text: str, day: str | None, clock: str | None) -> datetime:
-    at = _iso(f"2000-01-01 {(clock or '0:00').zfill(5)}", text).timetz()
+    at = _parse_iso(f"2000-01-01 {(clock or '0:00').zfill(5)}", text).timetz()
     back = timedelta(days=1 if (day or "").lower() == "yesterday" else 0)
     return datetime.combine(datetime.now(at.tzinfo).date() - back, at)
 
 
-def _iso(
+def _parse_iso(
     short: str,
     text: str,
     examples: str = f"{_ISO} (as `date -Is` prints), yesterday 09:00Z or -10m",
@@ -277,16 +281,16 @@ def _iso(
         return datetime.fromisoformat(zoned)
     except ValueError as error:
         raise ValueError(
-            f"{shown(text)} is not a valid time: expected one such as {examples}"
+            f"{quote_short(text)} is not a valid time: expected one such as {examples}"
         ) from error
 
 
-def _in_own_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
+def _in_local_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
     """Return `moment` in this process's zone; refuse an hour that clocks repeat or skip."""
     first, second = (moment.replace(fold=fold).astimezone() for fold in (0, 1))
     if first != second and not is_day:
         either = f"{first.isoformat()} or {second.isoformat()}"
         raise ValueError(
-            f"{shown(text)} is ambiguous because the clocks change then: write {either}"
+            f"{quote_short(text)} is ambiguous because the clocks change then: write {either}"
         )
     return first

@@ -46,11 +46,11 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
     """
     forms = [] if forms is None else forms
     rest = iter(chunks)
-    first = _beginning(rest)
+    first = _first_chunks(rest)
     if first.startswith(GZIP):
         forms.append("gzip")
         rest = unzipped(chain([first], rest))
-        first = _beginning(rest)
+        first = _first_chunks(rest)
     for beginning, (name, program) in _PACKED.items():
         if first.startswith(beginning):
             raise NoPlainText(f"it is {name}", program)
@@ -74,7 +74,7 @@ def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = No
     return text
 
 
-def _beginning(chunks: Iterator[bytes]) -> bytes:
+def _first_chunks(chunks: Iterator[bytes]) -> bytes:
     """Consume and return the first chunks, as many as it takes to recognise the format."""
     first = b""
     for chunk in chunks:

@@ -42,73 +42,77 @@ _LOOKALIKES: Final = {0xFF01 + n: 0x21 + n for n in range(94)} | {0x2212: "-"}
 """Translation to ASCII of full-width letters and digits, and of the typographic minus."""
 
 
-def shown(text: str) -> str:
+def quote_short(text: str) -> str:
     """Quote `text` for a message, cut to 60 characters."""
     return repr(text if len(text) <= 60 else f"{text[:59]}…")
 
 
-def plain(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Normalize `text`: full-width characters and minus signs to ASCII, whitespace to one space.
 
     Raises ValueError above 100 characters: no size, duration or time is that long.
     """
     if len(text) > 100:
-        raise ValueError(f"{shown(text)} is too long")
+        raise ValueError(f"{quote_short(text)} is too long")
     return " ".join(text.translate(_LOOKALIKES).split())
 
 
 def parse_size(text: str) -> int:
     """Return the bytes that `text` means; raises ValueError with the expected format."""
-    return _sum(text, plain(text), SIZES, "a size such as 4096, 64MiB or 1.5GB")
+    return _sum(text, normalize_text(text), SIZES, "a size such as 4096, 64MiB or 1.5GB")
 
 
 def parse_duration_ms(text: str) -> int:
     """Return the milliseconds that `text` means; raises ValueError with the expected format."""
-    short = plain(text)
+    short = normalize_text(text)
     iso = _ISO.fullmatch(short)
     if iso is not None:
         short = iso[1] + (iso[2] or "").lower()  # an M means months before the T, minutes after it
     if re.search("[0-9] ?M($|[^A-Za-z])", short):
-        raise ValueError(f"{shown(text)} may be minutes or months: write min, or days")
+        raise ValueError(f"{quote_short(text)} may be minutes or months: write min, or days")
     if re.search("[0-9] ?(mo|mon|months?|y|yrs?|years?)$", short, re.IGNORECASE):
-        raise ValueError(f"{shown(text)}: months and years vary in length: write days")
+        raise ValueError(f"{quote_short(text)}: months and years vary in length: write days")
     return _sum(text, short, DURATIONS, _DURATION)
 
 
 def parse_span_ms(text: str) -> int:
     """Return the milliseconds of a duration above 0 that has a unit; raises ValueError."""
-    if re.fullmatch("[0-9.]+", plain(text)):
+    if re.fullmatch("[0-9.]+", normalize_text(text)):
         raise ValueError(
-            f"{shown(text)} has no unit: write {text}ms, {text}s, {text}min or {text}d"
+            f"{quote_short(text)} has no unit: write {text}ms, {text}s, {text}min or {text}d"
         )
     duration_ms = parse_duration_ms(text)
     if duration_ms <= 0:
-        raise ValueError(f"{shown(text)} must be greater than 0")
+        raise ValueError(f"{quote_short(text)} must be greater than 0")
     return duration_ms
 
 
 def parse_period_ms(text: str) -> int:
     """Parse a positive duration into ms; a bare integer is accepted as ms from 60000 on."""
-    if re.fullmatch("[0-9]{1,19}", plain(text)) and int(plain(text)) >= DURATIONS["min"]:
+    if (
+        re.fullmatch("[0-9]{1,19}", normalize_text(text))
+        and int(normalize_text(text)) >= DURATIONS["min"]
+    ):
         return parse_duration_ms(text)
     return parse_span_ms(text)
 
 
 def parse_count(text: str) -> int:
     """Return a plain whole number; raises ValueError with the expected format."""
-    if not re.fullmatch("-?[0-9]{1,19}", plain(text), re.ASCII):
-        raise ValueError(f"{shown(text)} is not a whole number")
-    return int(plain(text))
+    if not re.fullmatch("-?[0-9]{1,19}", normalize_text(text), re.ASCII):
+        raise ValueError(f"{quote_short(text)} is not a whole number")
+    return int(normalize_text(text))
 
 
 def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     """Return the sum of parts such as `1h` and `30m`, whose units must descend.
 
-    The sum is rounded to a whole number, but never to 0. `short` is `plain(text)`.
+    The sum is rounded to a whole number, but never to 0. `short` is `normalize_text(text)`.
     """
     if re.search("[0-9],[0-9]", short):
         raise ValueError(
-            f"{shown(text)} has a comma: write 1.5 with a decimal point, 1500 without a separator"
+            f"{quote_short(text)} has a comma: write 1.5 with a decimal point, 1500 without a"
+            f" separator"
         )
     number = short.removeprefix("-")
     parts = _PART.findall(number)
@@ -117,7 +121,7 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     is_bare = any(not unit and (fraction or len(parts) > 1) for _, fraction, unit in parts)
     is_whole = bool(parts) and not _PART.sub("", number)
     if not is_whole or is_bare or 0 in sizes or sizes != sorted(set(sizes), reverse=True):
-        raise ValueError(f"{shown(text)} is not {wanted}")
+        raise ValueError(f"{quote_short(text)} is not {wanted}")
     total = 0
     for (whole, fraction, _), size in zip(parts, sizes, strict=True):
         scale = 10 ** len(fraction)
@@ -125,7 +129,7 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
         # Integer arithmetic, rounding half up: a float would lose digits of a large size.
         total += (2 * scaled + scale) // (2 * scale) or (1 if scaled else 0)
     if total > _NUMBER_MAX:
-        raise ValueError(f"{shown(text)} is too large")
+        raise ValueError(f"{quote_short(text)} is too large")
     return total if short == number else -total
 
 
@@ -146,28 +150,32 @@ def _text(number: int, units: dict[str, int], smallest: str) -> str:
     return f"{number}{smallest}" if number > 0 else str(number)
 
 
-def counted(count: int, noun: str) -> str:
+def count_text(count: int, noun: str) -> str:
     """Return the count with a regular noun: `1 record`, `2 records`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def about_size(size: int) -> str:
+def approx_size(size: int) -> str:
     """Format a size in bytes, rounded: `3.2 GiB`."""
     for unit, one in (("TiB", 1024 * GiB), ("GiB", GiB), ("MiB", MiB), ("KiB", KiB)):
         if abs(size) >= one:
-            return f"{_about(size / one)} {unit}"
+            return f"{_rounded_number(size / one)} {unit}"
     return f"{size} bytes"
 
 
-def about_duration(duration_ms: int) -> str:
+def approx_duration(duration_ms: int) -> str:
     """Format a duration in ms, rounded: `7 days`, `90 min`, `2.5 s`."""
     for unit, one, until in (("ms", 1, 1000), ("s", 1000, 120), ("min", 60_000, 120)):
         if abs(duration_ms) < until * one:
-            return f"{_about(duration_ms / one)} {unit}"
+            return f"{_rounded_number(duration_ms / one)} {unit}"
     hours = duration_ms / 3_600_000
-    return f"{_about(hours)} hours" if abs(hours) < 48 else f"{_about(hours / 24)} days"
+    return (
+        f"{_rounded_number(hours)} hours"
+        if abs(hours) < 48
+        else f"{_rounded_number(hours / 24)} days"
+    )
 
 
-def _about(number: float) -> str:
+def _rounded_number(number: float) -> str:
     """Format a number with three significant digits, or as an integer if it has more digits."""
     return f"{number:.3g}" if abs(number) < 999.5 else f"{number:.0f}"

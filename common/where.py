@@ -32,7 +32,7 @@ _BARE_VALUE: Final = re.compile(r'[^\s",]*')
 _string: Final = msgspec.json.Decoder(str).decode
 
 
-class Spelled(NamedTuple):
+class TermLiteral(NamedTuple):
     """A term's value, without its quotes."""
 
     text: str
@@ -48,7 +48,7 @@ class FieldTerm(NamedTuple):
     """A term: the field `name` has one of `values`; if `is_negated`, none of them."""
 
     name: str
-    values: tuple[Spelled, ...]
+    values: tuple[TermLiteral, ...]
     is_negated: bool = False
 
     def __str__(self) -> str:
@@ -86,8 +86,8 @@ def parse_words(words: Iterable[str], *, is_text: bool = False) -> Groups:
     for word in words:
         if found := _TERM.fullmatch(word):
             name, operator, typed = found.groups()
-            values = (Spelled(typed, True),) if is_text else _values(typed)
-            groups[-1].append(FieldTerm(_name(name, word), values, operator == "!="))
+            values = (TermLiteral(typed, True),) if is_text else _parse_values(typed)
+            groups[-1].append(FieldTerm(_parse_name(name, word), values, operator == "!="))
         elif word.lower() == "or":
             groups.append([])
         elif word.lower() != "and":
@@ -100,27 +100,27 @@ def parse_words(words: Iterable[str], *, is_text: bool = False) -> Groups:
     return tuple(map(tuple, groups))
 
 
-def _name(typed: str, word: str) -> str:
+def _parse_name(typed: str, word: str) -> str:
     if not typed or typed[-1] in "!<>~":
         raise ValueError(f"expected a name and then = or !=, the only operators; got {word!r:.80}")
-    return spelled(typed).text
+    return parse_literal(typed).text
 
 
-def _values(typed: str) -> tuple[Spelled, ...]:
+def _parse_values(typed: str) -> tuple[TermLiteral, ...]:
     values = []
     for found in _VALUE.finditer(typed):
-        values.append(spelled(found[1]))
+        values.append(parse_literal(found[1]))
         if found.end(1) == len(typed):
             break
     return tuple(values)
 
 
-def spelled(typed: str) -> Spelled:
+def parse_literal(typed: str) -> TermLiteral:
     """Parse one value: a JSON string is text, and anything else is left as it is."""
     if typed.startswith('"'):
         with suppress(msgspec.DecodeError, UnicodeError):
-            return Spelled(_string(typed), True)
-    return Spelled(typed, False)
+            return TermLiteral(_string(typed), True)
+    return TermLiteral(typed, False)
 
 
 def _quoted(text: str) -> str:
@@ -146,7 +146,9 @@ def level_term(least: str) -> FieldTerm:
     names = [name for each in levels for name in SPELLINGS[each]]
     numbers = [str(each) for each in range(100) if normalized_level(str(each)) in levels]
     texts = [*names, *map(str.upper, names), *map(str.title, names), *numbers]
-    values = [Spelled(each, True) for each in texts] + [Spelled(each, False) for each in numbers]
+    values = [TermLiteral(each, True) for each in texts] + [
+        TermLiteral(each, False) for each in numbers
+    ]
     return FieldTerm("level", tuple(values))
 
 

@@ -14,9 +14,9 @@ from ..common.units import MiB
 from ..replication.model.partitions import PARTITIONS_MAX
 from .addresses import Address, is_loopback, is_wildcard, parse_address, parse_names, url_of
 from .setting_values import (
+    ChangeAction,
     Choice,
     Number,
-    Takes,
     duration,
     parse_cluster,
     parse_flag,
@@ -53,7 +53,7 @@ class Setting:
     parse: Callable[[Any], Any]
     """Parser of a TOML value or a string; its ValueError says what was expected."""
     help: str
-    takes: Takes
+    takes: ChangeAction
     metavar: str
     """Placeholder for the flag's value in the help; empty for a flag that takes none."""
     replica: str | None
@@ -62,9 +62,9 @@ class Setting:
     def needs_restart(self, old: NodeConfig, new: NodeConfig) -> bool:
         """Return whether a node that runs with `old` must restart to use the value in `new`."""
         values = getattr(old, self.name), getattr(new, self.name)
-        if values[0] == values[1] or self.takes is Takes.RELOAD:
+        if values[0] == values[1] or self.takes is ChangeAction.RELOAD:
             return False
-        return self.takes is Takes.RESTART or None in values
+        return self.takes is ChangeAction.RESTART or None in values
 
     @property
     def flag(self) -> str:
@@ -79,7 +79,7 @@ def _setting(
     default: Any,
     parse: Callable[[Any], Any],
     text: str,
-    takes: Takes = Takes.RELOAD,
+    takes: ChangeAction = ChangeAction.RELOAD,
     *,
     metavar: str = "",
     replica: str | None = None,
@@ -103,21 +103,21 @@ class NodeConfig:
         MISSING,
         parse_node_id,
         "This node's name. It is recorded in the data folder and cannot be changed.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="ID",
     )
     data: str = _setting(
         MISSING,
         parse_path,
         "Data folder; created if missing, locked while in use.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="DIR",
     )
     cluster: Mapping[str, Address] = _setting(
         MISSING,
         parse_cluster,
         "Raft addresses of all nodes, this one included.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="n1=HOST:PORT,…",
     )
     """The members at bootstrap. Later membership changes are in the Raft log, not here."""
@@ -126,27 +126,27 @@ class NodeConfig:
         parse_flag,
         "Do not bootstrap a cluster; wait to be added. For new nodes, and for replaced disks if"
         " `cluster` does not list the current members.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
     )
     raft: Address = _setting(  # noqa: RUF009  # it returns a `field`
         MISSING,
         parse_address,
         "Where to listen for peers, if that differs from this node's address in `cluster`.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="HOST:PORT",
     )
     http: Address = _setting(  # noqa: RUF009  # it returns a `field`
         ("127.0.0.1", 8101),
         parse_address,
         "Where to listen for clients.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="HOST:PORT",
     )
     http_advertise: str | None = _setting(
         None,
         parse_url,
         "Base URL advertised to peers and redirected clients; defaults to `http`.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="URL",
     )
     http_hosts: frozenset[str] = _setting(
@@ -163,24 +163,24 @@ class NodeConfig:
         parse_path,
         "File that holds the root token, which has all permissions: one line, the same on all"
         " nodes. Two lines during token rotation.",
-        Takes.SWITCH,
+        ChangeAction.SWITCH,
         metavar="FILE",
     )
     tls_cert: str | None = _setting(
         None,
         parse_path,
         "This node's certificate (PEM). Enables TLS on both ports.",
-        Takes.SWITCH,
+        ChangeAction.SWITCH,
         metavar="FILE",
     )
     tls_key: str | None = _setting(
-        None, parse_path, "Private key for `tls_cert`.", Takes.SWITCH, metavar="FILE"
+        None, parse_path, "Private key for `tls_cert`.", ChangeAction.SWITCH, metavar="FILE"
     )
     tls_ca: str | None = _setting(
         None,
         parse_path,
         "The CA that signed the certificates of all nodes.",
-        Takes.SWITCH,
+        ChangeAction.SWITCH,
         metavar="FILE",
     )
     log_level: str = _setting(
@@ -226,7 +226,7 @@ class NodeConfig:
         parse_rack,
         "This node's rack or zone; default: its id. Kafka consumers with this `client.rack` read"
         " here.",
-        Takes.RESTART,
+        ChangeAction.RESTART,
         metavar="NAME",
     )
     kafka_partitions: int = _setting(

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from ..common.plain_text import read_plain
 from .config import SETTINGS, VARIABLE_PREFIX, ConfigError, NodeConfig, Setting
-from .nearest import unknown
 from .setting_values import Number
+from .suggestions import unknown_name_message
 
 logger = logging.getLogger(__name__)
 
@@ -39,23 +39,23 @@ def load_config(flags: Mapping[str, object], environment: Mapping[str, str]) -> 
         ("environment", _from_environment(environment)),
         ("flag", {n: v for n, v in flags.items() if v is not None and n != "config"}),
     ):
-        values |= _parsed(given, source)
-    return _complete(values)
+        values |= _parse_settings(given, source)
+    return _build_config(values)
 
 
-def _parsed(given: Mapping[str, object], source: str) -> dict[str, Any]:
+def _parse_settings(given: Mapping[str, object], source: str) -> dict[str, Any]:
     values = {}
     for name, value in given.items():
         if name not in SETTINGS:
-            raise ConfigError(f"{source}: {unknown('setting', name, SETTINGS)}")
+            raise ConfigError(f"{source}: {unknown_name_message('setting', name, SETTINGS)}")
         try:
-            values[name] = _value(name, value, source)
+            values[name] = _parse_value(name, value, source)
         except ValueError as error:
             raise ConfigError(f"{name} ({source}): {error}") from error
     return values
 
 
-def _value(name: str, value: object, source: str) -> object:
+def _parse_value(name: str, value: object, source: str) -> object:
     """Parse a setting's value.
 
     A duration such as `6M` is read as minutes, with a warning, for compatibility with earlier
@@ -75,7 +75,7 @@ def _value(name: str, value: object, source: str) -> object:
         return minutes
 
 
-def _complete(values: dict[str, Any]) -> NodeConfig:
+def _build_config(values: dict[str, Any]) -> NodeConfig:
     for name in ("id", "data", "cluster"):
         if name not in values:
             row = SETTINGS[name]
@@ -109,7 +109,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
         if not variable.startswith(VARIABLE_PREFIX) or variable in known or variable in others:
             continue
         if difflib.get_close_matches(variable, known, n=1, cutoff=_TYPO):
-            raise ConfigError(f"environment: {unknown('variable', variable, known)}")
+            raise ConfigError(f"environment: {unknown_name_message('variable', variable, known)}")
     # Environment files saved on Windows leave a carriage return after each value.
     return {known[v]: text.strip("\r\n") for v, text in environment.items() if v in known}
 
@@ -126,7 +126,7 @@ def default_text(setting: Setting) -> str | None:
     return setting.parse.show(default) if isinstance(setting.parse, Number) else str(default)
 
 
-def changed_texts(config: NodeConfig) -> list[str]:
+def non_default_settings(config: NodeConfig) -> list[str]:
     """Return `name=value` for each numeric setting that is not at its default.
 
     Values include their unit, as in `drain_timeout=30ms`.

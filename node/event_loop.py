@@ -37,7 +37,7 @@ _SLOW_CALLBACK_S: Final = 0.001
 
 
 @dataclass
-class Stalls:
+class StallStats:
     longest_s: float = 0.0
     """CPU time of the longest iteration, even if it is below STALL_S."""
     count: int = 0
@@ -45,13 +45,13 @@ class Stalls:
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    return _MonitoredLoop(_FewAtATime() if sys.platform == "linux" else None)
+    return _MonitoredLoop(_LimitedSelector() if sys.platform == "linux" else None)
 
 
-def stalls() -> Stalls:
+def stalls() -> StallStats:
     """Return the running loop's stall statistics; zeros unless `new_event_loop` created it."""
     loop = asyncio.get_running_loop()
-    return loop.stalls if isinstance(loop, _MonitoredLoop) else Stalls()
+    return loop.stalls if isinstance(loop, _MonitoredLoop) else StallStats()
 
 
 class _TimedQueue(deque[Any]):
@@ -99,7 +99,7 @@ class _MonitoredLoop(asyncio.SelectorEventLoop):
         super().__init__(selector)
         self._ready = _TimedQueue()
         self._quiet_until = -math.inf
-        self.stalls = Stalls()
+        self.stalls = StallStats()
 
     def run_forever(self) -> None:
         self._ready.end_iteration()  # the thread's earlier work is not the loop's
@@ -157,5 +157,5 @@ if sys.platform == "linux":
         def poll(self, timeout: float, maxevents: int) -> list[tuple[int, int]]:
             return self._epoll.poll(timeout, min(maxevents, READY_MAX))
 
-    class _FewAtATime(selectors.EpollSelector):
+    class _LimitedSelector(selectors.EpollSelector):
         _selector_cls = _Epoll

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from ..common.moments import Local, is_relative, looks_like_seconds, parse_moment, timestamp_us
-from ..common.units import shown
-from .nearest import unknown
+from ..common.units import quote_short
+from .suggestions import unknown_name_message
 
 _OBJECT: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _DATE_AS_DIGITS: Final = re.compile(
@@ -45,7 +45,7 @@ def fields_of(line: bytes) -> Mapping[str, msgspec.Raw] | None:
 def field_text(fields: Mapping[str, msgspec.Raw], name: str) -> str:
     """Return a field's string, "" for null, or other JSON as it is written. Raises ValueError."""
     if name not in fields:
-        raise ValueError(unknown("field", name, fields))
+        raise ValueError(unknown_name_message("field", name, fields))
     raw = bytes(fields[name])
     if raw.startswith(b'"'):
         try:
@@ -63,18 +63,18 @@ def field_ms(text: str, local: Local) -> int:
     if (us := timestamp_us(text)) is not None and us >= _MS_MIN * 1000:
         return us // 1000
     if _DATE_AS_DIGITS.fullmatch(text.strip()):
-        raise ValueError(f"{shown(text)} looks like a date without separators: {_EXPECTED}")
+        raise ValueError(f"{quote_short(text)} looks like a date without separators: {_EXPECTED}")
     if local is Local.NONE and is_relative(text):
-        raise ValueError(f"{shown(text)} is not a fixed point in time: {_EXPECTED}")
+        raise ValueError(f"{quote_short(text)} is not a fixed point in time: {_EXPECTED}")
     try:
         ms = parse_moment(text, local)
     except ValueError as error:
         if local is Local.NONE and "is not a valid time" in str(error):  # with relative examples
-            raise ValueError(f"{shown(text)} is not a valid time: {_EXPECTED}") from error
+            raise ValueError(f"{quote_short(text)} is not a valid time: {_EXPECTED}") from error
         raise
     if text.strip().isdigit() and looks_like_seconds(ms):
         return ms * 1000
     if ms < _MS_MIN:
         example = "expected a time such as 2026-01-31 12:00"
-        raise ValueError(f"{shown(text)} is in early 1970 or before: {example}")
+        raise ValueError(f"{quote_short(text)} is in early 1970 or before: {example}")
     return ms

@@ -52,7 +52,7 @@ def configure_logging(level: str, log_format: str) -> None:
     """Log to stderr at `level` and above. Only node processes call this function."""
     handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(RateLimit())
-    handler.setFormatter(JsonLines() if log_format == "json" else TextLines())
+    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler, LAST_LINES], force=True)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
 
@@ -138,26 +138,28 @@ def _time(record: logging.LogRecord) -> str:
     return f"{seconds}.{int(record.msecs):03d}Z"
 
 
-class TextLines(logging.Formatter):
+class TextFormatter(logging.Formatter):
     """A plain-text log formatter.
 
     Example: `2026-01-31T12:00:00.000Z INFO node.node: node started http='127.0.0.1:8101'`
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        parts = [f"{_time(record)} {record.levelname} {_short(record.name)}: {record.getMessage()}"]
+        parts = [
+            f"{_time(record)} {record.levelname} {_short_name(record.name)}: {record.getMessage()}"
+        ]
         parts += [f"{name}={value!r}" for name, value in facts_of(record).items()]
         if record.exc_info:
             parts.append(f"exception={self.formatException(record.exc_info)!r}")
         return " ".join(parts)
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         line = facts_of(record) | {
             "time": _time(record),
             "level": record.levelname.lower(),
-            "logger": _short(record.name),
+            "logger": _short_name(record.name),
             "event": record.getMessage(),
         }
         if record.exc_info:
@@ -176,7 +178,7 @@ class Line(msgspec.Struct, frozen=True):
     """Details of this occurrence; sizes end in `_bytes`, durations in `_ms` or `_s`."""
 
 
-class LastLines(logging.Handler):
+class RecentLogHandler(logging.Handler):
     """A logging handler that keeps recent log lines in memory, for the web UI.
 
     When it is full, it drops the oldest line of the most frequent event. So routine lines, such as
@@ -208,8 +210,8 @@ def _line(record: logging.LogRecord) -> Line:
     )
 
 
-LAST_LINES: Final = LastLines()
+LAST_LINES: Final = RecentLogHandler()
 
 
-def _short(name: str) -> str:
+def _short_name(name: str) -> str:
     return name.removeprefix("cute_logger.")

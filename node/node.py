@@ -57,9 +57,9 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     stop, changed, log_files = asyncio.Event(), asyncio.Event(), LogFiles()
     _on_signals(stop, changed)
     asyncio.get_running_loop().set_exception_handler(LoopErrors())
-    _allow_files(config.connections_max)
+    _raise_file_limit(config.connections_max)
     manager = ServiceManager(os.environ)
-    context = await _prepared(config, read, stop, manager)
+    context = await _create_context(config, read, stop, manager)
     if context is None:
         return EXIT_DONE
     config = context.config
@@ -70,7 +70,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
             "cannot listen for clients", extra={"http": config.http_url, "error": str(error)}
         )
         return EXIT_REFUSED
-    reports = asyncio.create_task(manager.report(lambda: _condition(context)))
+    reports = asyncio.create_task(manager.report(lambda: _status_text(context)))
     try:
         context.replica = await _recover(replica_config(config, context.certificates), stop)
     except (OSError, StorageError) as error:
@@ -87,7 +87,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         },
     )
     returning = asyncio.ensure_future(trim_after_bursts())
-    reloading = asyncio.create_task(_reload_when(changed, log_files, context, read))
+    reloading = asyncio.create_task(_reload_on_signal(changed, log_files, context, read))
     manager.notify("READY=1")
     await stop.wait()
     manager.notify("STOPPING=1")
@@ -98,7 +98,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     return EXIT_DONE
 
 
-async def _prepared(
+async def _create_context(
     config: NodeConfig, read: Callable[[], NodeConfig], stop: asyncio.Event, manager: ServiceManager
 ) -> Context | None:
     """Create the node's `Context`; return None if the node is stopped before that succeeds.
@@ -132,7 +132,7 @@ def _ran_before(config: NodeConfig) -> bool:
     return os.path.exists(f"{config.data}/{NODE_NAME}")
 
 
-async def _reload_when(
+async def _reload_on_signal(
     changed: asyncio.Event,
     log_files: LogFiles,
     context: Context,
@@ -145,7 +145,7 @@ async def _reload_when(
         await reload(context, read)
 
 
-def _condition(context: Context) -> str:
+def _status_text(context: Context) -> str:
     """Return the node's state in a few words, for `systemctl status`."""
     reason = why_not_ready(context)
     if reason is not None:
@@ -190,7 +190,7 @@ async def _stop(config: NodeConfig, replica: Replica, server: Server) -> None:
     logger.info("stopped", extra={"id": config.id})
 
 
-def _allow_files(connections_max: int) -> None:
+def _raise_file_limit(connections_max: int) -> None:
     """Raise the open file limit to the hard limit; warn if it is too low for `connections_max`."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = min(hard, _MAC_FILES_MAX) if sys.platform == "darwin" else hard

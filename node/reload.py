@@ -16,7 +16,7 @@ from .config import SETTINGS, ConfigError, NodeConfig
 from .logs import configure_logging
 from .replica_settings import replica_config
 from .requests.admission.access import root_tokens
-from .requests.admission.certificates import certificates_of
+from .requests.admission.certificates import load_certificates
 from .requests.admission.context import Context
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
     old = context.config
     try:
         new, wanted, roots, certificates = await asyncio.to_thread(_load, old, read)
-        context.change(new, roots, certificates)
+        context.reconfigure(new, roots, certificates)
     except (ConfigError, BadCertificate, OSError) as error:
         logger.error("reload failed; keeping the old settings", extra={"reason": str(error)})
         return
@@ -39,8 +39,8 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
         context.replica.reconfigure(config.timing, config.limits)
     if (new.log_level, new.log_format) != (old.log_level, old.log_format):
         configure_logging(new.log_level, new.log_format)
-    logger.info("settings reloaded", extra={"changed": _differing(old, new)})
-    context.needs_restart_for = _differing(new, wanted)
+    logger.info("settings reloaded", extra={"changed": _changed_settings(old, new)})
+    context.needs_restart_for = _changed_settings(new, wanted)
     if context.needs_restart_for:
         extra = {"settings": context.needs_restart_for}
         logger.warning("changed settings require a restart", extra=extra)
@@ -66,8 +66,8 @@ def _load(
         raise ConfigError(
             f"changing {', '.join(kept)} requires a restart; until then: {error}"
         ) from error
-    return new, wanted, root_tokens(new), certificates_of(new)
+    return new, wanted, root_tokens(new), load_certificates(new)
 
 
-def _differing(one: NodeConfig, other: NodeConfig) -> list[str]:
+def _changed_settings(one: NodeConfig, other: NodeConfig) -> list[str]:
     return [name for name in SETTINGS if getattr(one, name) != getattr(other, name)]

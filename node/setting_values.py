@@ -13,7 +13,7 @@ from ..common.units import duration_text, parse_count, parse_duration_ms, parse_
 from .addresses import Address, parse_address
 
 
-class Takes(enum.Enum):
+class ChangeAction(enum.Enum):
     """The action (reload or restart) that makes a setting's new value take effect."""
 
     RELOAD = "reload"
@@ -115,14 +115,14 @@ class Choice:
     """Accepted aliases, each mapped to its canonical word."""
 
     def __call__(self, value: object) -> str:
-        given = _listed(str(value))
+        given = _split_list(str(value))
         for word in (*self.words, *self.others):
-            if _listed(word) == given:
+            if _split_list(word) == given:
                 return self.others.get(word, word)
         raise ValueError(f"expected one of {', '.join(self.words)}; got {value!r}")
 
 
-def _listed(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     return sorted(part.strip() for part in text.lower().split(","))
 
 

@@ -12,11 +12,11 @@ from typing import Final, TypeAlias
 
 from ..common.units import GiB, KiB, MiB
 from ..replication.model.types import StreamConfig
-from ..replication.state.settings import DELETE_IDLE, contradiction
+from ..replication.state.settings import DELETE_IDLE, conflicting_setting
 from ..storage.batches.batch import BATCH_BYTES_MAX
 from ..storage.batches.codec import CODECS
-from .nearest import unknown
 from .setting_values import Choice, Number, duration, size
+from .suggestions import unknown_name_message
 
 Given: TypeAlias = int | float | str | bool
 """A setting's value as decoded from a request's body."""
@@ -55,7 +55,7 @@ def complete_stream_config(given: Mapping[str, Given]) -> StreamConfig:
     Raises StreamConfigError.
     """
     config = with_defaults(parse_stream_config(given))
-    wrong = contradiction(config)
+    wrong = conflicting_setting(config)
     if wrong is not None:
         raise StreamConfigError(*wrong)
     return config
@@ -80,7 +80,7 @@ def whole_stream_config(kept: StreamConfig) -> StreamConfig:
     return config
 
 
-def shown(name: str, value: int | str | bool) -> str:
+def format_setting(name: str, value: int | str | bool) -> str:
     """Format a stream setting's value for display, with a unit for sizes and durations."""
     parse = STREAM_SETTINGS[name].parse
     return parse.show(value) if isinstance(parse, Number) and type(value) is int else str(value)
@@ -92,8 +92,8 @@ def parse_stream_config(given: Mapping[str, Given]) -> dict[str, int | str | boo
     for name, value in given.items():
         setting = STREAM_SETTINGS.get(name)
         if setting is None:
-            raise StreamConfigError(name, unknown("setting", name, STREAM_SETTINGS))
-        config[name] = _parsed(name, setting, value)
+            raise StreamConfigError(name, unknown_name_message("setting", name, STREAM_SETTINGS))
+        config[name] = _parse_setting(name, setting, value)
     return config
 
 
@@ -110,7 +110,7 @@ def minutes_for_m(given: Mapping[str, Given]) -> dict[str, Given]:
     }
 
 
-def _parsed(name: str, setting: StreamSetting, value: Given) -> int | str | bool:
+def _parse_setting(name: str, setting: StreamSetting, value: Given) -> int | str | bool:
     try:
         parsed = setting.parse(value)
     except ValueError as error:
@@ -130,7 +130,7 @@ def _parse_irreversible(value: Given) -> bool:
     return word == "true"
 
 
-def _ratio(value: Given) -> str:
+def _parse_ratio(value: Given) -> str:
     """Parse a ratio from 0 to 1 into a decimal string, since Raft commands contain no floats."""
     try:
         ratio = float(value)
@@ -193,7 +193,7 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         "The stream is compacted when an uncompacted record is older than this; -1: no limit.",
     ),
     "min.cleanable.dirty.ratio": StreamSetting(
-        "0.5", _ratio, "The stream is compacted when this share of its bytes is uncompacted."
+        "0.5", _parse_ratio, "The stream is compacted when this share of its bytes is uncompacted."
     ),
     "delete.retention.ms": StreamSetting(
         _DAY_MS,

@@ -118,7 +118,7 @@ class ReplicaConfig:
         return self.raft_advertise or self.raft_address
 
 
-def change(old: Timing | Limits, new: Timing | Limits) -> None:
+def copy_settings(old: Timing | Limits, new: Timing | Limits) -> None:
     """Copy the values of `new` into `old`, the object that all parts of a replica share."""
     for each in fields(new):
         setattr(old, each.name, getattr(new, each.name))

@@ -41,12 +41,12 @@ from .api.reads import Reads
 from .api.status import Status
 from .api.tokens import Tokens
 from .api.writes import Writes
-from .config import Limits, ReplicaConfig, Timing, change
+from .config import Limits, ReplicaConfig, Timing, copy_settings
 from .engine.assembly import assemble
 from .engine.engine import Engine, Host
 from .engine.forced_recovery import recover_to_start
 from .errors import ReplicationError
-from .model.measures import Measures
+from .model.metrics import Counters
 from .runtime import clock, descriptors
 from .runtime.runtime import AsyncioRuntime
 from .transport.peers import Peers
@@ -81,7 +81,7 @@ class Replica:
             config.certificates,
             config.rack,
         )
-        self.measures = Measures(file_limit=descriptors.file_limit())
+        self.measures = Counters(file_limit=descriptors.file_limit())
         self._opening = asyncio.Lock()
         self._is_stopping = False
         self._alarms = Alarms()
@@ -130,7 +130,7 @@ class Replica:
         loop = asyncio.get_running_loop()
         recovered = await loop.run_in_executor(None, recover_to_start, self._config, self._disk)
         self._runtime = AsyncioRuntime()
-        self._peers.follow(recovered.members)
+        self._peers.set_members(recovered.members)
         self._engine = assemble(
             recovered,
             self._config,
@@ -138,7 +138,7 @@ class Replica:
                 emit=self._peers.emit,
                 on_failure=self._fail,
                 on_applied=self.reads.applied,
-                on_members=partial(self._peers.follow, recovered.members),
+                on_members=partial(self._peers.set_members, recovered.members),
                 on_outdated=self._reopen_soon,
             ),
             runtime=self._runtime,
@@ -177,13 +177,13 @@ class Replica:
             except (OSError, StorageError) as error:
                 self._fail(error)
                 return
-            self._peers.listen_for(self._engine)
+            self._peers.set_inbox(self._engine)
             self._engine.start()
 
     def reconfigure(self, timing: Timing, limits: Limits) -> None:
         """Apply new timing and limits to the running replica."""
-        change(self._config.timing, timing)
-        change(self._config.limits, limits)
+        copy_settings(self._config.timing, timing)
+        copy_settings(self._config.limits, limits)
         self._engine.reconfigure()
 
     async def stop(self) -> None:

@@ -193,17 +193,17 @@ class OsFile:
         return b"".join(parts)
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
-        for group in _groups(buffers):
+        for group in _iov_groups(buffers):
             waiting: list[Buffer] = group
             while waiting:
                 try:
                     written = os.pwritev(self._fd, waiting, position)
                 except OSError as error:
-                    raise self._named(error) from None
+                    raise self._with_file_name(error) from None
                 if written <= 0:
                     raise OSError(errno.EIO, "write made no progress (0 bytes written)")
                 position += written
-                waiting = _rest(waiting, written)
+                waiting = _unwritten_buffers(waiting, written)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
@@ -212,9 +212,9 @@ class OsFile:
         try:
             _sync(self._fd)
         except OSError as error:
-            raise self._named(error) from None
+            raise self._with_file_name(error) from None
 
-    def _named(self, error: OSError) -> OSError:
+    def _with_file_name(self, error: OSError) -> OSError:
         """Add the file's name to `error`: the kernel gives none for calls on a descriptor."""
         with suppress(OSError):
             error.filename = os.readlink(f"/proc/self/fd/{self._fd}")
@@ -229,14 +229,14 @@ class OsFile:
             os.close(fd)
 
 
-def _groups(buffers: Sequence[Buffer]) -> Iterator[list[Buffer]]:
+def _iov_groups(buffers: Sequence[Buffer]) -> Iterator[list[Buffer]]:
     """Yield the non-empty buffers in groups that one `pwritev` takes (IOV_MAX)."""
     filled = [buffer for buffer in buffers if len(buffer)]
     for start in range(0, len(filled), _BUFFERS_MAX):
         yield filled[start : start + _BUFFERS_MAX]
 
 
-def _rest(buffers: list[Buffer], written: int) -> list[Buffer]:
+def _unwritten_buffers(buffers: list[Buffer], written: int) -> list[Buffer]:
     """Return what is left of `buffers` after their first `written` bytes."""
     for number, buffer in enumerate(buffers):
         size = len(buffer)
@@ -252,7 +252,7 @@ def file_size(files: FileSystem, path: str) -> int:
 
 
 @contextmanager
-def replacing(files: FileSystem, path: str) -> Iterator[File]:
+def replace_atomically(files: FileSystem, path: str) -> Iterator[File]:
     """Yield a new file that replaces `path`, atomically and durably, when the block ends."""
     temporary = path + TEMPORARY_SUFFIX
     if files.exists(temporary):
@@ -264,7 +264,7 @@ def replacing(files: FileSystem, path: str) -> Iterator[File]:
     files.sync_folder(os.path.dirname(path))
 
 
-def write_again(file: File, start: int, end: int) -> None:
+def rewrite_file(file: File, start: int, end: int) -> None:
     """Write the bytes in [start, end) once more; the caller syncs.
 
     An earlier process may have failed to sync them. The kernel marks the pages of a failed fsync
@@ -302,7 +302,7 @@ def read_around_bad_blocks(
     return b"".join(parts)
 
 
-def share_owner(path: str) -> None:
+def inherit_owner(path: str) -> None:
     """When running as root, give a newly created file or folder the owner of its parent folder.
 
     A node runs as a user of its own, and has to open what a command run as root left there.
@@ -316,7 +316,7 @@ def share_owner(path: str) -> None:
 
 
 def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
-    """Create a folder and its missing parents, each with the owner that `share_owner` sets.
+    """Create a folder and its missing parents, each with the owner that `inherit_owner` sets.
 
     The parents' directory entries are made durable; the caller must sync that of `path`.
     """
@@ -326,7 +326,7 @@ def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
         above = os.path.dirname(above)
     os.makedirs(path, mode, exist_ok=True)
     for made in reversed(missing):
-        share_owner(made)
+        inherit_owner(made)
     for parent in missing[1:]:  # callers sync the name of `path` alone
         OS_FILES.sync_folder(os.path.dirname(parent))
 
@@ -352,7 +352,7 @@ class OsFileSystem:
         flags = os.O_RDWR | (os.O_CREAT | os.O_EXCL if create else 0)
         fd = os.open(path, flags, _FILE_MODE)
         if create:
-            share_owner(path)
+            inherit_owner(path)
         return OsFile(fd)
 
     def exists(self, path: str) -> bool:
@@ -382,7 +382,7 @@ class OsFileSystem:
 
     def lock(self, path: str) -> Lock:
         lock = take_lock(path, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
-        share_owner(path)
+        inherit_owner(path)
         return lock
 
     def free_bytes(self, path: str) -> int:

@@ -24,8 +24,8 @@ from subprocess import DEVNULL, Popen, TimeoutExpired
 from typing import Final, Self
 
 from ..client import Client, LeaseLost
-from ..node.cli.local_cluster import HOST, NodePlace, ask
-from ..replication.model.partitions import whole_of
+from ..node.cli.local_cluster import HOST, NodeLayout, query_readiness
+from ..replication.model.partitions import base_stream_name
 from .local_node import CLEARING, LocalNode
 
 NAMES: Final = ("n1", "n2", "n3")
@@ -52,7 +52,7 @@ class CuteCluster:
         self._ports = [_reserved_port() for _ in range(2 * len(NAMES))]
         numbers = (port.getsockname()[1] for port in self._ports)
         places = [
-            NodePlace(name, next(numbers), next(numbers), f"{folder}/{name}") for name in NAMES
+            NodeLayout(name, next(numbers), next(numbers), f"{folder}/{name}") for name in NAMES
         ]
         self._nodes = {place.id: LocalNode(place, places) for place in places}
         self._clients: list[Client] = []
@@ -88,7 +88,7 @@ class CuteCluster:
         Return whether the cluster is then as good as new.
         """
         self.close_clients()
-        if self.is_harmed or len(self._working()) < len(NAMES):
+        if self.is_harmed or len(self._working_nodes()) < len(NAMES):
             return False
         with Client(self.urls) as log, suppress(LeaseLost):  # a consumer may still be running
             _catch_up(log)
@@ -139,11 +139,11 @@ class CuteCluster:
 
     def kill(self, node: str) -> None:
         """Kill the node as `kill -9` does; `restart` or `heal` brings it back."""
-        self._harm(node).kill()
+        self._node_for_fault(node).kill()
 
     def pause(self, node: str) -> None:
         """Freeze the node with its connections open, like a machine that hangs."""
-        self._harm(node).pause()
+        self._node_for_fault(node).pause()
 
     def partition(self, *sides: Iterable[str]) -> None:
         """Partition the network into the given sides; the remaining nodes form one more side.
@@ -153,7 +153,7 @@ class CuteCluster:
         """
         named = [frozenset([side] if isinstance(side, str) else side) for side in sides]
         for name in frozenset[str]().union(*named):
-            self._harm(name)
+            self._node_for_fault(name)
         named.append(frozenset(self._nodes).difference(*named))
         for name, node in self._nodes.items():
             heard = frozenset[str]().union(*(side for side in named if name in side))
@@ -161,16 +161,16 @@ class CuteCluster:
 
     def shift_clock(self, node: str, seconds: float) -> None:
         """Set the node's wall clock `seconds` ahead of the true time; behind it if negative."""
-        self._harm(node).shift_clock(seconds)
+        self._node_for_fault(node).shift_clock(seconds)
 
     def restart(self, node: str) -> None:
         """Stop the node gracefully if it runs, start it, and wait until it serves, if it can."""
-        self._harm(node).stop()
+        self._node_for_fault(node).stop()
         self._start(node)
 
     def wipe(self, node: str) -> None:
         """Kill the node, start it with an empty disk, and wait for it to catch up, if it can."""
-        self._harm(node).kill()
+        self._node_for_fault(node).kill()
         self._nodes[node].wipe()
         self._start(node)
 
@@ -182,7 +182,7 @@ class CuteCluster:
             node.shift_clock(0)
         self._start()
 
-    def _harm(self, node: str) -> LocalNode:
+    def _node_for_fault(self, node: str) -> LocalNode:
         if node not in self._nodes:
             raise ValueError(f"unknown node {node!r}: expected one of {', '.join(self._nodes)}")
         self.is_harmed = True
@@ -205,9 +205,11 @@ class CuteCluster:
         """
         deadline = time.monotonic() + SETTLE_S
         while True:
-            answers = {name: ask(self._nodes[name].place) for name in self._working()}
+            answers = {
+                name: query_readiness(self._nodes[name].place) for name in self._working_nodes()
+            }
             for leader in answers:
-                reached = self._reached_by(leader)
+                reached = self._reachable_from(leader)
                 following = [
                     name for name in reached if answers[name][:2] == (HTTPStatus.OK, leader)
                 ]
@@ -219,16 +221,16 @@ class CuteCluster:
             time.sleep(POLL_S)
 
     def _can_have_leader(self) -> bool:
-        return any(self._is_majority(self._reached_by(name)) for name in self._nodes)
+        return any(self._is_majority(self._reachable_from(name)) for name in self._nodes)
 
-    def _working(self) -> list[str]:
+    def _working_nodes(self) -> list[str]:
         return [
             name for name, node in self._nodes.items() if node.is_running and not node.is_paused
         ]
 
-    def _reached_by(self, name: str) -> list[str]:
+    def _reachable_from(self, name: str) -> list[str]:
         """Return the working nodes that `name` reaches, itself included; empty if it is down."""
-        working = self._working()
+        working = self._working_nodes()
         cut_off = self._nodes[name].cut_off_from
         return [other for other in working if other not in cut_off] if name in working else []
 
@@ -308,7 +310,7 @@ class ProcessCluster:
             (folder / "root").touch(0o600)
             (folder / "root").write_text(root_token)
             settings += ("--root-token-file", str(folder / "root"))
-        certificates = _certify(folder / "certificates", count) if tls else None
+        certificates = _write_certificates(folder / "certificates", count) if tls else None
         cluster = cls(folder, count, settings, certificates=certificates)
         cluster.variables |= {"CUTE_TOKEN": root_token} if root_token else {}
         try:
@@ -423,7 +425,7 @@ class ProcessCluster:
         return None
 
 
-def _certify(folder: Path, count: int) -> Path:
+def _write_certificates(folder: Path, count: int) -> Path:
     """Write a CA and certificates for `count` nodes on loopback into a new folder; return it."""
     from ..node.cli.certs.authority import opened, write  # needs the extra `node`
 
@@ -431,7 +433,7 @@ def _certify(folder: Path, count: int) -> Path:
     authority, _ = opened(folder)
     write(folder, authority.files)
     for number in range(1, count + 1):
-        write(folder, authority.certify(f"n{number}", {HOST}, 365))
+        write(folder, authority.issue_certificate(f"n{number}", {HOST}, 365))
     return folder
 
 
@@ -442,7 +444,7 @@ def _catch_up(log: Client) -> None:
 
 def _delete_streams(log: Client) -> None:
     streams = [each for each in log.streams() if not each.name.startswith("_")]
-    names = [each.name for each in streams if whole_of(each.name) == each.name]
+    names = [each.name for each in streams if base_stream_name(each.name) == each.name]
     if any(each.config.get("immutable") for each in streams):
         log.create_stream(CLEARING)
         names.append(CLEARING)

@@ -72,13 +72,13 @@ class FaultyPeers(Peers):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._loop = asyncio.get_running_loop()
-        threading.Thread(target=self._obey, daemon=True).start()
+        threading.Thread(target=self._follow_fault_updates, daemon=True).start()
 
     def emit(self, peer: str, message: Message) -> None:
         if peer not in _faults.cut_off_from:
             super().emit(peer, message)
 
-    def _obey(self) -> None:
+    def _follow_fault_updates(self) -> None:
         for line in _orders:
             self._loop.call_soon_threadsafe(self._change, line)
         os._exit(0)

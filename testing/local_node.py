@@ -11,7 +11,7 @@ from contextlib import suppress
 from subprocess import PIPE, Popen, TimeoutExpired
 from typing import Final
 
-from ..node.cli.local_cluster import NodePlace, node_command, open_log
+from ..node.cli.local_cluster import NodeLayout, node_command, open_log
 
 STOP_S: Final = 30.0
 CLEARING: Final = "cute-cluster.clearing"
@@ -21,7 +21,7 @@ CLEARING: Final = "cute-cluster.clearing"
 class LocalNode:
     """A node's process and its faults, which persist across restarts."""
 
-    def __init__(self, place: NodePlace, places: Sequence[NodePlace]) -> None:
+    def __init__(self, place: NodeLayout, places: Sequence[NodeLayout]) -> None:
         self.place = place
         self.is_paused = False
         self.cut_off_from: frozenset[str] = frozenset()
@@ -50,7 +50,7 @@ class LocalNode:
                 process_group=0,  # a terminal's Ctrl-C is for the tests alone
             )
         self._unconfirmed = 0
-        self._tell()
+        self._send_faults()
 
     def kill(self) -> None:
         """Kill the process as `kill -9` does, and wait until it is gone."""
@@ -84,7 +84,7 @@ class LocalNode:
         if self._process is not None and self.is_paused:
             self._process.send_signal(signal.SIGCONT)
             self.is_paused = False
-            self._confirm()
+            self._wait_for_ack()
 
     def cut_off(self, others: Iterable[str]) -> None:
         """Cut the node off from exactly the nodes in `others`, replacing any earlier partition."""
@@ -98,19 +98,19 @@ class LocalNode:
 
     def _change(self) -> None:
         if self.is_running:
-            self._tell()
+            self._send_faults()
             self._unconfirmed += 1
             if not self.is_paused:
-                self._confirm()
+                self._wait_for_ack()
 
-    def _tell(self) -> None:
+    def _send_faults(self) -> None:
         assert self._process is not None
         assert self._process.stdin is not None
         faults = {"cut_off_from": [*self.cut_off_from], "clock_shift_ns": self._clock_shift_ns}
         with suppress(BrokenPipeError):  # it has just ended
             self._process.stdin.write(json.dumps(faults).encode() + b"\n")
 
-    def _confirm(self) -> None:
+    def _wait_for_ack(self) -> None:
         """Wait until the node's process has acknowledged all fault updates, or has exited."""
         assert self._process is not None
         assert self._process.stdout is not None

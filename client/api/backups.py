@@ -41,7 +41,7 @@ class BackupCalls(Calls):
         path = wire.path_of("v1", "backup", "checkpoint")
         query = {"consistency": "linearizable", "hold": hold}
         call = Call("GET", path, query, wait_s=CHECKPOINT_S, affinity=holder)
-        return await self._caller.call(call, self._attempts(None, CHECKPOINT_S), bytes)
+        return await self._caller.call(call, self._new_attempts(None, CHECKPOINT_S), bytes)
 
     @asynccontextmanager
     async def held_checkpoint(self) -> AsyncIterator[bytes]:
@@ -54,7 +54,7 @@ class BackupCalls(Calls):
         hold, holder, renewing = secrets.token_hex(16), Affinity(), None
         try:
             state = await self._checkpoint(hold, holder)
-            renewing = asyncio.create_task(self._renew(hold, holder))
+            renewing = asyncio.create_task(self._renew_hold(hold, holder))
         except InvalidRequest:  # nodes before 0.5.0 refuse the parameter
             state = await self._checkpoint(None, holder)
         self._holder = holder
@@ -65,18 +65,20 @@ class BackupCalls(Calls):
             if renewing is not None:
                 renewing.cancel()
                 await asyncio.wait([renewing])
-                await self._tell_holder("DELETE", hold, holder, RELEASE_S)
+                await self._send_hold_request("DELETE", hold, holder, RELEASE_S)
 
-    async def _renew(self, hold: str, holder: Affinity) -> None:
+    async def _renew_hold(self, hold: str, holder: Affinity) -> None:
         while True:
             await asyncio.sleep(RENEW_S)
             # A refusal is not final: another node may have responded in the holder's place.
-            await self._tell_holder("PUT", hold, holder, 2 * RENEW_S)
+            await self._send_hold_request("PUT", hold, holder, 2 * RENEW_S)
 
-    async def _tell_holder(self, method: str, hold: str, holder: Affinity, timeout: float) -> None:
+    async def _send_hold_request(
+        self, method: str, hold: str, holder: Affinity, timeout: float
+    ) -> None:
         call = Call(method, wire.path_of("v1", "backup", "hold"), {"hold": hold}, affinity=holder)
         with suppress(CuteError):
-            await self._caller.call(call, self._attempts(timeout), lambda _: None)
+            await self._caller.call(call, self._new_attempts(timeout), lambda _: None)
 
     async def segment(
         self, stream: int, base_offset: int, generation: int, position: int, max_bytes: int
@@ -88,22 +90,22 @@ class BackupCalls(Calls):
         query: dict[str, Any] = {"stream": stream, "base_offset": base_offset}
         query |= {"generation": generation, "position": position, "max_bytes": max_bytes}
         call = Call("GET", wire.path_of("v1", "backup", "segment"), query, affinity=self._holder)
-        return await self._caller.call(call, self._attempts(None), bytes)
+        return await self._caller.call(call, self._new_attempts(None), bytes)
 
     async def log(self, first: int, *, digest: bool = False, timeout: float) -> bytes:
         """Return committed entries from Raft index `first` on, from a node that is up to date."""
         query: dict[str, Any] = {"first": first, "digest": int(digest)}
         call = Call("GET", wire.path_of("v1", "backup", "log"), query)
-        return await self._caller.call(call, self._attempts(timeout), bytes)
+        return await self._caller.call(call, self._new_attempts(timeout), bytes)
 
     @property
     def node_count(self) -> int:
         """Number of node addresses that this client knows."""
         return len(self._caller.urls)
 
-    def leave_node(self) -> None:
+    def switch_node(self) -> None:
         """Send the next calls to another node."""
-        self._caller.leave_node()
+        self._caller.switch_node()
 
     async def reopen(self, lease: Lease, offset: int, opened: Sequence[int]) -> None:
         """Commit `offset` and end the lease, leaving the records at the offsets `opened` as
@@ -112,14 +114,14 @@ class BackupCalls(Calls):
         body = wire.json_body({"offset": offset, "lease": lease.number, "open": opened})
         names = ("groups", lease.group, "streams", lease.stream, "offset")
         call = Call("PUT", wire.path_of("v1", *names), body=body, writes=True, tells_timeout=True)
-        await self._caller.call(call, self._attempts(None), lambda _: None)
+        await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def note(self, *, name: str, url: str, index: int, size: int) -> None:
         """Record in the cluster that a backup was made."""
         facts = {"name": name, "url": url, "index": index, "bytes": size}
         body = wire.json_body(facts)
         call = Call("POST", wire.path_of("v1", "backup"), body=body, writes=True)
-        await self._caller.call(call, self._attempts(None), lambda _: None)
+        await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def note_archive(self, *, url: str, index: int, gap_from: int | None = None) -> None:
         """Record in the cluster that the archive is up to date at Raft index `index` or, with
@@ -127,7 +129,7 @@ class BackupCalls(Calls):
         """
         body = wire.json_body({"url": url, "index": index, "gap_from": gap_from})
         call = Call("POST", wire.path_of("v1", "backup", "archive"), body=body, writes=True)
-        await self._caller.call(call, self._attempts(None), lambda _: None)
+        await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def note_verification(self, *, url: str, name: str, index: int, is_sound: bool) -> None:
         """Record in the cluster the result of verifying a backup.
@@ -136,9 +138,9 @@ class BackupCalls(Calls):
         """
         body = wire.json_body({"name": name, "url": url, "index": index, "is_sound": is_sound})
         call = Call("POST", wire.path_of("v1", "backup", "verification"), body=body, writes=True)
-        await self._caller.call(call, self._attempts(None), lambda _: None)
+        await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def forget_archive(self) -> None:
         """Make the cluster forget the archiver's reports."""
         call = Call("DELETE", wire.path_of("v1", "backup", "archive"), writes=True)
-        await self._caller.call(call, self._attempts(None), lambda _: None)
+        await self._caller.call(call, self._new_attempts(None), lambda _: None)

@@ -21,7 +21,7 @@ from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.endpoints import Endpoints
 from ..transport.retry import Attempts
-from ..transport.trust import trust_in
+from ..transport.trust import load_ca_context
 
 DEFAULT_TIMEOUT_S = 30.0
 
@@ -37,7 +37,7 @@ def nodes_and_trust(
         urls = environ.get("CUTE_SERVER") or DEFAULT_SERVERS
         if ca is None:
             ca = environ.get("CUTE_CA") or None
-    trust = ca if ca is None or isinstance(ca, SSLContext) else trust_in(ca)
+    trust = ca if ca is None or isinstance(ca, SSLContext) else load_ca_context(ca)
     return checked_items("urls", urls, str), trust
 
 
@@ -79,23 +79,23 @@ class Calls:
     async def cluster(self, *, timeout: float | None = None) -> ClusterInfo:
         """Return members, leader and progress as one node sees them; ask the leader if known."""
         call = Call("GET", wire.path_of("v1", "cluster"), leader_first=True)
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         info = await self._caller.call(call, attempts, cluster_from)
         with suppress(Unavailable, ClusterUnreachable):
             for _ in self._caller.urls[1:]:
                 if info.fenced_by is None:
                     break
-                self._caller.leave_node()  # another address may lead to its successor
+                self._caller.switch_node()  # another address may lead to its successor
                 info = await self._caller.call(call, attempts, cluster_from)
         self._caller.learn(info)
         return info
 
-    def _attempts(self, timeout: float | None, extra_s: float = 0.0) -> Attempts:
+    def _new_attempts(self, timeout: float | None, extra_s: float = 0.0) -> Attempts:
         """Return the retry state for a new call, with a deadline `timeout` + `extra_s` from now."""
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         return Attempts(monotonic() + seconds + extra_s)
 
-    def _freshness(
+    def _consistency_params(
         self, consistency: str = "local", max_lag_ms: int | None = None, after: int | None = None
     ) -> dict[str, int | str | bytes | None]:
         """Return the query parameters that say how up to date a node must be to serve a read.
@@ -122,7 +122,7 @@ class Calls:
         for stream, size in dict(sorted(largest, key=itemgetter(1))).items():
             call = Call("GET", wire.path_of("v1", "streams", stream))
             try:
-                info = await self._caller.call(call, self._attempts(None), stream_info_from)
+                info = await self._caller.call(call, self._new_attempts(None), stream_info_from)
             except CuteError:
                 return refusal
             limit = info.config.get("max.message.bytes")

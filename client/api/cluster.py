@@ -7,7 +7,7 @@ from ..errors import Refused
 from ..models.cluster import NodeInfo, leader_from, node_from
 from ..protocol import wire
 from ..transport.call import Call
-from ..transport.retry import settled
+from ..transport.retry import refusal_or_unknown
 from .base import Calls
 
 
@@ -24,7 +24,7 @@ class ClusterCalls(Calls):
         body = wire.json_body({"without": checked_items("without", without, str)})
         path = wire.path_of("v1", "cluster", "found")
         call = Call("POST", path, body=body, writes=True, tells_timeout=True, repeatable=False)
-        return await self._caller.call(call, self._attempts(timeout), leader_from)
+        return await self._caller.call(call, self._new_attempts(timeout), leader_from)
 
     async def found_cluster(self, without: list[str], *, timeout: float | None = None) -> str:
         """Alias of `bootstrap_cluster`."""
@@ -42,7 +42,7 @@ class ClusterCalls(Calls):
             writes=True,
             repeatable=node is not None,
         )
-        return await self._caller.call(call, self._attempts(timeout), leader_from)
+        return await self._caller.call(call, self._new_attempts(timeout), leader_from)
 
     async def add_member(
         self, node: str, raft: str, role: str | None = None, *, timeout: float | None = None
@@ -58,11 +58,11 @@ class ClusterCalls(Calls):
         body = wire.json_body({"id": node, "raft": raft, **chosen})
         path = wire.path_of("v1", "cluster", "members")
         call = Call("POST", path, body=body, writes=True, tells_timeout=True)
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         try:
             return await self._caller.call(call, attempts, node_from)
         except Refused as refusal:  # another change is in progress: perhaps this one
-            raise settled(refusal, unanswered=attempts.unanswered) from None
+            raise refusal_or_unknown(refusal, unanswered=attempts.unanswered) from None
 
     async def drain(self, node: str, *, timeout: float | None = None) -> str:
         """Keep `node` from being the leader, even after restarts; return the leader's id."""
@@ -75,11 +75,11 @@ class ClusterCalls(Calls):
     async def _drain(self, method: str, node: str, timeout: float | None) -> str:
         path = wire.path_of("v1", "cluster", "members", node, "drain")
         call = Call(method, path, writes=True, tells_timeout=True)
-        return await self._caller.call(call, self._attempts(timeout), leader_from)
+        return await self._caller.call(call, self._new_attempts(timeout), leader_from)
 
     async def remove_member(self, node: str, *, timeout: float | None = None) -> None:
         """Remove `node` from the cluster; if it is the leader, it transfers leadership first."""
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         path = wire.path_of("v1", "cluster", "members", node)
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
@@ -87,4 +87,4 @@ class ClusterCalls(Calls):
         except Refused as error:
             # The retry of a removal that was applied finds nothing.
             if error.code != "not_found" or not attempts.unanswered:
-                raise settled(error, unanswered=attempts.unanswered) from None
+                raise refusal_or_unknown(error, unanswered=attempts.unanswered) from None

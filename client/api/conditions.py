@@ -13,7 +13,7 @@ from ..models.conditions import NoMatch, NoMatchAny, Unchanged
 from ..protocol import wire
 from ..record import utf8
 from .query_items import packed_items
-from .terms import is_mistakable, text_of
+from .terms import is_ambiguous, term_text
 
 _REST_OF_ADDRESS = 500
 """Bytes of an append's URL that are reserved for its path and other parameters."""
@@ -35,7 +35,7 @@ class Conditions(NamedTuple):
         return Conditions(self.if_offset, json.dumps(shape) if shape else None)
 
     @property
-    def fits_address(self) -> bool:
+    def fits_in_url(self) -> bool:
         """True if a URL has room for `packed`, which percent-encoding can triple."""
         packed, room = self.packed or "", wire.ADDRESS_BYTES_MAX - _REST_OF_ADDRESS
         if len(packed) > wire.ADDRESS_BYTES_MAX // 2:
@@ -43,8 +43,8 @@ class Conditions(NamedTuple):
         return 3 * len(packed) <= room or len(wire.quoted(packed)) <= room
 
     @property
-    def settled_by(self) -> int | None:
-        """The `if_offset` argument to pass to `retry.settled` for these conditions.
+    def retry_offset(self) -> int | None:
+        """The `if_offset` argument to pass to `retry.refusal_or_unknown` for these conditions.
 
         It is -1 if the append has other conditions but no expected offset.
         """
@@ -78,7 +78,7 @@ def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None)
     listed: Sequence[Any] = only_if if isinstance(only_if, list | tuple) else [only_if]
     if not listed:
         raise ValueError("only_if: expected at least one condition")
-    shaped = [*map(_shape_of, listed)]
+    shaped = [*map(_encode_condition, listed)]
     given = [stream_id, *(each.stream_id for each in listed)]
     ids = {checked_key(each, "stream_id") for each in given if each is not None}
     if len(ids) > 1:
@@ -104,7 +104,7 @@ def _without_id(shape: dict[str, object]) -> dict[str, object]:
     return {field: value for field, value in shape.items() if field != "stream_id"}
 
 
-def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
+def _encode_condition(condition: object) -> tuple[str, dict[str, object]]:
     if isinstance(condition, Unchanged):
         key = condition.key
         if not isinstance(key, bytes | str):
@@ -116,7 +116,7 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
         if not isinstance(condition.eq, str | int | float):
             raise TypeError(f"eq: expected a str or a number, got {type(condition.eq).__name__}")
         name, after = checked_index(condition.index), checked_after(condition.after)
-        eq = text_of("eq", condition.eq)
+        eq = term_text("eq", condition.eq)
         if isinstance(eq, bytes):  # it has a surrogate, and only a query's terms can be bytes
             if eq.strip().startswith(b'"') and eq.strip().endswith(b'"'):
                 raise ValueError(
@@ -124,7 +124,7 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
                     " or use NoMatch.any"
                 )
             return "no_match", {"any": packed_items([{name: eq}]), "after": after}
-        if is_mistakable(condition.eq):  # the text, and on a `value:` index the literal it spells
+        if is_ambiguous(condition.eq):  # the text, and on a `value:` index the literal it spells
             either = [[{"index": name, "eq": eq, "type": each}] for each in ("text", "auto")]
             return "no_match", {"any": either, "after": after}
         return "no_match", {"index": name, "eq": eq, "after": after}

@@ -16,7 +16,7 @@ from ..models.streams import streams_from
 from ..protocol import wire
 from ..transport.call import Call
 from .base import Calls
-from .read_options import CONSISTENCIES, ms_of
+from .read_options import CONSISTENCIES, to_epoch_ms
 from .record_filter import NEEDS_NEWER_NODES, checked_text, record_filter
 
 ENTRIES_MAX = 1_000_000
@@ -51,8 +51,11 @@ class CountCalls(Calls):
         """
         checked_choice("consistency", consistency, CONSISTENCIES)
         wanted = record_filter(contains, ignore_case, where, level)
-        query = self._freshness(consistency) | ({} if wanted is None else wanted.query())
-        query |= {"from_time": ms_of("from_time", from_time), "to_time": ms_of("to_time", to_time)}
+        query = self._consistency_params(consistency) | ({} if wanted is None else wanted.query())
+        query |= {
+            "from_time": to_epoch_ms("from_time", from_time),
+            "to_time": to_epoch_ms("to_time", to_time),
+        }
         query |= {"step": _step_ms(step), "by": checked_text("by", by)}
         sums = CountSums()
         async with aclosing(self._partial_counts(stream, query, timeout)) as pages:
@@ -65,7 +68,7 @@ class CountCalls(Calls):
                     )
         return sums.counts()
 
-    async def _lacks_field(self, stream: str, name: str, **times: int | None) -> bool:
+    async def _no_record_has_field(self, stream: str, name: str, **times: int | None) -> bool:
         """Return whether the range has records, and none has the field; stop at one that does."""
         has_records = False
         async with aclosing(self._partial_counts(stream, times | {"by": name}, None)) as pages:
@@ -82,7 +85,7 @@ class CountCalls(Calls):
         if isinstance(stream, str) and ("*" in stream or "," in stream):
             match = Patterns(checked_patterns(stream)).match
             call = Call("GET", "/v1/streams", query={"consistency": query.get("consistency")})
-            found = await self._caller.call(call, self._attempts(timeout), streams_from)
+            found = await self._caller.call(call, self._new_attempts(timeout), streams_from)
             names = [each.name for each in found if match(each.name)]
         else:
             names, query = [checked_stream(stream)], query | {"partition": "all"}
@@ -91,12 +94,14 @@ class CountCalls(Calls):
             while True:
                 call = Call("GET", path, query=query | {"cursor": cursor})
                 try:
-                    page = await self._caller.call(call, self._attempts(timeout), count_page_from)
+                    page = await self._caller.call(
+                        call, self._new_attempts(timeout), count_page_from
+                    )
                 except Refused as refusal:
                     if refusal.code == wire.NO_ROUTE:
                         refusal.add_note(NEEDS_NEWER_NODES)
                     raise
-                self._caller.session.see(page.index)
+                self._caller.session.advance(page.index)
                 yield page.entries(has_field=query.get("by") is not None)
                 if (cursor := page.cursor) is None:
                     break

@@ -38,7 +38,7 @@ from ..models.groups import (
 from ..protocol import wire
 from ..record import records_of
 from ..transport.call import Call
-from ..transport.retry import settled
+from ..transport.retry import refusal_or_unknown
 from .conditions import Conditions, conditions_of
 from .terms import TermCalls
 
@@ -92,10 +92,10 @@ class GroupCalls(TermCalls):
         if metadata:
             body["metadata"] = metadata
         path = _path_of(group, stream, "offset")
-        receipt = await self._change(
+        receipt = await self._send_write(
             "PUT", path, body, commit_receipt_from, timeout, _cluster_of(lease)
         )
-        self._caller.session.see(receipt.index)
+        self._caller.session.advance(receipt.index)
         return receipt
 
     async def committed_offset(
@@ -114,9 +114,11 @@ class GroupCalls(TermCalls):
     async def _position(
         self, group: str, stream: str, consistency: str, timeout: float | None = None
     ) -> GroupPosition | None:
-        call = Call("GET", _path_of(group, stream, "offset"), query=self._freshness(consistency))
+        call = Call(
+            "GET", _path_of(group, stream, "offset"), query=self._consistency_params(consistency)
+        )
         try:
-            return await self._caller.call(call, self._attempts(timeout), position_from)
+            return await self._caller.call(call, self._new_attempts(timeout), position_from)
         except UnknownGroup:
             return None
 
@@ -145,8 +147,8 @@ class GroupCalls(TermCalls):
         }
         path = _path_of(group, stream, "lease")
         hold_ms = checked_count("hold_ms", hold_ms)
-        lease = await self._change("POST", path, body, lease_from, timeout, hold_ms=hold_ms)
-        self._caller.session.see(lease.index)
+        lease = await self._send_write("POST", path, body, lease_from, timeout, hold_ms=hold_ms)
+        self._caller.session.advance(lease.index)
         return replace(lease, cluster=self._caller.session.cluster)
 
     async def release_lease(self, lease: Lease, *, timeout: float | None = None) -> None:
@@ -155,24 +157,26 @@ class GroupCalls(TermCalls):
             raise TypeError(f"lease: expected a Lease, got {type(lease).__name__}")
         path = _path_of(lease.group, lease.stream, "lease")
         body: dict[str, object] = {"lease": lease.number}
-        await self._change("DELETE", path, body, lambda body: None, timeout, lease.cluster)
+        await self._send_write("DELETE", path, body, lambda body: None, timeout, lease.cluster)
 
     # --- groups
 
     async def groups(self, *, timeout: float | None = None) -> list[GroupInfo]:
         """Return all groups with their offsets, lags and leases."""
-        call = Call("GET", wire.path_of("v1", "groups"), query=self._freshness(), wait_s=LIST_S)
-        return await self._caller.call(call, self._attempts(timeout), groups_from)
+        call = Call(
+            "GET", wire.path_of("v1", "groups"), query=self._consistency_params(), wait_s=LIST_S
+        )
+        return await self._caller.call(call, self._new_attempts(timeout), groups_from)
 
     async def group(self, name: str, *, timeout: float | None = None) -> GroupInfo:
         """Return a group with its offsets, lags and leases. Raises UnknownGroup."""
         path = wire.path_of("v1", "groups", checked_group(name))
-        call = Call("GET", path, query=self._freshness())
-        return await self._caller.call(call, self._attempts(timeout), group_from)
+        call = Call("GET", path, query=self._consistency_params())
+        return await self._caller.call(call, self._new_attempts(timeout), group_from)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a group and its offsets. Raises UnknownGroup; LeaseLost while it has a lease."""
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         path = wire.path_of("v1", "groups", checked_group(name))
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
@@ -219,7 +223,7 @@ class GroupCalls(TermCalls):
         conditions = [
             conditions_of(each.if_offset, each.only_if, each.stream_id) for each in appends
         ]
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         attempts.cluster = _cluster_of(*(commit.lease for commit in commits))
 
         async def send(conditions: Iterable[Conditions]) -> TxReceipt:
@@ -228,9 +232,9 @@ class GroupCalls(TermCalls):
                 wire.path_of("v1", "tx"),
                 headers={wire.IDEMPOTENCY_KEY_HEADER: key},
                 body=wire.pack_transaction(
-                    [*map(_packed, appends, conditions)],
-                    [_shape_of(commit) for commit in commits],
-                    [_shape_of_job(job) for job in jobs],
+                    [*map(_pack_append, appends, conditions)],
+                    [_encode_commit(commit) for commit in commits],
+                    [_encode_job(job) for job in jobs],
                 ),
                 content_type=wire.MSGPACK,
                 writes=True,
@@ -246,15 +250,15 @@ class GroupCalls(TermCalls):
                 await self._check_stream_ids(refusal, ids, attempts, is_transaction=True)
                 receipt = await send(each.without_stream_id() for each in conditions)
         except BatchTooLarge as refusal:
-            largest = [(append.stream, _largest(append)) for append in appends]
+            largest = [(append.stream, _largest_record_size(append)) for append in appends]
             raise await self._size_refusal(refusal, largest) from None
         except Refused as refusal:
             unanswered = attempts.unanswered
-            raise _resolved(refusal, appends, commits, unanswered=unanswered) from None
-        self._caller.session.see(receipt.index)
+            raise _transaction_error(refusal, appends, commits, unanswered=unanswered) from None
+        self._caller.session.advance(receipt.index)
         return receipt
 
-    async def _change(
+    async def _send_write(
         self,
         method: str,
         path: str,
@@ -266,7 +270,7 @@ class GroupCalls(TermCalls):
         hold_ms: int = 0,
     ) -> T:
         """Send an idempotent write; if `cluster` is given, only that cluster may apply it."""
-        attempts = self._attempts(timeout, hold_ms / 1000)
+        attempts = self._new_attempts(timeout, hold_ms / 1000)
         attempts.cluster = cluster
         call = Call(
             method,
@@ -280,7 +284,7 @@ class GroupCalls(TermCalls):
         try:
             return await self._caller.call(call, attempts, decode)
         except Refused as refusal:
-            raise settled(refusal, unanswered=attempts.unanswered) from None
+            raise refusal_or_unknown(refusal, unanswered=attempts.unanswered) from None
 
 
 def _path_of(group: str, stream: str, what: str) -> str:
@@ -300,19 +304,19 @@ def _cluster_of(*leases: Lease | int | None) -> str | None:
     return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
 
 
-def _packed(append: TxAppend, conditions: Conditions) -> bytes:
+def _pack_append(append: TxAppend, conditions: Conditions) -> bytes:
     records = [wire.pack_record(record) for record in records_of(append.records)]
     stream = checked_stream(append.stream)
     return wire.pack_append(records, stream=stream, conditions=conditions.shape)
 
 
-def _largest(append: TxAppend) -> int:
+def _largest_record_size(append: TxAppend) -> int:
     """Return the size of the largest record, key and value together, in bytes."""
     records = records_of(append.records)
     return max(len(record.key or b"") + len(record.value or b"") for record in records)
 
 
-def _shape_of(commit: TxCommit) -> dict[str, object]:
+def _encode_commit(commit: TxCommit) -> dict[str, object]:
     shape: dict[str, object] = {
         "group": checked_group(commit.group),
         "stream": checked_position(commit.stream),
@@ -326,7 +330,7 @@ def _shape_of(commit: TxCommit) -> dict[str, object]:
     return shape if number is None else shape | {"lease": number}
 
 
-def _shape_of_job(job: TxJob) -> dict[str, object]:
+def _encode_job(job: TxJob) -> dict[str, object]:
     return {
         "group": checked_group(job.group),
         "stream": checked_stream(job.stream),
@@ -335,7 +339,7 @@ def _shape_of_job(job: TxJob) -> dict[str, object]:
     }
 
 
-def _resolved(
+def _transaction_error(
     refusal: Refused,
     appends: Sequence[TxAppend],
     commits: Sequence[TxCommit],
@@ -358,8 +362,8 @@ def _resolved(
     if isinstance(part, TxCommit):
         if isinstance(refusal, LeaseLost) and part.lease is not None:
             return refusal
-        return settled(refusal, unanswered=unanswered, if_offset=part.offset)
+        return refusal_or_unknown(refusal, unanswered=unanswered, if_offset=part.offset)
     settled_by = None
     if part is not None:
-        settled_by = conditions_of(part.if_offset, part.only_if, part.stream_id).settled_by
-    return settled(refusal, unanswered=unanswered, if_offset=settled_by)
+        settled_by = conditions_of(part.if_offset, part.only_if, part.stream_id).retry_offset
+    return refusal_or_unknown(refusal, unanswered=unanswered, if_offset=settled_by)

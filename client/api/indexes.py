@@ -28,13 +28,13 @@ from ..models.indexes import (
 )
 from ..protocol import wire
 from ..record import Record
-from ..signatures import takes_as
+from ..signatures import same_parameters_as
 from ..transport.call import Call
 from .conditions import checked_after
 from .query_items import packed_items
-from .read_options import CONSISTENCIES, ORDERS, needing_partitions
+from .read_options import CONSISTENCIES, ORDERS, explain_partition_refusal
 from .record_filter import RecordFilter, record_filter
-from .terms import Term, TermCalls, index_path, text_of
+from .terms import Term, TermCalls, index_path, term_text
 
 KINDS = ("btree", "bloom")
 _PAGE_RECORDS = 10_000
@@ -76,16 +76,16 @@ class IndexCalls(TermCalls):
         if replace:
             replacing = dataclasses.replace(call, query={"replace": 1})
             try:
-                return await self._caller.call(replacing, self._attempts(timeout), index_from)
+                return await self._caller.call(replacing, self._new_attempts(timeout), index_from)
             except InvalidRequest as refusal:
                 if refusal.facts.get("field") != "replace":
                     raise
                 # An older node does not know the parameter, and always replaces.
-        return await self._caller.call(call, self._attempts(timeout), index_from)
+        return await self._caller.call(call, self._new_attempts(timeout), index_from)
 
     async def drop_index(self, stream: str, name: str, *, timeout: float | None = None) -> None:
         """Remove a secondary index; the records stay. Raises UnknownStream, UnknownIndex."""
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         call = Call("DELETE", index_path(stream, name), writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
@@ -96,14 +96,14 @@ class IndexCalls(TermCalls):
 
     async def index(self, stream: str, name: str, *, timeout: float | None = None) -> IndexInfo:
         """Return a secondary index with its build progress. Raises UnknownStream, UnknownIndex."""
-        call = Call("GET", index_path(stream, name), query=self._freshness())
-        return await self._caller.call(call, self._attempts(timeout), index_from)
+        call = Call("GET", index_path(stream, name), query=self._consistency_params())
+        return await self._caller.call(call, self._new_attempts(timeout), index_from)
 
     async def indexes(self, stream: str, *, timeout: float | None = None) -> list[IndexInfo]:
         """Return all secondary indexes of a stream. Raises UnknownStream."""
         path = wire.path_of("v1", "streams", checked_stream(stream), "indexes")
-        call = Call("GET", path, query=self._freshness())
-        return await self._caller.call(call, self._attempts(timeout), indexes_from)
+        call = Call("GET", path, query=self._consistency_params())
+        return await self._caller.call(call, self._new_attempts(timeout), indexes_from)
 
     def search_pages(
         self,
@@ -134,13 +134,15 @@ class IndexCalls(TermCalls):
             checked_choice("order", order, ORDERS)
             query: dict[str, int | str | bytes | None] = {
                 "index": checked_index(index),
-                "prefix": text_of("prefix", prefix),
+                "prefix": term_text("prefix", prefix),
                 "order": None if order == "asc" else order,
                 "limit": checked_count("limit", limit, least=1),
             }
-            query |= self._freshness(consistency, max_lag_ms, after) | _in_partition(partition)
+            query |= self._consistency_params(consistency, max_lag_ms, after) | _partition_params(
+                partition
+            )
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
-            query |= await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
+            query |= await self._term_params(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
             return lambda at, wanted: Call(
                 "GET", path, query=query | {"cursor": at} | (wanted.query() if wanted else {})
             )
@@ -168,7 +170,7 @@ class IndexCalls(TermCalls):
             call_at = call_at or await prepare()
             while True:
                 page = await self._search_page(call_at, cursor, wanted, timeout)
-                self._caller.session.see(page.index)
+                self._caller.session.advance(page.index)
                 yield page
                 cursor = page.cursor
                 if cursor is None:
@@ -183,21 +185,21 @@ class IndexCalls(TermCalls):
         wanted: RecordFilter | None,
         timeout: float | None,
     ) -> SearchPage:
-        call, attempts = call_at(cursor, wanted), self._attempts(timeout)
+        call, attempts = call_at(cursor, wanted), self._new_attempts(timeout)
         try:
             if "partition" not in call.query:
                 return await self._caller.call(call, attempts, search_page_from)
-            with needing_partitions():
+            with explain_partition_refusal():
                 page = await self._caller.call(call, attempts, search_page_from)
             records = [msgspec.structs.replace(each, stream=page.stream) for each in page.records]
         except InvalidRequest as refusal:
-            if wanted is None or not wanted.falls_back(refusal):
+            if wanted is None or not wanted.can_fall_back(refusal):
                 raise
             page = await self._search_page(call_at, cursor, None, timeout)
             records = wanted.apply(page.records)
         return dataclasses.replace(page, records=records)
 
-    @takes_as(search_pages)
+    @same_parameters_as(search_pages)
     async def search_page(self, *args: Any, **terms: Any) -> SearchPage:
         """Return a page of records whose indexed value is `eq`, in `[ge, lt)`, or has `prefix`.
 
@@ -216,9 +218,9 @@ class IndexCalls(TermCalls):
         Raises UnknownStream, UnknownIndex, InvalidRequest; Unavailable if the secondary index is
         still being built and the order asked for would need a scan of too many records.
         """
-        return await _first(self.search_pages(*args, **terms))
+        return await _first_page(self.search_pages(*args, **terms))
 
-    @takes_as(search_pages)
+    @same_parameters_as(search_pages)
     def search(self, *args: Any, **terms: Any) -> AsyncGenerator[Record, None]:
         """Yield all records that a search finds, fetching `limit` of them per request.
 
@@ -264,8 +266,8 @@ class IndexCalls(TermCalls):
             for name, time in (("from_time", from_time), ("to_time", to_time)):
                 if time is not None:
                     body[name] = moment_ms(name, time, parse_position)
-            query = self._freshness(consistency, max_lag_ms, session_token)
-            query |= _in_partition(partition)
+            query = self._consistency_params(consistency, max_lag_ms, session_token)
+            query |= _partition_params(partition)
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
 
             def call_at(at: str | None, wanted: RecordFilter | None) -> Call:
@@ -278,10 +280,10 @@ class IndexCalls(TermCalls):
             cursor, prepare, record_filter(contains, ignore_case, where, level), timeout
         )
 
-    @takes_as(query_pages)
+    @same_parameters_as(query_pages)
     async def query_page(self, *args: Any, **options: Any) -> SearchPage:
         """Return one page of `query_pages`, with the same arguments; its `cursor` gets the next."""
-        return await _first(self.query_pages(*args, **options))
+        return await _first_page(self.query_pages(*args, **options))
 
     async def query(
         self,
@@ -327,8 +329,8 @@ class IndexCalls(TermCalls):
             stream,
             *items,
             after=after,
-            from_time=_fixed("from_time", from_time),
-            to_time=_fixed("to_time", to_time),
+            from_time=_resolve_time("from_time", from_time),
+            to_time=_resolve_time("to_time", to_time),
             contains=contains,
             ignore_case=ignore_case,
             where=where,
@@ -343,13 +345,13 @@ class IndexCalls(TermCalls):
         if partition == "all":
             if after is not None and checked_after(after) >= 0:
                 raise ValueError('after: an offset belongs to one partition: not with "all"')
-            records, _, page = await _collected(pages_of(partition=0), limit)
+            records, _, page = await _collect_records(pages_of(partition=0), limit)
             runs = [records]
             for number in range(1, len(page.partitions)):
-                runs.append((await _collected(pages_of(partition=number), limit))[0])  # noqa: PERF401
+                runs.append((await _collect_records(pages_of(partition=number), limit))[0])  # noqa: PERF401
             merged = heapq.merge(*runs, key=attrgetter("timestamp"), reverse=order == "desc")
             return QueryResult([*merged][:limit], page.high_watermark, NoMatch.any(*items))
-        records, stream_id, page = await _collected(pages_of(partition=partition), limit)
+        records, stream_id, page = await _collect_records(pages_of(partition=partition), limit)
         is_cut = limit is not None and (len(records) > limit or page.cursor is not None)
         records = records[:limit]
         # The newer matches that `limit` left out are unknown to the caller.
@@ -359,11 +361,11 @@ class IndexCalls(TermCalls):
         return QueryResult(records, page.high_watermark, condition)
 
 
-async def _first(pages: AsyncGenerator[SearchPage, None]) -> SearchPage:
+async def _first_page(pages: AsyncGenerator[SearchPage, None]) -> SearchPage:
     return await cast("ResumablePages[SearchPage]", pages).only_first()
 
 
-async def _collected(
+async def _collect_records(
     pages: AsyncGenerator[SearchPage, None], limit: int | None
 ) -> tuple[list[Record], str | None, SearchPage]:
     """Fetch `limit` records or more; also return the first page's stream id, and the last page."""
@@ -378,12 +380,12 @@ async def _collected(
     return records, stream_id, page
 
 
-def _fixed(name: str, time: int | str | datetime | None) -> int | None:
+def _resolve_time(name: str, time: int | str | datetime | None) -> int | None:
     """Resolve a time such as "-10m" once for all partitions."""
     return None if time is None else moment_ms(name, time, parse_position)
 
 
-def _in_partition(partition: Partition | None) -> dict[str, int | str | bytes | None]:
+def _partition_params(partition: Partition | None) -> dict[str, int | str | bytes | None]:
     if partition is None:
         return {}
     if isinstance(partition, str):

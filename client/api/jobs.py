@@ -37,13 +37,13 @@ class JobCalls(GroupCalls, ReadCalls):
         UnknownStream.
         """
         names = ("groups", checked_group(group), "streams", checked_stream(stream), "jobs")
-        path, attempts = wire.path_of("v1", *names), self._attempts(timeout)
+        path, attempts = wire.path_of("v1", *names), self._new_attempts(timeout)
         offset = checked_count("offset", offset)
         left = sys.maxsize if limit is None else checked_count("limit", limit, least=1)
         found: list[JobInfo] = []
         while left:
             count = min(left, PAGE_JOBS)
-            query = {**self._freshness(), "offset": offset, "limit": count}
+            query = {**self._consistency_params(), "offset": offset, "limit": count}
             page = await self._caller.call(Call("GET", path, query=query), attempts, jobs_from)
             found += page
             if len(page) < count:
@@ -58,7 +58,7 @@ class JobCalls(GroupCalls, ReadCalls):
         consumers. Raises TimeoutError after `timeout` seconds, by default the client's;
         UnknownStream.
         """
-        deadline, backoff, rounds = self._attempts(timeout).deadline, Backoff(0.01, 0.5), 0
+        deadline, backoff, rounds = self._new_attempts(timeout).deadline, Backoff(0.01, 0.5), 0
         while True:
             request_s = max(deadline - monotonic(), 1.0)
             at = await self._position(group, stream, "linearizable", request_s)
@@ -85,4 +85,4 @@ class JobCalls(GroupCalls, ReadCalls):
         body = wire.json_body({"offset": checked_count("offset", offset)})
         path = wire.path_of("v1", "streams", checked_stream(stream), "resend")
         call = Call("POST", path, body=body, writes=True)
-        return await self._caller.call(call, self._attempts(timeout), receipt_from)
+        return await self._caller.call(call, self._new_attempts(timeout), receipt_from)

@@ -23,7 +23,7 @@ def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
     return [[_packed_term(*term) for term in _terms_of(item)] for item in items]
 
 
-def sendable(text: str) -> str | bytes:
+def encodable_term(text: str) -> str | bytes:
     """Return a search term unchanged or, if it contains surrogates (which UTF-8 cannot encode), as
     the bytes that an index on JSON values stores for it.
     """
@@ -65,7 +65,7 @@ def _packed_term(index: object, values: object) -> dict[str, object]:
 
 def _packed_value(name: str, value: object) -> object:
     if isinstance(value, str):
-        value = sendable(str.__str__(value))  # exactly a str, also of an enum
+        value = encodable_term(str.__str__(value))  # exactly a str, also of an enum
     if isinstance(value, bytes):
         try:
             return value.decode()

@@ -92,7 +92,7 @@ class ReadOptions:
         return utf8("key", self.key) if isinstance(self.key, str) else self.key
 
     @property
-    def fits_address(self) -> bool:
+    def fits_in_url(self) -> bool:
         """True if the key filter can be sent in the URL: older nodes decode it there as UTF-8."""
         try:
             (self.key_bytes or b"").decode()
@@ -133,7 +133,7 @@ class ReadOptions:
         }
 
 
-def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
+def to_epoch_ms(name: str, moment: int | str | datetime | None) -> int | None:
     """Convert a time argument to ms since the epoch, so that a relative time such as "-10m" is
     resolved once for all pages of a read.
 
@@ -145,7 +145,7 @@ def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
     return checked_count(name, max(0, ms) if isinstance(moment, datetime) else ms)
 
 
-def end_of(name: str, end: object, start: object) -> tuple[int | None, int | None]:
+def parse_range_end(name: str, end: object, start: object) -> tuple[int | None, int | None]:
     """Parse the end of a range: return `(offset, None)` or `(None, time in ms)`, or `(None, None)`
     if `end` is None.
 
@@ -170,7 +170,7 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
 
 
 @contextmanager
-def needing_partitions() -> Iterator[None]:
+def explain_partition_refusal() -> Iterator[None]:
     """Explain the refusal of a node that does not know the parameter `partition`."""
     try:
         yield

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import msgspec
 
 from ...common.moments import looks_like_seconds, moment_ms, parse_position
-from ...common.partitions import only_in_first
+from ...common.partitions import first_partition_message
 from ..arguments import (
     checked_choice,
     checked_count,
@@ -28,18 +28,18 @@ from ..iterators import ResumablePages, each_record
 from ..models.streams import Page, page_from, stream_info_from
 from ..protocol import wire
 from ..record import Record, utf8
-from ..signatures import takes_as
+from ..signatures import same_parameters_as
 from ..transport.call import Call
 from ..transport.proxies import survives_in_path
 from .base import Calls
-from .gathered import Gathered, filtered, page_within
+from .page_collector import PageCollector, filter_page, page_within
 from .read_options import (
     CONSISTENCIES,
     PAGE_RECORDS,
     ReadOptions,
-    end_of,
-    ms_of,
-    needing_partitions,
+    explain_partition_refusal,
+    parse_range_end,
+    to_epoch_ms,
     warn_of_seconds,
 )
 from .record_filter import record_filter
@@ -125,7 +125,7 @@ class ReadCalls(Calls):
         Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream, Unavailable; SessionLost if the
         log never reached `after`.
         """
-        until, until_ms = end_of("until", until, offset)
+        until, until_ms = parse_range_end("until", until, offset)
         options = ReadOptions(
             offset=offset,
             limit=limit,
@@ -133,8 +133,8 @@ class ReadCalls(Calls):
             timestamp=timestamp,
             until=until,
             until_ms=until_ms,
-            from_time=ms_of("from_time", from_time),
-            to_time=ms_of("to_time", to_time),
+            from_time=to_epoch_ms("from_time", from_time),
+            to_time=to_epoch_ms("to_time", to_time),
             wanted=record_filter(contains, ignore_case, where, level),
             key=key,
             wait_ms=wait_ms,
@@ -144,14 +144,14 @@ class ReadCalls(Calls):
             order=order,
             stream_id=stream_id,
         )
-        since = ms_of("timestamp", timestamp)
-        options = await self._by_offsets(stream, options, timeout)
+        since = to_epoch_ms("timestamp", timestamp)
+        options = await self._resolve_times(stream, options, timeout)
         page = await self._page(stream, options, timeout, is_exact=True)
         if since is not None:
-            _warn_of_older(stream, since, page.records)
+            _warn_of_older_records(stream, since, page.records)
         return page
 
-    @takes_as(read_page)
+    @same_parameters_as(read_page)
     async def read(
         self,
         stream: str,
@@ -168,30 +168,30 @@ class ReadCalls(Calls):
         `read_page`. Raises Unavailable if `timeout` is too short for that many records.
         """
         is_limited = "limit" in options
-        until, until_ms = end_of("until", options.pop("until", None), offset)
+        until, until_ms = parse_range_end("until", options.pop("until", None), offset)
         for name in options.keys() & {"from_time", "to_time"}:
-            options[name] = ms_of(name, options[name])
+            options[name] = to_epoch_ms(name, options[name])
         filters = [
             options.pop(name, None) for name in ("contains", "ignore_case", "where", "level")
         ]
         options["wanted"] = record_filter(*filters)
         asked = ReadOptions(offset=offset, until=until, until_ms=until_ms, **options)
-        since = ms_of("timestamp", asked.timestamp)
-        gathered = await self._gather(stream, asked, timeout, is_limited=is_limited)
+        since = to_epoch_ms("timestamp", asked.timestamp)
+        gathered = await self._collect_pages(stream, asked, timeout, is_limited=is_limited)
         if since is not None:
-            _warn_of_older(stream, since, gathered.records)
+            _warn_of_older_records(stream, since, gathered.records)
         if not (is_limited or gathered.is_whole):
             _warn_of_truncation(stream, len(gathered.records))
         return gathered.records
 
-    async def _gather(
+    async def _collect_pages(
         self, stream: str, asked: ReadOptions, timeout: float | None, *, is_limited: bool
-    ) -> Gathered:
+    ) -> PageCollector:
         """Fetch pages until the read's limit or the end of its range is reached."""
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         waits_until = monotonic() + asked.wait_ms / 1000
-        asked = await self._by_offsets(stream, asked, timeout)
-        gathered = Gathered(asked, is_limited=is_limited)
+        asked = await self._resolve_times(stream, asked, timeout)
+        gathered = PageCollector(asked, is_limited=is_limited)
         while (wanted := gathered.next) is not None:
             wait_s = waits_until - monotonic()
             left_s = seconds + min(0, wait_s)
@@ -213,7 +213,9 @@ class ReadCalls(Calls):
                 if asked.order == "desc":
                     gathered.is_whole = True
                     return gathered
-                gathered = Gathered(asked, is_limited=is_limited)  # restart at the new log start
+                gathered = PageCollector(
+                    asked, is_limited=is_limited
+                )  # restart at the new log start
             else:
                 gathered.take(page)
         return gathered
@@ -247,24 +249,24 @@ class ReadCalls(Calls):
         """
         if start is not None:
             checked_offset("start", start)
-        stop, until_ms = end_of("stop", stop, start)
+        stop, until_ms = parse_range_end("stop", stop, start)
         options = ReadOptions(
             until_ms=until_ms,
             limit=page_records,
             max_bytes=page_bytes,
             timestamp=timestamp,
-            from_time=ms_of("from_time", from_time),
-            to_time=ms_of("to_time", to_time),
+            from_time=to_epoch_ms("from_time", from_time),
+            to_time=to_epoch_ms("to_time", to_time),
             wanted=record_filter(contains, ignore_case, where, level),
             key=key,
             consistency=consistency,
             order=order,
         )
-        pages = self._pages_up if order == "asc" else self._pages_down
-        rest = _Range(start, stop, options, ms_of("timestamp", timestamp))
+        pages = self._pages_ascending if order == "asc" else self._pages_descending
+        rest = _Range(start, stop, options, to_epoch_ms("timestamp", timestamp))
         return ResumablePages(partial(pages, stream, rest, timeout))
 
-    @takes_as(read_pages)
+    @same_parameters_as(read_pages)
     def read_iter(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
         """Yield the records of `[start, stop)`; the options are as in `read_pages`."""
         return each_record(self.read_pages(*args, **options))
@@ -297,18 +299,18 @@ class ReadCalls(Calls):
         wanted = utf8("key", key) if isinstance(key, str) else key
         if not wanted:
             raise ValueError("key: cannot look up an empty key; search for it with an index")
-        query = {"as_of": as_of} | self._freshness(consistency, max_lag_ms, after)
+        query = {"as_of": as_of} | self._consistency_params(consistency, max_lag_ms, after)
         if partition is not None:
             checked_choice("partition", partition, ("all",))
             call = Call("GET", path, query=query | {"key": wanted, "partition": partition})
-            with needing_partitions():
-                return await self._caller.call(call, self._attempts(timeout), _with_stream)
+            with explain_partition_refusal():
+                return await self._caller.call(call, self._new_attempts(timeout), _with_stream)
         if survives_in_path(wanted):
             call = Call("GET", f"{path}/{wire.quoted(wanted)}", query=query)
         else:
             call = Call("GET", path, query=query | {"key": wanted})
         try:
-            record = await self._caller.call(call, self._attempts(timeout), wire.record_from)
+            record = await self._caller.call(call, self._new_attempts(timeout), wire.record_from)
         except Refused as refusal:
             if refusal.code not in (wire.NO_ROUTE, wire.TOO_OLD):
                 raise
@@ -332,20 +334,22 @@ class ReadCalls(Calls):
         """Do the work of `get` with the descending read by key that `options` describe."""
         below = None if as_of is None else as_of + 1
         async with aclosing(
-            each_record(self._pages_down(stream, _Range(None, below, options), timeout))
+            each_record(self._pages_descending(stream, _Range(None, below, options), timeout))
         ) as found:
             newest = await anext(found, None)
         if newest is None or newest.value is None:
             detail = "the key was deleted" if newest else "no record has this key"
-            call = Call("GET", wire.path_of("v1", "streams", stream), query=self._freshness())
-            info = await self._caller.call(call, self._attempts(timeout), stream_info_from)
+            call = Call(
+                "GET", wire.path_of("v1", "streams", stream), query=self._consistency_params()
+            )
+            info = await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
             if newest is None and as_of is not None and as_of < info.log_start_offset:
                 start, end = info.log_start_offset, info.high_watermark
                 bounds = {"log_start_offset": start, "high_watermark": end}
                 raise OffsetTrimmed(f"offset {as_of} was trimmed", facts=bounds)
             facts: dict[str, object] = {"deleted_at": newest.offset} if newest else {}
             if names := list(info.partitions):
-                detail, facts["partitions"] = f"{detail} {only_in_first(names)}", names
+                detail, facts["partitions"] = f"{detail} {first_partition_message(names)}", names
             raise UnknownKey(detail, facts=facts)
         return newest
 
@@ -355,19 +359,19 @@ class ReadCalls(Calls):
         """Return the offset of the first record at or after a time, else the high watermark."""
         since = moment_ms("timestamp", timestamp, parse_position)
         options = ReadOptions(timestamp=since, order="desc")
-        return (await self._by_offsets(stream, options, timeout)).until or 0
+        return (await self._resolve_times(stream, options, timeout)).until or 0
 
-    async def _by_offsets(
+    async def _resolve_times(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> ReadOptions:
         """Return `options` with `until_ms`, and the `timestamp` of a descending read, converted to
         offsets, since nodes do not accept these as times.
         """
         if options.until_ms is not None:
-            options = options.ending_at(*await self._end(stream, options, timeout))
+            options = options.ending_at(*await self._find_end_offset(stream, options, timeout))
         if options.timestamp is None or options.order == "asc":
             return options
-        first, page = await self._beginning(stream, options, None, timeout)
+        first, page = await self._find_start_offset(stream, options, None, timeout)
         return replace(
             options,
             timestamp=None,
@@ -376,7 +380,7 @@ class ReadCalls(Calls):
             stream_id=page.stream_id,
         )
 
-    async def _end(
+    async def _find_end_offset(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> tuple[int, Page]:
         """Look up the offset of the first record at or after `options.until_ms`.
@@ -384,14 +388,16 @@ class ReadCalls(Calls):
         Return that offset (the high watermark if there is none) and the page that the lookup read.
         """
         end = replace(options, offset=None, timestamp=options.until_ms, wait_ms=0)
-        offset, page = await self._beginning(stream, end, None, timeout)
+        offset, page = await self._find_start_offset(stream, end, None, timeout)
         if offset < page.high_watermark and stream not in _out_of_order:
             late = ReadOptions(offset, 1, to_time=options.until_ms, stream_id=page.stream_id)
             with suppress(Refused):  # such as a trim meanwhile, which the read itself reports
-                await self._warn_of_late(stream, late, timeout)
+                await self._warn_of_late_records(stream, late, timeout)
         return offset, page
 
-    async def _warn_of_late(self, stream: str, late: ReadOptions, timeout: float | None) -> None:
+    async def _warn_of_late_records(
+        self, stream: str, late: ReadOptions, timeout: float | None
+    ) -> None:
         """Warn if a record after the end offset of a time range has a timestamp before its end
         time.
 
@@ -401,9 +407,9 @@ class ReadCalls(Calls):
         if not page.records and page.next_offset < page.high_watermark:
             newest = replace(late, order="desc", offset=None, until=page.next_offset)
             page = await self._page(stream, newest, timeout, is_exact=True)
-        _warn_of_older(stream, late.to_time or 0, page.records)
+        _warn_of_older_records(stream, late.to_time or 0, page.records)
 
-    async def _beginning(
+    async def _find_start_offset(
         self, stream: str, options: ReadOptions, start: int | None, timeout: float | None
     ) -> tuple[int, Page]:
         """Return the first offset of a range that starts at a time or at a negative `start`, and
@@ -427,13 +433,13 @@ class ReadCalls(Calls):
         if options.stream_id is not None:
             headers[wire.STREAM_ID_HEADER] = options.stream_id
         call = Call(
-            "GET" if options.fits_address else "QUERY",
+            "GET" if options.fits_in_url else "QUERY",
             wire.path_of("v1", "streams", checked_stream(stream), "records"),
             query=options.query(),
             headers=headers,
             wait_s=options.wait_ms / 1000,
         )
-        attempts = self._attempts(timeout, options.wait_ms / 1000)
+        attempts = self._new_attempts(timeout, options.wait_ms / 1000)
         limit = options.limit if is_exact else None
         decode = partial(page_from, stream=stream, limit=limit, bytes_max=options.max_bytes)
         try:
@@ -441,17 +447,19 @@ class ReadCalls(Calls):
         except Refused as refusal:
             if (wider := _for_older_node(options, refusal)) is None:
                 raise
-            return filtered(await self._page(stream, wider, timeout, is_exact=True), options, wider)
-        self._caller.session.see(page.index)
+            return filter_page(
+                await self._page(stream, wider, timeout, is_exact=True), options, wider
+            )
+        self._caller.session.advance(page.index)
         warn_of_seconds(options.until, page.high_watermark)
         return page
 
     async def _resolve_end(self, stream: str, rest: _Range, timeout: float | None) -> None:
         if rest.options.until_ms is not None:
-            rest.stop, page = await self._end(stream, rest.options, timeout)
+            rest.stop, page = await self._find_end_offset(stream, rest.options, timeout)
             rest.options = replace(rest.options, until_ms=None, stream_id=page.stream_id)
 
-    async def _pages_up(
+    async def _pages_ascending(
         self, stream: str, rest: _Range, timeout: float | None
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of the range `rest`, oldest first, shrinking `rest` after each page."""
@@ -462,7 +470,7 @@ class ReadCalls(Calls):
             if rest.stop is None or rest.stop > page.high_watermark:
                 rest.stop = page.high_watermark
             if rest.since is not None:
-                _warn_of_older(stream, rest.since, page.records)
+                _warn_of_older_records(stream, rest.since, page.records)
             # Leave out what was committed after `stop` was fixed.
             yield page_within(page, 0, rest.stop)
             is_stuck = not page.records and page.next_offset == rest.start
@@ -471,13 +479,15 @@ class ReadCalls(Calls):
             rest.start = page.next_offset
             rest.options = replace(rest.options, timestamp=None, stream_id=page.stream_id)
 
-    async def _pages_down(
+    async def _pages_descending(
         self, stream: str, rest: _Range, timeout: float | None
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of the range `rest`, newest first, shrinking `rest` after each page."""
         await self._resolve_end(stream, rest, timeout)
         if rest.options.timestamp is not None or (rest.start or 0) < 0:
-            rest.start, page = await self._beginning(stream, rest.options, rest.start, timeout)
+            rest.start, page = await self._find_start_offset(
+                stream, rest.options, rest.start, timeout
+            )
             rest.stop = page.high_watermark if rest.stop is None else rest.stop
             rest.options = replace(rest.options, timestamp=None, stream_id=page.stream_id)
         low = rest.start or 0
@@ -495,7 +505,7 @@ class ReadCalls(Calls):
                     raise
                 return  # the rest of the range was trimmed meanwhile
             if rest.since is not None:
-                _warn_of_older(stream, rest.since, page.records)
+                _warn_of_older_records(stream, rest.since, page.records)
             yield page_within(page, low, page.high_watermark)
             if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == rest.stop:
                 return
@@ -514,7 +524,7 @@ def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | Non
     """
     if refusal.code == wire.TOO_OLD and options.key is not None:
         return replace(options, key=None, limit=PAGE_RECORDS)
-    if options.wanted is not None and options.wanted.falls_back(refusal):
+    if options.wanted is not None and options.wanted.can_fall_back(refusal):
         return replace(options, wanted=None, limit=PAGE_RECORDS)
     field = refusal.facts.get("field")
     # A node that knows these parameters refuses only a time that looks like seconds.
@@ -526,7 +536,7 @@ def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | Non
     return wider
 
 
-def _warn_of_older(stream: str, ms: int, records: list[Record]) -> None:
+def _warn_of_older_records(stream: str, ms: int, records: list[Record]) -> None:
     """Warn, once per stream, of out-of-order timestamps if any of `records` is older than `ms`.
 
     The caller passes only records located at or after a record with a timestamp of `ms` or later.

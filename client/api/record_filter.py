@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ...common.contains import contains_of
+from ...common.contains import contains_filter
 from ..errors import Refused
 from ..record import Record, utf8
 
@@ -30,7 +30,7 @@ class RecordFilter:
         """Return the filter as query parameters for a `Call`."""
         return {**self.fields(), "ignore_case": 1 if self.ignore_case else None}
 
-    def falls_back(self, refusal: Refused) -> bool:
+    def can_fall_back(self, refusal: Refused) -> bool:
         """Return whether the client can `apply` a filter that a node refused as unknown.
 
         That holds for `contains`, which nodes before 0.4.0 lack. A filter by fields is never left
@@ -44,9 +44,9 @@ class RecordFilter:
         return False
 
     def apply(self, records: list[Record]) -> list[Record]:
-        """Filter records in the client, after `falls_back` has returned True."""
+        """Filter records in the client, after `can_fall_back` has returned True."""
         assert self.contains is not None
-        matches = contains_of(self.contains, self.ignore_case).matches
+        matches = contains_filter(self.contains, self.ignore_case).matches
         return [record for record in records if matches(record.value)]
 
 
@@ -66,7 +66,7 @@ def _checked_contains(contains: object) -> str:
         raise TypeError(f"contains: expected bytes or str, got {type(contains).__name__}")
     text = contains if isinstance(contains, str) else contains.decode(errors="surrogateescape")
     try:
-        contains_of(text, False)
+        contains_filter(text, False)
     except ValueError as error:
         raise ValueError(f"contains: {error}") from None
     return text

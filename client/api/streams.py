@@ -39,7 +39,7 @@ class StreamCalls(Calls):
         if partitions is not None:
             shape["partitions"] = checked_count("partitions", partitions, least=1)
         call = Call("PUT", _stream_path(name), body=wire.json_body(shape), writes=True)
-        return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+        return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
 
     async def _create_for_append(
         self, name: str, deadline: float, settings: Mapping[str, str] | None = None
@@ -56,12 +56,12 @@ class StreamCalls(Calls):
     async def stream(self, name: str, *, timeout: float | None = None) -> StreamInfo:
         """Return a stream's settings, offsets and size. Raises UnknownStream."""
         call = Call("GET", _stream_path(name))
-        return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+        return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
 
     async def streams(self, *, timeout: float | None = None) -> list[StreamInfo]:
         """Return all streams, each as `stream` returns it."""
         call = Call("GET", wire.path_of("v1", "streams"))
-        return await self._caller.call(call, self._attempts(timeout), streams_from)
+        return await self._caller.call(call, self._new_attempts(timeout), streams_from)
 
     async def partition(
         self, stream: str, key: bytes | str, *, timeout: float | None = None
@@ -90,7 +90,7 @@ class StreamCalls(Calls):
         """Change the settings in `config`; the others stay. Raises UnknownStream."""
         body = wire.json_body({"config": checked_config(config)})
         call = Call("PATCH", _stream_path(name), body=body, writes=True)
-        return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+        return await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
 
     async def trim(
         self,
@@ -110,11 +110,11 @@ class StreamCalls(Calls):
         body = wire.json_body({"before": checked_count("before", before), **condition})
         path = wire.path_of("v1", "streams", checked_stream(stream), "trim")
         call = Call("POST", path, body=body, writes=True)
-        return await self._caller.call(call, self._attempts(timeout), log_start_from)
+        return await self._caller.call(call, self._new_attempts(timeout), log_start_from)
 
     async def delete_stream(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a stream with all its records. Raises UnknownStream."""
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         try:
             call = Call("DELETE", _stream_path(name), writes=True)
             await self._caller.call(call, attempts, lambda body: None)

@@ -25,7 +25,7 @@ from ..protocol import wire
 from ..transport.call import Call
 from ..transport.retry import Attempts
 from .base import Calls
-from .query_items import sendable
+from .query_items import encodable_term
 
 Term: TypeAlias = bytes | str | float | bool
 """A search term. A str or bytes is text; on a `value:` index '"5"', in quotes, is the text 5 too.
@@ -55,7 +55,7 @@ class TypedTerm(str):
 class TermCalls(Calls):
     """The part of `AsyncClient` that adapts search terms and conditions to older nodes."""
 
-    async def _terms(
+    async def _term_params(
         self, stream: str, index: str, terms: Mapping[str, Term | None], timeout: float | None
     ) -> dict[str, bytes | str | None]:
         """Return search terms as query parameters.
@@ -65,11 +65,11 @@ class TermCalls(Calls):
 
         Raises TypeError, ValueError, UnknownIndex.
         """
-        sent = {name: text_of(name, term) for name, term in terms.items() if term is not None}
-        mistakable = [name for name in sent if is_mistakable(terms[name])]
+        sent = {name: term_text(name, term) for name, term in terms.items() if term is not None}
+        mistakable = [name for name in sent if is_ambiguous(terms[name])]
         if not mistakable:
             return sent
-        if len(mistakable) == len(sent) and await self._takes_types(timeout):
+        if len(mistakable) == len(sent) and await self._supports_types(timeout):
             return sent | {"type": "text"}
         if await self._holds_json(stream, index, timeout):
             sent |= {name: _quoted(sent[name]) for name in mistakable}
@@ -86,8 +86,8 @@ class TermCalls(Calls):
         worded: list[Condition] = []
         for each in only_if if isinstance(only_if, Sequence) else [only_if]:
             if not (
-                isinstance(each, NoMatch) and is_mistakable(each.eq)
-            ) or await self._takes_types(timeout):
+                isinstance(each, NoMatch) and is_ambiguous(each.eq)
+            ) or await self._supports_types(timeout):
                 worded.append(each)
                 continue
             terms = [each.eq]
@@ -117,7 +117,7 @@ class TermCalls(Calls):
         for at, (stream, wanted) in enumerate(ids):
             if wanted is not None and stream not in found:
                 path = wire.path_of("v1", "streams", stream)
-                call = Call("GET", path, query=self._freshness("linearizable"))
+                call = Call("GET", path, query=self._consistency_params("linearizable"))
                 info = await self._caller.call(call, Attempts(attempts.deadline), stream_info_from)
                 found[stream] = info.id
             if wanted is not None and wanted != found[stream]:
@@ -127,7 +127,7 @@ class TermCalls(Calls):
                 part = {"part": "appends", "part_index": at} if is_transaction else {}
                 raise ConditionFailed(detail, facts={"actual": -1, "id": found[stream], **part})
 
-    async def _takes_types(self, timeout: float | None) -> bool:
+    async def _supports_types(self, timeout: float | None) -> bool:
         """Return whether all nodes support the `type` of a term; once true, it stays true."""
         session = self._caller.session
         if session.feature_level < TYPES_LEVEL:
@@ -135,8 +135,8 @@ class TermCalls(Calls):
         return session.feature_level >= TYPES_LEVEL
 
     async def _holds_json(self, stream: str, index: str, timeout: float | None) -> bool:
-        call = Call("GET", index_path(stream, index), query=self._freshness())
-        found = await self._caller.call(call, self._attempts(timeout), index_from)
+        call = Call("GET", index_path(stream, index), query=self._consistency_params())
+        found = await self._caller.call(call, self._new_attempts(timeout), index_from)
         return found.on.startswith("value:")
 
 
@@ -144,11 +144,11 @@ def index_path(stream: str, name: str) -> str:
     return wire.path_of("v1", "streams", checked_stream(stream), "indexes", checked_index(name))
 
 
-def text_of(name: str, term: object) -> bytes | str | None:
+def term_text(name: str, term: object) -> bytes | str | None:
     if term is None or isinstance(term, bytes | TypedTerm):
         return term
     if isinstance(term, str):
-        return sendable(term)
+        return encodable_term(term)
     if isinstance(term, bool | int | float):
         if not math.isfinite(term):
             raise ValueError(f"{name}: expected a finite number, got {term}")
@@ -156,7 +156,7 @@ def text_of(name: str, term: object) -> bytes | str | None:
     raise TypeError(f"{name}: expected bytes, str or a number, got {type(term).__name__}")
 
 
-def is_mistakable(term: object) -> bool:
+def is_ambiguous(term: object) -> bool:
     """Return whether a string would parse as a JSON number, boolean or null."""
     if not isinstance(term, bytes | str) or isinstance(term, TypedTerm):
         return False

@@ -49,16 +49,16 @@ class TokenCalls(Calls):
             tells_timeout=True,
             repeatable=False,
         )
-        return await self._caller.call(call, self._attempts(timeout), secret_from)
+        return await self._caller.call(call, self._new_attempts(timeout), secret_from)
 
     async def tokens(self, *, timeout: float | None = None) -> list[TokenInfo]:
         """Return all access tokens, without their secrets."""
         call = Call("GET", wire.path_of("v1", "tokens"), query={"after": None})
-        return await self._caller.call(call, self._attempts(timeout), tokens_from)
+        return await self._caller.call(call, self._new_attempts(timeout), tokens_from)
 
     async def revoke_token(self, name: str, *, timeout: float | None = None) -> None:
         """Revoke an access token: within a second no node accepts it."""
-        attempts = self._attempts(timeout)
+        attempts = self._new_attempts(timeout)
         call = Call("DELETE", wire.path_of("v1", "tokens", name), writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)

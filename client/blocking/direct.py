@@ -24,9 +24,9 @@ import msgspec
 from ..protocol import frames
 from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
 from ..transport.connecting import CONNECT_TIMEOUT_S, connected_socket
-from ..transport.failures import NoAnswer
+from ..transport.failures import NoResponse
 from ..transport.framed import IDLE_S, SILENT_S
-from ..transport.trust import trust_now
+from ..transport.trust import current_tls_context
 
 _log = logging.getLogger("cute_logger.client.transport.direct")  # the released name
 
@@ -82,7 +82,7 @@ class DirectConnection:
         self, head: bytes, batch: bytes, wait_s: float
     ) -> ReceiptResponse | ProblemResponse | None:
         """Send an append and return its response; None if that takes longer than `wait_s`, or the
-        socket is full. Raises NoAnswer.
+        socket is full. Raises NoResponse.
         """
         self._is_idle = False
         self._used_at = monotonic()
@@ -95,34 +95,34 @@ class DirectConnection:
             is_ready = self._poll.poll(wait_s * 1000)
             is_waiting = False
             if is_ready:
-                return self._response_in(self._receive())
+                return self._parse_response(self._receive())
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             pass
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
             if is_waiting or (isinstance(error, OSError) and error.errno is None):
                 raise  # not from the socket: a signal handler's TimeoutError, for example
-            raise NoAnswer(str(error)) from error
+            raise NoResponse(str(error)) from error
         return None
 
     # ---- on the event loop
 
     async def response(self, timeout_s: float) -> ReceiptResponse | ProblemResponse:
-        """Finish an append for which `append` returned None. Raises NoAnswer."""
+        """Finish an append for which `append` returned None. Raises NoResponse."""
         try:
             async with asyncio.timeout(self._used_at + timeout_s - monotonic()):
-                return self._response_in(await self._exchange())
+                return self._parse_response(await self._exchange())
         except TimeoutError as error:
-            raise NoAnswer(str(error) or f"no response within {timeout_s:.1f} s") from error
+            raise NoResponse(str(error) or f"no response within {timeout_s:.1f} s") from error
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
-            raise NoAnswer(str(error)) from error
+            raise NoResponse(str(error)) from error
 
-    async def greet(self, token: str | None) -> None:
-        """Complete the handshakes. Raises NoAnswer, OSError, MalformedFrame, MsgspecError."""
+    async def handshake(self, token: str | None) -> None:
+        """Complete the handshakes. Raises NoResponse, OSError, MalformedFrame, MsgspecError."""
         if isinstance(self._socket, ssl.SSLSocket):
-            await self._when_ready(self._socket.do_handshake)
-        hello = await self._hello_after(frames.PREAMBLE)
+            await self._retry_until_ready(self._socket.do_handshake)
+        hello = await self._exchange_hello(frames.PREAMBLE)
         if hello.needs_token and token is not None:
-            hello = await self._hello_after(frames.token_frame(token))
+            hello = await self._exchange_hello(frames.token_frame(token))
         if hello.needs_token:
             raise PermissionError("the node needs a token")
         self.cluster, self._frame_bytes_max = hello.cluster or None, hello.frame_bytes_max
@@ -131,9 +131,9 @@ class DirectConnection:
     def interrupt(self) -> None:
         """End the event loop's wait on this connection, if there is one."""
         if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(NoAnswer("the connection was closed"))
+            self._waiter.set_exception(NoResponse("the connection was closed"))
 
-    async def _hello_after(self, request: bytes) -> frames.Hello:
+    async def _exchange_hello(self, request: bytes) -> frames.Hello:
         self._unsent = request
         frame = await self._exchange()
         if frame.kind != frames.HELLO:
@@ -141,10 +141,10 @@ class DirectConnection:
         return frames.hello_in(frame.payload)
 
     async def _exchange(self) -> Frame:
-        await self._when_ready(self._send)
-        return await self._when_ready(self._receive)
+        await self._retry_until_ready(self._send)
+        return await self._retry_until_ready(self._receive)
 
-    async def _when_ready(self, step: Callable[[], T]) -> T:
+    async def _retry_until_ready(self, step: Callable[[], T]) -> T:
         """Call `step` until it no longer has to wait for the socket."""
         loop, descriptor = asyncio.get_running_loop(), self._socket.fileno()
         while True:
@@ -176,24 +176,24 @@ class DirectConnection:
         while True:
             more = self._socket.recv(_RECEIVED_BYTES_MAX)
             if not more:
-                raise NoAnswer("the connection was closed")
+                raise NoResponse("the connection was closed")
             data = self._received + more
-            whole, self._received = frames.frames_in(data)
+            whole, self._received = frames.split_frames(data)
             if whole:
                 if len(whole) > 1:
                     self._received = data  # the node is closing: never idle again
                 return whole[0]
 
-    def _response_in(self, frame: Frame) -> ReceiptResponse | ProblemResponse:
+    def _parse_response(self, frame: Frame) -> ReceiptResponse | ProblemResponse:
         if frame.request_id != self._last_id:
-            raise NoAnswer("the node is closing the connection")
-        response = frames.response_in(frame)
+            raise NoResponse("the node is closing the connection")
+        response = frames.parse_response(frame)
         self._is_idle = not self._received
         return response
 
 
 class DirectPool:
-    """The owner of a client's direct connection. Any thread may `take` it and `give_back`; the
+    """The owner of a client's direct connection. Any thread may `take` it and `release`; the
     other methods run on the event loop.
     """
 
@@ -219,7 +219,7 @@ class DirectPool:
         connection.close()
         return None
 
-    def give_back(self, connection: DirectConnection) -> None:
+    def release(self, connection: DirectConnection) -> None:
         if not connection.is_idle or self._idle:
             connection.close()
             return
@@ -236,18 +236,18 @@ class DirectPool:
     async def _connect(self, node: str) -> None:
         url = urlsplit(node)
         assert url.hostname is not None
-        trust = trust_now(self._trust) if url.scheme == "https" else None
+        trust = current_tls_context(self._trust) if url.scheme == "https" else None
         port = url.port or (80 if trust is None else 443)
         try:
             connection = DirectConnection(node, await connected_socket(url.hostname, port, trust))
             self._open.add(connection)
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    await connection.greet(self._token)
+                    await connection.handshake(self._token)
             finally:
-                self.give_back(connection)
+                self.release(connection)
             self._opens_at = monotonic() + REOPEN_S
-        except (NoAnswer, OSError, MalformedFrame, msgspec.MsgspecError) as error:
+        except (NoResponse, OSError, MalformedFrame, msgspec.MsgspecError) as error:
             _log.debug("no direct connection to %s: %r", node, error)
             self._opens_at = monotonic() + SILENT_S
         finally:

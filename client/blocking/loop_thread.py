@@ -20,7 +20,7 @@ from ..lazy import LazyAttribute
 from ..native import (
     Deliver,
     deliver_directly,
-    deliver_here,
+    deliver_to_this_thread,
     is_patched,
     start_thread,
     thread_id,
@@ -87,7 +87,7 @@ class LoopThread:
                 "a future's callback runs on the client's own thread, where a blocking call would "
                 "deadlock: call the client from another thread"
             )
-        call = _Call(work, deliver_here)
+        call = _Call(work, deliver_to_this_thread)
         try:
             return self._runner.run(call)
         finally:
@@ -117,7 +117,7 @@ class LoopThread:
         try:
             work.send(None)
             while True:
-                call = _Call(work, deliver_here)
+                call = _Call(work, deliver_to_this_thread)
                 try:
                     return self._runner.run(call)
                 except ClientUnusable as refusal:
@@ -238,7 +238,7 @@ class _Runner:
             return False
         return not threads_share_id() or threading.current_thread() is self._thread
 
-    def leave_to_parent(self) -> None:
+    def detach_after_fork(self) -> None:
         """Refuse further work in the child of a fork, where the thread does not exist."""
         _parents_loops.extend(self._started.values())
         self._started, self.thread_id = {}, None
@@ -298,9 +298,9 @@ class _Runner:
         if loop is None or self.refusal is not None:
             self._refuse(call)
         else:
-            _call_soon(loop, self._begin, loop, call)
+            _call_soon(loop, self._start_task, loop, call)
 
-    def _begin(self, loop: ClientLoop, call: _Call[Any]) -> None:
+    def _start_task(self, loop: ClientLoop, call: _Call[Any]) -> None:
         if self._ending is not None:
             self._refuse(call)
         elif call in self._calls:
@@ -340,7 +340,7 @@ class _Runner:
         if self.refusal is None:
             self.refusal = "the client is closed"
         if self.started and self._ending is None:
-            _call_soon(self.started.loop, self._begin_end, self.started.loop)
+            _call_soon(self.started.loop, self._begin_shutdown, self.started.loop)
 
     def join(self) -> None:
         # A `__del__` may get here while Python shuts down, when the thread runs no more.
@@ -357,7 +357,7 @@ class _Runner:
             return
         self.thread_id = thread_id()
         if self.refusal is not None:  # `stop` may have found no loop
-            loop.call_soon(self._begin_end, loop)
+            loop.call_soon(self._begin_shutdown, loop)
         try:
             try:
                 loop.run_forever()
@@ -381,16 +381,16 @@ class _Runner:
         self._end_calls(partial(OutcomeUnknown, reason))
         _log.error("%s", reason, exc_info=error)
         loop.renew_selector()
-        self._begin_end(loop)
+        self._begin_shutdown(loop)
         while self._ending is not None and not self._ending.done():
             with suppress(SystemExit, KeyboardInterrupt):
                 loop.run_forever()
 
-    def _begin_end(self, loop: ClientLoop) -> None:
+    def _begin_shutdown(self, loop: ClientLoop) -> None:
         if self._ending is None:
-            self._ending = loop.create_task(self._end(loop))
+            self._ending = loop.create_task(self._shut_down(loop))
 
-    async def _end(self, loop: ClientLoop) -> None:
+    async def _shut_down(self, loop: ClientLoop) -> None:
         try:
             others = _other_tasks()
             await self._cleanup()
@@ -431,10 +431,10 @@ def _join_stopped() -> None:
             runner.join()
 
 
-def _leave_to_parent() -> None:
+def _detach_after_fork() -> None:
     for runner in _runners:
-        runner.leave_to_parent()
+        runner.detach_after_fork()
 
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_leave_to_parent)
+    os.register_at_fork(after_in_child=_detach_after_fork)

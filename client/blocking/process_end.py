@@ -53,7 +53,7 @@ class ProcessEnd:
 
     def _watch_worker(self) -> None:
         if shutdown := getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None):
-            shutdown.connect(self._reach)
+            shutdown.connect(self._run_hooks)
         process = current_process()
         if parent_process() is None and not process.daemon:
             return
@@ -70,12 +70,12 @@ class ProcessEnd:
         join = getattr(threading, "_shutdown", None)
         others = {*threading.enumerate()} - {threading.current_thread()}
         if join is None or all(thread.daemon for thread in others):
-            self._reach()
+            self._run_hooks()
             return
 
         def join_and_finish() -> None:
             join()
-            self._reach()
+            self._run_hooks()
 
         self._flush()  # billiard's processes end without joining threads
         threading._shutdown = join_and_finish  # type: ignore[attr-defined]
@@ -86,13 +86,13 @@ class ProcessEnd:
         Finish first, so that all handlers share one timeout, and again last, because closing a
         `MemoryHandler` passes on its records. The newest handler is closed first.
         """
-        last = _AtShutdown(self._reach)
+        last = _AtShutdown(self._run_hooks)
         with suppress(AttributeError):
             handlers = logging._handlerList  # type: ignore[attr-defined]
             handlers.insert(0, handlers.pop())
         self._at_shutdown = [_AtShutdown(self._finish), last]
 
-    def _reach(self, **_signal_arguments: object) -> None:
+    def _run_hooks(self, **_signal_arguments: object) -> None:
         self.is_reached = True
         self._finish()
 

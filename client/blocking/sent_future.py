@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from ..errors import CuteError
-from ..native import Deliver, deliver_here, thread_id
+from ..native import Deliver, deliver_to_this_thread, thread_id
 
 _log = logging.getLogger("cute_logger.client.producer.sent_future")  # the released name
 
@@ -59,7 +59,7 @@ class SentFuture(concurrent.futures.Future[T]):
     def _listen(self, key: object, notify: Callable[[], object], is_callback: bool = False) -> None:
         """Call `notify` once there is an outcome: on this thread if there is one already."""
         if not self.done():
-            listener = _Listener(deliver_here(), notify, is_callback)
+            listener = _Listener(deliver_to_this_thread(), notify, is_callback)
             vars(self).setdefault("_listeners", {})[key] = listener
             if not (self.done() and self._forget(key)):
                 return

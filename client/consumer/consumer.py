@@ -103,13 +103,13 @@ class Consumer:
             self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
         self._pages = self._follow(lease)
-        keeping = asyncio.create_task(self._held.keep(lease))
+        keeping = asyncio.create_task(self._held.keep_renewing(lease))
         self._upkeep = [keeping, asyncio.create_task(self._commit_periodically(keeping))]
         for task in self._upkeep:
             # Mark failures as retrieved: after the client is closed, the loop may never raise them.
             task.add_done_callback(mark_retrieved)
         try:
-            await self._held.until_watched(keeping)
+            await self._held.wait_for_renewal(keeping)
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -179,7 +179,7 @@ class Consumer:
     async def _wait_for_batch(self, size: int, timeout: float | None) -> None:
         checked_count("size", size, least=1)
         seconds = timeout if timeout in (None, 0) else checked_timeout(timeout)
-        self._finish()
+        self._finish_record()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not self.is_stopped:
@@ -187,14 +187,14 @@ class Consumer:
                     is_last = self._unread and self._is_at_end_or_failed()
                     if len(self._unread) < size and not is_last:
                         await self._fetch_page()
-                    elif self._held.left_s > 0:
+                    elif self._held.remaining_s > 0:
                         return
                     else:
                         await self.fetch()
-                    self._check_upkeep()
+                    self._check_renewal()
 
     def _take_batch(self, size: int) -> list[Record]:
-        if self.is_stopped or self._held.left_s <= 0 or not self._unread:
+        if self.is_stopped or self._held.remaining_s <= 0 or not self._unread:
             return []
         records, count = [*islice(self._unread, size)], len(self._unread)
         try:
@@ -208,21 +208,21 @@ class Consumer:
 
     def take(self) -> Record | None:
         """Mark the current record as done; return the next one, or None if it has not arrived."""
-        self._finish()
-        if self._unread and not self.is_stopped and self._held.left_s > 0:
+        self._finish_record()
+        if self._unread and not self.is_stopped and self._held.remaining_s > 0:
             # Not `popleft`: a signal handler may raise after any call, and would lose the record.
             self._in_hand = self._unread[0]
             del self._unread[0]
         return self._in_hand
 
-    def _finish(self) -> None:
+    def _finish_record(self) -> None:
         """Mark the current record as done. Raises the error of a failed lease renewal or commit."""
         if self._in_hand is not None:
             self._done = self._progress_after(self._in_hand)
             self._in_hand = None
-        self._check_upkeep()
+        self._check_renewal()
 
-    def _check_upkeep(self) -> None:
+    def _check_renewal(self) -> None:
         for task in self._upkeep:
             if task.done():
                 task.result()

@@ -33,7 +33,7 @@ lease expires.
 POLL_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 _WATCHED_POLL_S = 0.005
-"""Initial polling interval in `HeldLease.until_watched`; it doubles after each poll."""
+"""Initial polling interval in `HeldLease.wait_for_renewal`; it doubles after each poll."""
 
 
 def _first_ttl_ms() -> int:
@@ -48,7 +48,7 @@ class HeldLease:
     """One consumer's lease on a group's offset in a stream: acquiring it, and renewing it.
 
     It owns the holder's name and the local expiry time. That time counts from when the request was
-    sent, so `left_s` never overestimates the lease.
+    sent, so `remaining_s` never overestimates the lease.
     """
 
     def __init__(self, log: GroupCalls, group: str, stream: str, member: str | None) -> None:
@@ -60,7 +60,7 @@ class HeldLease:
         self._ends_at = 0.0
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """Minimum time for which no other member can get the lease, even if this process sleeps."""
         return self._ends_at - uptime_s()
 
@@ -90,7 +90,7 @@ class HeldLease:
                 while await self._is_taken():
                     await asyncio.sleep(POLL_S)
 
-    async def until_watched(self, keeping: asyncio.Task[Any]) -> None:
+    async def wait_for_renewal(self, keeping: asyncio.Task[Any]) -> None:
         """Wait, for at most `TRY_S`, until the first lease renewal is in its long poll at the
         leader.
 
@@ -105,7 +105,7 @@ class HeldLease:
                     await asyncio.sleep(pause_s)
                     pause_s *= 2
 
-    async def _renewed(self, hold_ms: int = 0, timeout: float | None = None) -> Lease:
+    async def _renew(self, hold_ms: int = 0, timeout: float | None = None) -> Lease:
         return await self._log.lease(
             self._group,
             self._stream,
@@ -132,14 +132,14 @@ class HeldLease:
         leases = [each.lease for each in group.streams if each.stream == self._stream]
         return max((lease.expires_in_ms for lease in leases if lease is not None), default=0)
 
-    async def keep(self, lease: Lease) -> NoReturn:
+    async def keep_renewing(self, lease: Lease) -> NoReturn:
         """Renew the lease forever. Raises LeaseLost, UnknownStream if the stream was replaced, and
         every other refusal that is not retryable.
         """
         while True:
             asked_at = uptime_s()
             try:
-                renewed = await self._renew_watched()
+                renewed = await self._renew_by_long_poll()
             except CuteError as failure:
                 if not failure.retryable:
                     raise
@@ -166,15 +166,15 @@ class HeldLease:
                 raise LeaseLost("another member took the lease or changed the group's offset")
             self._ends_at = asked_at + TTL_MS / 1000
 
-    async def _renew_watched(self) -> Lease:
+    async def _renew_by_long_poll(self) -> Lease:
         """Renew the lease with a long poll of `HOLD_MS`, during which the node would notice the
         death of this process. If less than half of the TTL is left, renew without the long poll.
         """
-        if self.left_s < TTL_MS / 2000:
-            return await self._renewed(timeout=TRY_S)
+        if self.remaining_s < TTL_MS / 2000:
+            return await self._renew(timeout=TRY_S)
         try:
-            return await self._renewed(HOLD_MS, timeout=TRY_S)
+            return await self._renew(HOLD_MS, timeout=TRY_S)
         except (InvalidRequest, Throttled):  # an older node, or too many held renewals
-            renewed = await self._renewed(timeout=TRY_S)
+            renewed = await self._renew(timeout=TRY_S)
             await asyncio.sleep(HOLD_MS / 1000)
             return renewed

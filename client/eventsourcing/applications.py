@@ -18,7 +18,7 @@ from eventsourcing.persistence import (
 from ..api.read_options import PAGE_RECORDS
 from ..sync_client import Client
 from .aggregates import CuteAggregateRecorder, notification_of, topic_of
-from .failures import translated
+from .failures import translate_errors
 from .streams import Feed, last_position, records_between
 from .tracking import CuteTrackingRecorder
 
@@ -48,13 +48,13 @@ class CuteApplicationRecorder(CuteAggregateRecorder, ApplicationRecorder):
             return []
         page_records = PAGE_RECORDS if topics else limit
         records = records_between(self.client, self.stream, after, stop, page_records)
-        with translated(), closing(records):
+        with translate_errors(), closing(records):
             wanted = (each for each in records if not topics or topic_of(each) in topics)
             return [notification_of(each) for each in islice(wanted, limit)]
 
     def max_notification_id(self) -> int | None:
         """Return the id of the newest event; None if there is none."""
-        with translated():
+        with translate_errors():
             return last_position(self.client, self.stream)
 
     def subscribe(

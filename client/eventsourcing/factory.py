@@ -30,44 +30,48 @@ class Factory(
     def __init__(self, env: Environment | EnvType | None) -> None:
         """Read the variables; nothing is sent yet. Raises InfrastructureFactoryError."""
         super().__init__(env)
-        server = self._variable("CUTE_SERVER")
+        server = self._read_variable("CUTE_SERVER")
         if server is None:
             raise InfrastructureFactoryError(
                 f"{' or '.join(self.env.create_keys('CUTE_SERVER'))} is not set: expected nodes of"
                 " the cluster, as HOST:PORT[,HOST:PORT…]"
             )
-        token, ca = self._variable("CUTE_TOKEN"), self._variable("CUTE_CA")
+        token, ca = self._read_variable("CUTE_TOKEN"), self._read_variable("CUTE_CA")
         self.client = Client(server, token=token, ca=ca)
         self._provenance = Provenance()
 
     def aggregate_recorder(self, purpose: str = "events") -> CuteAggregateRecorder:
         stream = self._stream(purpose)
-        return self._shared(CuteAggregateRecorder(self.client, stream, create=self._creates))
+        return self._with_provenance(
+            CuteAggregateRecorder(self.client, stream, create=self._creates_streams)
+        )
 
     def application_recorder(self) -> CuteApplicationRecorder:
-        kind = self._class(self.APPLICATION_RECORDER_TOPIC, CuteApplicationRecorder)
-        return self._shared(kind(self.client, self._stream("events"), create=self._creates))
+        kind = self._recorder_class(self.APPLICATION_RECORDER_TOPIC, CuteApplicationRecorder)
+        return self._with_provenance(
+            kind(self.client, self._stream("events"), create=self._creates_streams)
+        )
 
     def tracking_recorder(
         self, tracking_recorder_class: type[CuteTrackingRecorder] | None = None
     ) -> CuteTrackingRecorder:
-        kind = self._class(
+        kind = self._recorder_class(
             self.TRACKING_RECORDER_TOPIC, CuteTrackingRecorder, tracking_recorder_class
         )
-        return kind(self.client, self._stream("tracking"), create=self._creates)
+        return kind(self.client, self._stream("tracking"), create=self._creates_streams)
 
     def process_recorder(self) -> CuteProcessRecorder:
-        kind = self._class(self.PROCESS_RECORDER_TOPIC, CuteProcessRecorder)
+        kind = self._recorder_class(self.PROCESS_RECORDER_TOPIC, CuteProcessRecorder)
         streams = self._stream("events"), self._stream("tracking")
-        return self._shared(kind(self.client, *streams, create=self._creates))
+        return self._with_provenance(kind(self.client, *streams, create=self._creates_streams))
 
     def dcb_recorder(self) -> CuteDCBRecorder:
-        return CuteDCBRecorder(self.client, self._stream("dcb"), create=self._creates)
+        return CuteDCBRecorder(self.client, self._stream("dcb"), create=self._creates_streams)
 
     def close(self) -> None:
         self.client.close()
 
-    def _shared(self, recorder: A) -> A:
+    def _with_provenance(self, recorder: A) -> A:
         """Give `recorder` the factory's `Provenance`, so that the event and snapshot recorders each
         accept the versions that the other has read.
         """
@@ -75,18 +79,20 @@ class Factory(
         return recorder
 
     @property
-    def _creates(self) -> bool:
+    def _creates_streams(self) -> bool:
         return strtobool(self.env.get("CREATE_TABLE") or "yes")
 
-    def _variable(self, name: str) -> str | None:
+    def _read_variable(self, name: str) -> str | None:
         """Return a variable from the factory's `env`, or else from the process's environment."""
         return self.env.get(name) or os.environ.get(name) or None
 
     def _stream(self, purpose: str) -> str:
-        prefix = self._variable("CUTE_STREAM_PREFIX") or ""
+        prefix = self._read_variable("CUTE_STREAM_PREFIX") or ""
         return f"{prefix}{self.env.name.lower() or 'stored'}-{purpose}"
 
-    def _class(self, variable: str, base: type[R], given: type[R] | None = None) -> type[R]:
+    def _recorder_class(
+        self, variable: str, base: type[R], given: type[R] | None = None
+    ) -> type[R]:
         """Return the recorder's class: `given`, else the one that `variable` names, else `base`."""
         topic = self.env.get(variable)
         kind: type[R] = given or (resolve_topic(topic) if topic else base)

@@ -29,7 +29,7 @@ _KINDS: Final[dict[type[errors.CuteError], type[PersistenceError]]] = {
 
 
 @contextmanager
-def translated() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Re-raise a client error as the library's error, with the original as its `__cause__`."""
     try:
         yield

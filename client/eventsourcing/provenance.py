@@ -35,7 +35,9 @@ class Provenance:
         first; None while no id has changed.
         """
 
-    def note(self, stream: str, stream_id: str | None, marks: Iterable[Hashable] = ()) -> None:
+    def record_read(
+        self, stream: str, stream_id: str | None, marks: Iterable[Hashable] = ()
+    ) -> None:
         """Record the stream id and the versions or positions (`marks`) from a response about
         `stream`.
 
@@ -73,18 +75,18 @@ class Provenance:
         return self._ids.get(stream)
 
     @contextmanager
-    def noting_refusal(self, stream: str) -> Iterator[None]:
+    def track_replacement(self, stream: str) -> Iterator[None]:
         """Note the new id if the block's append is refused because `stream` has been replaced."""
         try:
             yield
         except (ConditionFailed, IntegrityError) as error:
             failed = error if isinstance(error, ConditionFailed) else error.__cause__
             if isinstance(failed, ConditionFailed) and isinstance(failed.facts.get("id"), str):
-                self.note(stream, str(failed.facts["id"]))
+                self.record_read(stream, str(failed.facts["id"]))
             raise
 
 
-def stale(stream: str, what: str) -> IntegrityError:
+def stale_read_error(stream: str, what: str) -> IntegrityError:
     return IntegrityError(
         f"stream {stream} was restored or recreated, and {what} has not been read from it"
         " since: load it again, and restart an application that caches it"

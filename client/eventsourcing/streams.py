@@ -17,14 +17,14 @@ from ..errors import BeyondHighWatermark, ClientUnusable, CuteError, Forbidden, 
 from ..models.streams import StreamInfo
 from ..record import Record
 from ..sync_client import Client
-from .failures import translated
+from .failures import translate_errors
 
 FRESH: Final = "linearizable"
 """Consistency of all reads: the library expects to see what another process has just saved."""
 _RETENTION: Final = ("retention.ms", "retention.bytes", "retention.records")
 
 
-def prepare(
+def prepare_stream(
     client: Client,
     stream: str,
     indexes: Mapping[str, str],
@@ -34,7 +34,7 @@ def prepare(
 
     If all of them exist, a read-only token is enough. Raises the library's errors.
     """
-    with translated():
+    with translate_errors():
         try:
             last_position(client, stream)  # so that later reads see its creation
             info = client.stream(stream)
@@ -117,7 +117,7 @@ class Feed:
         """Wait for the next record; end once the feed, or its application, is closed."""
         if self._is_closed:
             raise StopIteration
-        with translated():
+        with translate_errors():
             if self._beyond is not None:
                 raise self._beyond
             try:

@@ -14,13 +14,13 @@ from ..models.conditions import Unchanged
 from ..models.groups import TxAppend, TxReceipt
 from ..record import Record
 from ..sync_client import Client
-from .failures import translated
-from .streams import FRESH, prepare
+from .failures import translate_errors
+from .streams import FRESH, prepare_stream
 
 _CONFIG: Final = {"cleanup.policy": "compact", "segment.bytes": "1MiB"}
 
 
-class _Tracked(NamedTuple):
+class _TrackingRecord(NamedTuple):
     """The latest tracking record for one upstream application."""
 
     notification_id: int | None
@@ -38,12 +38,12 @@ class CuteTrackingRecorder(TrackingRecorder):
         """Use `tracking_stream`; with `create`, create it and its index where they are missing."""
         self.client = client
         self.tracking_stream = tracking_stream
-        self._written: dict[str, _Tracked] = {}
+        self._written: dict[str, _TrackingRecord] = {}
         """The last tracking record that this recorder wrote, by application name; cached to avoid a
         read before the next write.
         """
         if create:
-            prepare(client, tracking_stream, {"by-key": "key"}, _CONFIG)
+            prepare_stream(client, tracking_stream, {"by-key": "key"}, _CONFIG)
 
     def insert_tracking(self, tracking: Tracking) -> None:
         """Record a position. Raises IntegrityError unless it is beyond the recorded one."""
@@ -51,7 +51,7 @@ class CuteTrackingRecorder(TrackingRecorder):
 
     def max_tracking_id(self, application_name: str) -> int | None:
         """Return the recorded position in an application; None if there is none."""
-        with translated():
+        with translate_errors():
             return self._newest(application_name).notification_id
 
     def transact(self, tracking: Tracking, *appends: TxAppend) -> TxReceipt:
@@ -61,10 +61,10 @@ class CuteTrackingRecorder(TrackingRecorder):
         """
         name, number = tracking.application_name, tracking.notification_id
         record = Record(str(number).encode(), key=name.encode())
-        with translated():
+        with translate_errors():
             newest = self._written.get(name)
             if newest is None or not newest.is_before(number):
-                newest = self._identified(name)
+                newest = self._latest_with_id(name)
             while newest.is_before(number):
                 unchanged = Unchanged(name, newest.offset, newest.stream_id)
                 last = TxAppend(self.tracking_stream, record, only_if=unchanged)
@@ -73,16 +73,18 @@ class CuteTrackingRecorder(TrackingRecorder):
                 except ConditionFailed as failed:
                     if failed.facts.get("part_index") != len(appends):
                         raise
-                    newest = self._identified(name)
+                    newest = self._latest_with_id(name)
                 else:
                     written = receipt.appends[-1]
-                    self._written[name] = _Tracked(number, written.first_offset, written.stream_id)
+                    self._written[name] = _TrackingRecord(
+                        number, written.first_offset, written.stream_id
+                    )
                     return receipt
         raise IntegrityError(
             f"{name} is already tracked up to {newest.notification_id}, got {number}"
         )
 
-    def _identified(self, application_name: str) -> _Tracked:
+    def _latest_with_id(self, application_name: str) -> _TrackingRecord:
         """Return an application's latest tracking record, together with the tracking stream's id.
 
         The id is read first, so that if the stream is replaced between the two reads, an append
@@ -91,11 +93,11 @@ class CuteTrackingRecorder(TrackingRecorder):
         page = self.client.read_page(self.tracking_stream, -1, limit=1, consistency=FRESH)
         return self._newest(application_name)._replace(stream_id=page.stream_id)
 
-    def _newest(self, application_name: str) -> _Tracked:
+    def _newest(self, application_name: str) -> _TrackingRecord:
         try:
             record = self.client.get(self.tracking_stream, application_name, consistency=FRESH)
         except UnknownKey as unknown:
             # An operator's tombstone makes a follower start over.
             deleted_at = unknown.facts.get("deleted_at")
-            return _Tracked(None, deleted_at if isinstance(deleted_at, int) else -1)
-        return _Tracked(int(record.value or 0), record.offset or 0)
+            return _TrackingRecord(None, deleted_at if isinstance(deleted_at, int) else -1)
+        return _TrackingRecord(int(record.value or 0), record.offset or 0)

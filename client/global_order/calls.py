@@ -12,7 +12,7 @@ from typing import Any
 
 from ...common.moments import looks_like_seconds
 from ..api.groups import GroupCalls
-from ..api.read_options import ms_of
+from ..api.read_options import to_epoch_ms
 from ..api.reads import PAGE_BYTES
 from ..api.record_filter import record_filter
 from ..arguments import checked_count, checked_group, checked_patterns, checked_position
@@ -23,7 +23,7 @@ from ..models.groups import Lease
 from ..models.log import LogPage, log_page_from
 from ..protocol import wire
 from ..record import Record
-from ..signatures import takes_as
+from ..signatures import same_parameters_as
 from ..tail.tail import PROGRESS_S, OnGap
 from ..transport.call import Call
 from .consumer import LogConsumer
@@ -134,9 +134,9 @@ class LogCalls(GroupCalls):
         `gaps` instead. Raises SessionLost if the log never reached `after`, if the cluster is not
         `cluster`, or if a cursor lies beyond what a restored cluster has of the old one.
         """
-        since, before = _bound("from_time", from_time), _bound("to_time", to_time)
+        since, before = _time_bound_ms("from_time", from_time), _time_bound_ms("to_time", to_time)
         if since:
-            timestamp = max(since, ms_of("timestamp", timestamp) or 0)
+            timestamp = max(since, to_epoch_ms("timestamp", timestamp) or 0)
         if limit is not None:
             least = 1 if since is None and before is None else TIMED_PAGE_RECORDS
             page_records = min(page_records, max(least, checked_count("limit", limit, least=1)))
@@ -163,12 +163,12 @@ class LogCalls(GroupCalls):
                 page = await self._log_page(replace(options, times=(None, before)), timeout)
             return in_time_range(page, since, before)
 
-        resume = LogPages(read, options, on_gap).to_end
+        resume = LogPages(read, options, on_gap).pages_to_end
         if limit is None:
             return ResumablePages(resume)
-        return ResumablePages(_limited(resume, limit, is_down=order == "desc"))
+        return ResumablePages(_limit_records(resume, limit, is_down=order == "desc"))
 
-    @takes_as(read_log_pages)
+    @same_parameters_as(read_log_pages)
     async def read_log(self, *args: Any, **options: Any) -> list[Record]:
         """Return the records of many streams in the order of their commits, as one list.
 
@@ -198,14 +198,14 @@ class LogCalls(GroupCalls):
         seconds. Store its `cursor` too, or a restart may get a Gap for records that did not match.
         A quiet reader also gets such a page once 10,000 other streams have been deleted.
         """
-        options = replace(_following(streams, after, key, headers, cluster), timestamp=timestamp)
+        options = replace(_tail_options(streams, after, key, headers, cluster), timestamp=timestamp)
         options = replace(options, wanted=record_filter(contains, ignore_case, where, level))
         pages = LogPages(self._log_page, options, on_gap)
 
         async def resume() -> AsyncGenerator[LogPage, None]:
             nonlocal options  # the position that the caller has
             checked_at = monotonic()
-            async with aclosing(pages.follow(self._caller.leave_node)) as following:
+            async with aclosing(pages.follow(self._caller.switch_node)) as following:
                 async for page in following:
                     if not (page.records or page.gaps):
                         if monotonic() - checked_at < PROGRESS_S:
@@ -213,7 +213,7 @@ class LogCalls(GroupCalls):
                         checked_at = monotonic()
                         if not await self._has_skipped(options, page):
                             continue
-                    options, checked_at = options.following(page, is_endless=True), monotonic()
+                    options, checked_at = options.next_options(page, is_endless=True), monotonic()
                     yield page
 
         return ResumablePages(resume)
@@ -235,7 +235,7 @@ class LogCalls(GroupCalls):
             return False  # the tail's next request reports a lasting failure
         return bool(found.records or found.gaps)
 
-    @takes_as(tail_log_pages)
+    @same_parameters_as(tail_log_pages)
     def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
         """Yield the records of many streams in the order of their commits, indefinitely.
 
@@ -264,7 +264,7 @@ class LogCalls(GroupCalls):
         """
         patterns = checked_patterns(streams)
         position = checked_position(f"@{patterns}")
-        options = _following(patterns, 0, key, headers, None)
+        options = _tail_options(patterns, 0, key, headers, None)
         LogPages(self._log_page, options, on_gap)  # checks the arguments
 
         def reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
@@ -275,7 +275,7 @@ class LogCalls(GroupCalls):
         return LogConsumer(
             self,
             reader,
-            self._caller.leave_node,
+            self._caller.switch_node,
             checked_group(group),
             position,
             member,
@@ -305,7 +305,7 @@ class LogCalls(GroupCalls):
         origin: Mapping[str, int | str | None] | None = None,
     ) -> LogPage:
         session, wait_s = self._caller.session, options.wait_ms / 1000
-        attempts = self._attempts(timeout, wait_s)
+        attempts = self._new_attempts(timeout, wait_s)
         attempts.cluster = options.cluster
         decode = partial(log_page_from, is_down=options.order == "desc")
         seen = session.index if session.index > options.after else None
@@ -326,13 +326,13 @@ class LogCalls(GroupCalls):
             if field in ("from_time", "to_time") and options.times != (None, None):  # before 0.4.0
                 untimed = replace(options, times=(None, None))
                 return await self._request_log_page(untimed, timeout, origin)
-            if options.wanted is not None and options.wanted.falls_back(refusal):
+            if options.wanted is not None and options.wanted.can_fall_back(refusal):
                 page = await self._request_log_page(replace(options, wanted=None), timeout, origin)
                 return replace(page, records=options.wanted.apply(page.records))
             if refusal.code == "not_found":
                 refusal.add_note("This node runs an older version that does not support /v1/log.")
             raise
-        session.see(page.index)
+        session.advance(page.index)
         began = options.began
         if page._shared_index is not None:  # later indexes stand for other removals here
             began = min(began, page._shared_index)
@@ -341,15 +341,15 @@ class LogCalls(GroupCalls):
         return replace(page, gaps=gaps, cluster=session.cluster, began=began)
 
 
-def _bound(name: str, moment: int | str | datetime | None) -> int | None:
+def _time_bound_ms(name: str, moment: int | str | datetime | None) -> int | None:
     """Return a bound of a range of time in ms. Raises TypeError, ValueError."""
-    ms = ms_of(name, moment)
+    ms = to_epoch_ms(name, moment)
     if ms is not None and looks_like_seconds(ms):
         raise ValueError(f"{name}: {ms} is in early 1970: expected ms, but this may be seconds")
     return ms
 
 
-def _following(
+def _tail_options(
     streams: Streams,
     after: int | str,
     key: bytes | str | None,
@@ -360,7 +360,7 @@ def _following(
     return replace(options, wait_ms=POLL_MS, cluster=cluster).at(after)
 
 
-def _limited(
+def _limit_records(
     resume: Callable[[], AsyncGenerator[LogPage, None]], limit: int, *, is_down: bool
 ) -> Callable[[], AsyncGenerator[LogPage, None]]:
     """Wrap the page generator `resume` so that it stops after `limit` records.

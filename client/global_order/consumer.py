@@ -107,7 +107,7 @@ class LogConsumer(Consumer):
         """
         offset, metadata = self._done or (self._lease.offset or 0, self._lease.metadata)
         lease = replace(self._lease, offset=offset, metadata=metadata)
-        pages = self._reader_at(lease, waits=False).to_end()
+        pages = self._reader_at(lease, waits=False).pages_to_end()
         with suppress(CuteError, TimeoutError):  # the next consumer reads these records again
             async with asyncio.timeout(SKIP_S), aclosing(pages):
                 async for page in pages:

@@ -104,7 +104,7 @@ class LogOptions:
         """True if the reader has no position yet, and starts at the oldest retained record."""
         return not (self.after or self.began)
 
-    def following(self, page: LogPage, *, is_endless: bool) -> LogOptions:
+    def next_options(self, page: LogPage, *, is_endless: bool) -> LogOptions:
         """Return the options for the page after `page`.
 
         Unless `is_endless`, the read keeps the range that its first page established.

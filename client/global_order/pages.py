@@ -13,7 +13,7 @@ from ..arguments import checked_choice, checked_patterns
 from ..errors import Gap, Refused
 from ..models.log import LogGap, LogPage
 from ..tail.tail import LAG_MS_MAX, OnGap
-from ..transport.retry import Backoff, is_worth_repeating
+from ..transport.retry import Backoff, is_retryable
 from .options import LogOptions
 
 _log = logging.getLogger("cute_logger.client.order.pages")  # the released name
@@ -34,10 +34,10 @@ class LogPages:
         self._on_gap = on_gap
         self._reported: set[LogGap] = set()
 
-    async def to_end(self) -> AsyncGenerator[LogPage, None]:
+    async def pages_to_end(self) -> AsyncGenerator[LogPage, None]:
         """Yield pages up to the end of the range, which is fixed by the first page. Raises Gap."""
         while True:
-            page = await self._next(is_endless=False)
+            page = await self._next_page(is_endless=False)
             yield page
             if not page.more:
                 return
@@ -53,9 +53,9 @@ class LogPages:
         backoff, failures = Backoff(), 0
         while True:
             try:
-                page = await self._next(is_endless=True)
+                page = await self._next_page(is_endless=True)
             except Refused as failure:
-                if not is_worth_repeating(failure):
+                if not is_retryable(failure):
                     raise
                 _log.warning(
                     "tail of %s in global order failed, retrying: %s",
@@ -73,14 +73,14 @@ class LogPages:
             if until_empty and not (page.records or page.more):
                 return
 
-    async def _next(self, *, is_endless: bool) -> LogPage:
+    async def _next_page(self, *, is_endless: bool) -> LogPage:
         """Read a page, and keep only the gaps that have not been reported yet."""
         options = self._options
         # A first page that waited could not tell old removals from those during its wait.
         page = await self._read(replace(options, wait_ms=0) if options.is_first else options)
         gaps = [gap for gap in page.gaps if gap not in self._reported]
         if gaps and self._on_gap == "raise":
-            error = _as_error(gaps, options.after)
+            error = _gap_error(gaps, options.after)
             if not options.began:
                 error.add_note(
                     "If this resumes a read from 0, the removal may be older than that read: store"
@@ -88,9 +88,9 @@ class LogPages:
                 )
             raise error
         if gaps:
-            _log.warning("skipping removed records: %s", _as_error(gaps, options.after).detail)
+            _log.warning("skipping removed records: %s", _gap_error(gaps, options.after).detail)
         self._reported = set(page.gaps)
-        self._options = options.following(page, is_endless=is_endless)
+        self._options = options.next_options(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
 
 
@@ -103,7 +103,7 @@ def in_time_range(page: LogPage, since: int | None, until: int | None) -> LogPag
     return replace(page, records=records)
 
 
-def _as_error(gaps: list[LogGap], after: int) -> Gap:
+def _gap_error(gaps: list[LogGap], after: int) -> Gap:
     gap = max(gaps, key=lambda each: each.through)
     what = {
         "trim": f"stream {gap.stream} was trimmed",

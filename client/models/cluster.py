@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from msgspec import NODEFAULT
 
 from ...common.removed_jobs import RemovedJobs
-from .decoding import Decoder, field_of, list_of, typed
+from .decoding import Decoder, decoder_of, field_decoder, list_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +162,6 @@ node_from = Decoder(
 cluster_from = Decoder(
     ClusterInfo,
     defaults={"cluster_id": None, "leader": None, "nodes": NODEFAULT},
-    parts={"nodes": list_of(node_from)},
+    parts={"nodes": list_decoder(node_from)},
 )
-leader_from = field_of("leader", typed(str))
+leader_from = field_decoder("leader", decoder_of(str))

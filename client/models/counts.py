@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from .decoding import checked
+from .decoding import convert_response
 
 CountValue: TypeAlias = str | bytes | int | float | bool | None
 
@@ -89,4 +89,4 @@ class CountPage(msgspec.Struct):
 
 
 def count_page_from(shape: Any) -> CountPage:
-    return checked(CountPage, shape)
+    return convert_response(CountPage, shape)

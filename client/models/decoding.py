@@ -1,8 +1,8 @@
 """Decoders that check a response with msgspec and return it as one of the client's dataclasses.
 
-A decoder takes a parsed JSON or msgpack body and raises MalformedAnswer if a field is missing or of
-the wrong type. It ignores unknown fields, which a newer node may send. A field with a default may
-be missing, as in the responses of an older node.
+A decoder takes a parsed JSON or msgpack body and raises MalformedResponse if a field is missing or
+of the wrong type. It ignores unknown fields, which a newer node may send. A field with a default
+may be missing, as in the responses of an older node.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar, get_type_hints
 import msgspec
 
 from ..lazy import LazyAttribute
-from ..protocol.wire import MalformedAnswer
+from ..protocol.wire import MalformedResponse
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ class Decoder(Generic[T]):
         self._parts = parts
 
     def __call__(self, shape: Any) -> T:
-        answer = checked(self._struct, shape)
+        answer = convert_response(self._struct, shape)
         for name, decode in self._parts.items():
             setattr(answer, name, decode(getattr(answer, name)))
         return self._kind(*msgspec.structs.astuple(answer))
@@ -64,25 +64,25 @@ def _default_of(field: dataclasses.Field[Any]) -> object:
     return msgspec.NODEFAULT if field.default is dataclasses.MISSING else field.default
 
 
-def checked(kind: type[T], shape: Any) -> T:
-    """Convert the parsed response `shape` to the type `kind`. Raises MalformedAnswer."""
+def convert_response(kind: type[T], shape: Any) -> T:
+    """Convert the parsed response `shape` to the type `kind`. Raises MalformedResponse."""
     try:
         return msgspec.convert(shape, kind)
     except (msgspec.ValidationError, UnicodeError) as error:  # JSON allows lone surrogates
-        raise MalformedAnswer(f"malformed response: {error}") from error
+        raise MalformedResponse(f"malformed response: {error}") from error
 
 
-def typed(kind: type[T]) -> Callable[[Any], T]:
+def decoder_of(kind: type[T]) -> Callable[[Any], T]:
     """Return the decoder of a type that msgspec knows."""
-    return partial(checked, kind)
+    return partial(convert_response, kind)
 
 
-def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
+def list_decoder(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
     """Return a decoder for a list, which applies `decode` to each item."""
 
     def decode_list(shapes: Any) -> list[T]:
         if not isinstance(shapes, list):
-            raise MalformedAnswer(
+            raise MalformedResponse(
                 f"malformed response: expected a list, got {type(shapes).__name__}"
             )
         return [*map(decode, shapes)]
@@ -90,12 +90,12 @@ def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
     return decode_list
 
 
-def field_of(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
+def field_decoder(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
     """Return a decoder that applies `decode` to the field `name` of a response."""
 
     def decode_field(shape: Any) -> T:
         if not isinstance(shape, dict) or name not in shape:
-            raise MalformedAnswer(f"malformed response: missing field {name}")
+            raise MalformedResponse(f"malformed response: missing field {name}")
         return decode(shape[name])
 
     return decode_field

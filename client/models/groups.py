@@ -11,7 +11,7 @@ from msgspec import UNSET, UnsetType
 from ..delays import due_after, due_at
 from ..record import Data, Record, check_one_source, records_of
 from .conditions import Condition
-from .decoding import Decoder, field_of, list_of
+from .decoding import Decoder, field_decoder, list_decoder
 from .streams import Receipt, receipt_from
 
 
@@ -191,6 +191,6 @@ commit_receipt_from = Decoder(CommitReceipt)
 position_from = Decoder(
     GroupPosition, renamed={"stream_id": "id"}, defaults={"committed_at": None, "lease": None}
 )
-group_from = Decoder(GroupInfo, parts={"streams": list_of(position_from)})
-groups_from = field_of("groups", list_of(group_from))
-tx_receipt_from = Decoder(TxReceipt, parts={"appends": list_of(receipt_from)})
+group_from = Decoder(GroupInfo, parts={"streams": list_decoder(position_from)})
+groups_from = field_decoder("groups", list_decoder(group_from))
+tx_receipt_from = Decoder(TxReceipt, parts={"appends": list_decoder(receipt_from)})

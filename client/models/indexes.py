@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from ..protocol.wire import records_from
 from ..record import Record
 from .conditions import NoMatchAny
-from .decoding import Decoder, field_of, list_of
+from .decoding import Decoder, field_decoder, list_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,5 +60,5 @@ class QueryResult:
 
 
 index_from = Decoder(IndexInfo)
-indexes_from = field_of("indexes", list_of(index_from))
+indexes_from = field_decoder("indexes", list_decoder(index_from))
 search_page_from = Decoder(SearchPage, renamed={"stream_id": "id"}, parts={"records": records_from})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .decoding import Decoder, field_of, list_of
+from .decoding import Decoder, field_decoder, list_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,4 +25,4 @@ class JobInfo:
     """
 
 
-jobs_from = field_of("jobs", list_of(Decoder(JobInfo)))
+jobs_from = field_decoder("jobs", list_decoder(Decoder(JobInfo)))

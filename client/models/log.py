@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ...common.headers import from_stored
-from ..protocol.wire import MalformedAnswer
+from ..protocol.wire import MalformedResponse
 from ..record import NO_HEADERS, Record
 
 
@@ -125,7 +125,7 @@ _decoder = msgspec.msgpack.Decoder(_Response)
 
 
 def log_page_from(body: Any, *, is_down: bool) -> LogPage:
-    """Return the page in a response's body. Raises MalformedAnswer."""
+    """Return the page in a response's body. Raises MalformedResponse."""
     records: list[Record] = []
     batches: list[tuple[int, str]] = []
     try:
@@ -148,7 +148,7 @@ def log_page_from(body: Any, *, is_down: bool) -> LogPage:
             records += reversed(found) if is_down else found
             batches += [(number, stream_id)] * len(found)
     except (msgspec.MsgspecError, IndexError, TypeError, ValueError) as error:
-        raise MalformedAnswer(f"malformed /v1/log response: {error}") from error
+        raise MalformedResponse(f"malformed /v1/log response: {error}") from error
     return LogPage(
         records,
         answer.next,

@@ -11,11 +11,11 @@ from ..protocol.wire import (
     INDEX_HEADER,
     STREAM_ID_HEADER,
     TERM_HEADER,
-    MalformedAnswer,
+    MalformedResponse,
     records_from,
 )
 from ..record import Record
-from .decoding import Decoder, field_of, list_of, typed
+from .decoding import Decoder, decoder_of, field_decoder, list_decoder
 
 READ_BYTES = 1024 * 1024
 """Default of `max_bytes`: the bytes that a node scans for one response."""
@@ -93,16 +93,20 @@ receipt_from = Decoder(Receipt, renamed={"stream_id": "id"}, defaults={"durabili
 stream_info_from = Decoder(
     StreamInfo,
     defaults={"last_timestamp": None},
-    parts={"config": typed(dict)},  # values unchecked: a newer node's settings may be of any type
+    parts={
+        "config": decoder_of(dict)
+    },  # values unchecked: a newer node's settings may be of any type
 )
-streams_from = field_of("streams", list_of(stream_info_from))
-log_start_from = field_of("log_start_offset", typed(int))
+streams_from = field_decoder("streams", list_decoder(stream_info_from))
+log_start_from = field_decoder("log_start_offset", decoder_of(int))
 _page_from = Decoder(Page, renamed={"stream_id": "id"}, parts={"records": records_from})
 
 
 def producer_from(shape: Any) -> tuple[int, int]:
-    """Return a producer's id and epoch. Raises MalformedAnswer."""
-    return field_of("id", typed(int))(shape), field_of("epoch", typed(int))(shape)
+    """Return a producer's id and epoch. Raises MalformedResponse."""
+    return field_decoder("id", decoder_of(int))(shape), field_decoder("epoch", decoder_of(int))(
+        shape
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +120,7 @@ class StoredBatches:
         try:
             return int(self.headers[name])
         except (KeyError, ValueError) as error:
-            raise MalformedAnswer(
+            raise MalformedResponse(
                 f"malformed response: missing or invalid header {name}"
             ) from error
 
@@ -126,7 +130,7 @@ def page_from(
 ) -> Page:
     """Return a page, cutting stored batches at `limit` records or `bytes_max` unpacked bytes.
 
-    Raises MalformedAnswer.
+    Raises MalformedResponse.
     """
     if isinstance(shape, StoredBatches):
         return _page_from_batches(shape, stream, limit, bytes_max)

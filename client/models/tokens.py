@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from .decoding import Decoder, field_of, list_of, typed
+from .decoding import Decoder, decoder_of, field_decoder, list_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class TokenInfo:
 
 
 _flat_token_from = Decoder(TokenInfo, defaults={"bytes_per_s": None, "requests_per_s": None})
-_quota_from = field_of("quota", typed(dict))
+_quota_from = field_decoder("quota", decoder_of(dict))
 
 
 def _token_from(shape: Any) -> TokenInfo:
@@ -34,5 +34,5 @@ def _token_from(shape: Any) -> TokenInfo:
     return _flat_token_from(_quota_from(shape) | shape)
 
 
-tokens_from = field_of("tokens", list_of(_token_from))
-secret_from = field_of("token", typed(str))
+tokens_from = field_decoder("tokens", list_decoder(_token_from))
+secret_from = field_decoder("token", decoder_of(str))

@@ -19,7 +19,7 @@ from ..errors import CuteError, MixedOutcome, Refused
 from ..json_values import is_pydantic, to_json
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
 from ..record import Data, Record, check_one_source, records_of
-from .unseen import AnyFuture
+from .unchecked_failures import AnyFuture
 
 Outcome: TypeAlias = range | CuteError
 """The result of sending a group of records: their offsets, or the error."""
@@ -50,7 +50,7 @@ class BulkPart:
 
     def _resolve(self, outcome: Outcome) -> None:
         self.outcome = outcome
-        self._bulk.part_done()
+        self._bulk.finish_part()
 
 
 class Bulk:
@@ -95,21 +95,21 @@ class Bulk:
         self._parts.append(part)
         return self._rows[start:end], self._ends[end] - before, part
 
-    def refuse_rest(self, refusal: Refused) -> None:
+    def fail_remaining(self, refusal: Refused) -> None:
         """Fail the records that have not been put into a batch yet."""
         _, _, part = self.take(len(self._rows), self._ends[-1])
         part.fail(refusal)
 
-    def part_done(self) -> None:
+    def finish_part(self) -> None:
         """Count one part as finished, and resolve the future after the last one."""
         self._settled_count += 1
         if self._settled_count == len(self._parts) and not self.next_size:
             # Parts refer to the bulk: dropping them spares the garbage collector a cycle.
             parts, self._parts = self._parts, []
             if not self.future.done():
-                self._conclude(parts)
+                self._resolve_future(parts)
 
-    def _conclude(self, parts: list[BulkPart]) -> None:
+    def _resolve_future(self, parts: list[BulkPart]) -> None:
         outcomes = [part.outcome for part in parts if part.outcome is not None]
         offsets = [outcome for outcome in outcomes if isinstance(outcome, range)]
         failures = [outcome for outcome in outcomes if isinstance(outcome, CuteError)]

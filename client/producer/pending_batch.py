@@ -10,12 +10,12 @@ from itertools import chain, repeat
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 from ..models.streams import Receipt
-from ..protocol.batches import Packed, RecordRow, pack_rows_in_thread
+from ..protocol.batches import PackedBody, RecordRow, pack_rows_in_thread
 from .bulk import BulkPart
-from .unseen import AnyFuture
+from .unchecked_failures import AnyFuture
 
 
-class _Singles:
+class _SingleRecords:
     """Consecutive records of a batch, each with a future of its own."""
 
     __slots__ = ("futures",)
@@ -55,11 +55,11 @@ class PendingBatch:
     losses: int = 0
     """Number of times that the batch was refused because the cluster no longer knew its producer.
     """
-    _packed: Packed | None = None
-    _senders: list[_Singles | BulkPart] = field(default_factory=list)
+    _packed: PackedBody | None = None
+    _senders: list[_SingleRecords | BulkPart] = field(default_factory=list)
     """The holders of the records' futures, in the order of the records."""
-    _singles: _Singles | None = None
-    """The last item of `_senders` if that is a `_Singles`, to which the next single record is
+    _singles: _SingleRecords | None = None
+    """The last item of `_senders` if that is a `_SingleRecords`, to which the next single record is
     added.
     """
 
@@ -77,7 +77,7 @@ class PendingBatch:
         self.size += size
         singles = self._singles
         if singles is None:
-            singles = self._singles = _Singles()
+            singles = self._singles = _SingleRecords()
             self._senders.append(singles)
         singles.futures.append(future)
 
@@ -87,7 +87,7 @@ class PendingBatch:
         self._singles = None
         self._senders.append(part)
 
-    async def packed(self, compression: str | None) -> Packed:
+    async def packed(self, compression: str | None) -> PackedBody:
         """Return the batch without its header; packed once, so that every retry is identical."""
         if self._packed is None:
             self._packed = await pack_rows_in_thread(self.rows, compression)

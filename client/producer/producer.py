@@ -26,7 +26,7 @@ from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
-from .unseen import Unseen
+from .unchecked_failures import UncheckedFailures
 
 _log = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class BatchingProducer:
         self._buffer_bytes = config.buffer_bytes
         self._on_close = on_close
         self._bind_loop = bind_loop
-        self._unseen = Unseen()
+        self._unseen = UncheckedFailures()
         self._is_checked_at_exit = True
         """False if the owner reports pending records itself when the program ends."""
         self._open = PendingBatch()
@@ -220,7 +220,9 @@ class BatchingProducer:
             if self._is_turn_due or self._buffered_bytes + size > self._buffer_bytes:
                 await self.wait_for_room(size)
             if self._is_closed:
-                bulk.refuse_rest(Refused("the producer was closed before it accepted the record"))
+                bulk.fail_remaining(
+                    Refused("the producer was closed before it accepted the record")
+                )
                 break
             batch = self._batch_for(size)
             room = min(self._batch_bytes - batch.size, self._buffer_bytes - self._buffered_bytes)
@@ -259,7 +261,7 @@ class BatchingProducer:
             await asyncio.sleep(0)
         while self._buffered_bytes + size > self._buffer_bytes:
             self.close_batch()
-            await self._next_resolved()
+            await self._wait_for_outcome()
 
     def _batch_for(self, size: int) -> PendingBatch:
         """Return the open batch, a new one if it has no room for a record of `size`."""
@@ -311,7 +313,7 @@ class BatchingProducer:
         if self._is_due:
             self.end_linger()
 
-    async def _next_resolved(self) -> None:
+    async def _wait_for_outcome(self) -> None:
         """Wait until the next batch has an outcome."""
         if self._settling is None:
             self._settling = asyncio.get_running_loop().create_future()
@@ -325,7 +327,7 @@ class BatchingProducer:
         self.close_batch()
         wanted = self._closed_count
         while self._settled_count < wanted:
-            await self._next_resolved()
+            await self._wait_for_outcome()
 
     async def close(self) -> None:
         """Flush, then accept nothing more. Raises the first failure that was never inspected.

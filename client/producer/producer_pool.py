@@ -27,7 +27,7 @@ from ..errors import (
 )
 from ..models.streams import Receipt
 from ..transport.lifetime import Lifetime
-from ..transport.retry import Attempts, settled
+from ..transport.retry import Attempts, refusal_or_unknown
 
 PRODUCERS_MAX = 64
 _LOST_MAX = 3
@@ -104,7 +104,9 @@ class ProducerPool:
                     receipt = await send(producer.stamp(stream))
                 except Refused as refusal:
                     if attempts.unanswered:
-                        raise settled(refusal, unanswered=True, if_offset=if_offset) from None
+                        raise refusal_or_unknown(
+                            refusal, unanswered=True, if_offset=if_offset
+                        ) from None
                     if not isinstance(refusal, PRODUCER_LOST):
                         self._free.append(producer)
                         raise

@@ -28,10 +28,10 @@ from ..errors import (
     Refused,
 )
 from ..models.streams import Receipt
-from ..transport.retry import Attempts, is_worth_repeating, settled, unknown
+from ..transport.retry import Attempts, is_retryable, outcome_unknown, refusal_or_unknown
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer
-from .unseen import Unseen
+from .unchecked_failures import UncheckedFailures
 
 _LOSSES_MAX = 3
 
@@ -43,7 +43,7 @@ class SendBatch(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class _Flight:
+class _InFlightBatch:
     batch: PendingBatch
     stamp: tuple[int, int, int]
     started_at: float
@@ -78,7 +78,7 @@ class SendWindow:
         register: Callable[[float], Awaitable[RegisteredProducer]],
         close_open_batch: Callable[[], None],
         on_resolved: Callable[[PendingBatch], None],
-        unseen: Unseen,
+        unseen: UncheckedFailures,
     ) -> None:
         self._stream = stream
         self._in_flight = in_flight
@@ -90,7 +90,7 @@ class SendWindow:
         self._on_resolved = on_resolved
         self._unseen = unseen
         self._queue: deque[PendingBatch] = deque()
-        self._flights: deque[_Flight] = deque()
+        self._flights: deque[_InFlightBatch] = deque()
         self._producer: RegisteredProducer | None = None
         self._sequence = 0
         self._wake = asyncio.Event()
@@ -117,7 +117,7 @@ class SendWindow:
                 self._wake.clear()
                 while self._flights and _is_done(self._flights[0]):
                     await self._resolve_oldest()
-                await self._fill()
+                await self._fill_window()
                 if not (self._flights and _is_done(self._flights[0])):
                     await self._wake.wait()
         finally:
@@ -127,14 +127,14 @@ class SendWindow:
         """Fail all unresolved batches with OutcomeUnknown. `run` must not be running."""
         await self._abandon(OutcomeUnknown("the producer was closed before a response arrived"))
 
-    async def _fill(self) -> None:
+    async def _fill_window(self) -> None:
         while self._queue and len(self._flights) < self._in_flight:
             if self._producer is None and not await self._register_producer():
                 continue
             producer = self._producer
             assert producer is not None
             started_at = monotonic()
-            flight = _Flight(
+            flight = _InFlightBatch(
                 self._queue.popleft(),
                 (producer.id, producer.epoch, self._sequence),
                 started_at,
@@ -159,7 +159,7 @@ class SendWindow:
         self._sequence = 0
         return True
 
-    async def _send_with_retries(self, flight: _Flight) -> Receipt:
+    async def _send_with_retries(self, flight: _InFlightBatch) -> Receipt:
         """Send a batch until its outcome is final. If it arrives ahead of an earlier batch
         (OutOfOrderSequence), resend it once all earlier batches are resolved.
         """
@@ -183,7 +183,7 @@ class SendWindow:
         except PRODUCER_LOST as lost:
             await self._resolve_lost(flight, lost)
         except Refused as refusal:
-            failure = settled(refusal, unanswered=flight.attempts.unanswered)
+            failure = refusal_or_unknown(refusal, unanswered=flight.attempts.unanswered)
             if isinstance(failure, OutcomeUnknown):
                 await self._abandon(failure)
             else:
@@ -197,19 +197,19 @@ class SendWindow:
             flight.batch.succeed(receipt)
             self._on_resolved(flight.batch)
 
-    async def _resolve_refused(self, flight: _Flight, refusal: Refused) -> None:
+    async def _resolve_refused(self, flight: _InFlightBatch, refusal: Refused) -> None:
         self._flights.popleft()
         if self._flights or flight.attempts.unanswered:
-            await self._recall()
+            await self._requeue_in_flight()
         else:
             self._sequence = flight.stamp[2]
         self._fail(flight.batch, refusal)
-        if is_worth_repeating(refusal):
+        if is_retryable(refusal):
             # Its timeout is used up. Giving each later batch a full timeout in turn would
             # make a flush last for hours.
             self._fail_waiting(flight.started_at, refusal)
 
-    async def _resolve_lost(self, flight: _Flight, lost: Refused) -> None:
+    async def _resolve_lost(self, flight: _InFlightBatch, lost: Refused) -> None:
         """Handle a batch that was refused because the cluster no longer knows its producer.
 
         Resend the in-flight batches with a new producer, unless an attempt of this batch may have
@@ -217,15 +217,15 @@ class SendWindow:
         """
         flight.batch.losses += 1
         if flight.attempts.unanswered:
-            await self._abandon(unknown(lost))
+            await self._abandon(outcome_unknown(lost))
         elif flight.batch.losses > _LOSSES_MAX:
             await self._resolve_refused(flight, lost)
         else:
-            await self._recall()
+            await self._requeue_in_flight()
 
-    async def _recall(self) -> None:
+    async def _requeue_in_flight(self) -> None:
         """Put the batches in flight back into the queue, for another producer to send."""
-        flights = await self._cancel_flights()
+        flights = await self._cancel_in_flight()
         self._queue.extendleft(flight.batch for flight in reversed(flights))
 
     async def _abandon(self, failure: OutcomeUnknown) -> None:
@@ -234,12 +234,12 @@ class SendWindow:
         waiting = [*self._queue]
         self._queue.clear()
         try:
-            waiting[:0] = [flight.batch for flight in await self._cancel_flights()]
+            waiting[:0] = [flight.batch for flight in await self._cancel_in_flight()]
         finally:
             for batch in waiting:
                 self._fail(batch, failure)
 
-    async def _cancel_flights(self) -> list[_Flight]:
+    async def _cancel_in_flight(self) -> list[_InFlightBatch]:
         """Cancel the in-flight batches and discard the producer; return those without a receipt."""
         flights = list(self._flights)
         self._flights.clear()
@@ -268,5 +268,5 @@ class SendWindow:
         self._on_resolved(batch)
 
 
-def _is_done(flight: _Flight) -> bool:
+def _is_done(flight: _InFlightBatch) -> bool:
     return flight.task is not None and flight.task.done()

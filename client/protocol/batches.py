@@ -26,7 +26,7 @@ import msgspec
 from ...common.headers import from_stored, to_stored
 from ..lazy import importing
 from ..record import NO_HEADERS, Record
-from .wire import MalformedAnswer
+from .wire import MalformedResponse
 
 CODECS = {"zstd": 1, "lz4": 2}
 """Codec numbers by the names that callers use; no compression is codec 0."""
@@ -93,7 +93,7 @@ def row_size(row: RecordRow) -> int:
     return size
 
 
-class Packed(msgspec.Struct, frozen=True, gc=False):
+class PackedBody(msgspec.Struct, frozen=True, gc=False):
     """The encoded and possibly compressed body of one batch, without its header."""
 
     body: bytes
@@ -113,7 +113,7 @@ class Packed(msgspec.Struct, frozen=True, gc=False):
         return b"".join((crc32c(body, crc32c(header)).to_bytes(4, "little"), header, body))
 
 
-def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None) -> Packed:
+def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None) -> PackedBody:
     """Return rows as one body, compressed if that makes it smaller."""
     max_timestamp = 0
     if len(rows) == 1 and isinstance(only := rows[0], RecordRow):
@@ -124,11 +124,13 @@ def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None)
         whole = [row if isinstance(row, RecordRow) else RecordRow(None, row) for row in rows]
         stamps = [row.timestamp for row in whole if row.timestamp is not None]
         max_timestamp = max(stamps, default=0)
-    packed = Packed(_encoder.encode(whole), 0, len(rows), max_timestamp)
+    packed = PackedBody(_encoder.encode(whole), 0, len(rows), max_timestamp)
     return packed if compression is None else _compressed(packed, CODECS[compression])
 
 
-async def pack_rows_in_thread(rows: Sequence[RecordRow | bytes], compression: str | None) -> Packed:
+async def pack_rows_in_thread(
+    rows: Sequence[RecordRow | bytes], compression: str | None
+) -> PackedBody:
     """Do what `pack_rows` does, on another thread if compressing may take some milliseconds."""
     packed = pack_rows(rows)
     if compression is None:
@@ -138,7 +140,7 @@ async def pack_rows_in_thread(rows: Sequence[RecordRow | bytes], compression: st
     return _compressed(packed, CODECS[compression])
 
 
-def _compressed(packed: Packed, codec: int) -> Packed:
+def _compressed(packed: PackedBody, codec: int) -> PackedBody:
     body = packed.body
     if len(body) < _TINY_BYTES:
         return packed
@@ -146,7 +148,7 @@ def _compressed(packed: Packed, codec: int) -> Packed:
     return (
         packed
         if len(smaller) >= len(body)
-        else Packed(smaller, codec, packed.count, packed.max_timestamp)
+        else PackedBody(smaller, codec, packed.count, packed.max_timestamp)
     )
 
 
@@ -201,7 +203,7 @@ class Cut:
 def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
     """Return the requested records of the batches, and the next offset.
 
-    Raises MalformedAnswer.
+    Raises MalformedResponse.
     """
     records: list[Record] = []
     next_offset, position, looked_at = cut.start, 0, 0
@@ -211,7 +213,7 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
         try:
             header = _HEADER.unpack_from(view, position)
         except struct.error as error:
-            raise MalformedAnswer("truncated batch data") from error
+            raise MalformedResponse("truncated batch data") from error
         data = view[position : position + header[4]]
         _check(header, data)
         if header[7] + header[6] <= cut.start:  # an earlier call has decoded it
@@ -222,7 +224,7 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
             return records, next_offset
         looked_at += len(body)
         position += header[4]
-        records += _selected(header, body, cut)
+        records += _select_records(header, body, cut)
         next_offset = min(header[7] + header[6], cut.end)
     if len(records) > limit:
         first_left = records[limit].offset
@@ -240,12 +242,16 @@ def first_offset_of(batches: bytes) -> int | None:
 def _check(header: tuple[Any, ...], data: memoryview) -> None:
     crc, magic, version, _, size = header[:5]
     if (magic, version) != (_MAGIC, _VERSION) or not HEADER_SIZE <= size == len(data):
-        raise MalformedAnswer(f"invalid or truncated batch: magic {magic:#06x}, version {version}")
+        raise MalformedResponse(
+            f"invalid or truncated batch: magic {magic:#06x}, version {version}"
+        )
     if _crc32c()(data[4:]) != crc:
-        raise MalformedAnswer("batch checksum mismatch")
+        raise MalformedResponse("batch checksum mismatch")
 
 
-def _selected(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> Iterable[Record]:
+def _select_records(
+    header: tuple[Any, ...], body: bytes | memoryview, cut: Cut
+) -> Iterable[Record]:
     count, span, base, timestamp = header[5:9]
     try:
         if count == span:
@@ -255,9 +261,9 @@ def _selected(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> It
             sparse = _sparse_decoder.decode(body)
             rows, offsets = [row[:4] for row in sparse], [base + row[4] for row in sparse]
     except (msgspec.MsgspecError, ValueError) as error:
-        raise MalformedAnswer(f"cannot decode the batch's records: {error}") from error
+        raise MalformedResponse(f"cannot decode the batch's records: {error}") from error
     if len(rows) != count:
-        raise MalformedAnswer(f"expected {count} records in the batch, got {len(rows)}")
+        raise MalformedResponse(f"expected {count} records in the batch, got {len(rows)}")
     if base < cut.start or base + span > cut.end:
         kept = [at for at, offset in enumerate(offsets) if cut.start <= offset < cut.end]
         offsets, rows = [offsets[at] for at in kept], [rows[at] for at in kept]
@@ -285,24 +291,24 @@ def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
     if codec == 0:
         return body
     if codec not in (1, 2):
-        raise MalformedAnswer(f"compression codec {codec} is not supported by this client")
+        raise MalformedResponse(f"compression codec {codec} is not supported by this client")
     make, failures = _DECOMPRESSORS[codec]()
     plain_max = BODY_BYTES_MAX if codec == 1 else min(BODY_BYTES_MAX, _LZ4_RATIO_MAX * len(body))
     try:
         decompressor = make()
         plain: bytes = decompressor.decompress(body, plain_max)
     except failures as error:
-        raise MalformedAnswer(f"cannot decompress the batch: {error}") from error
+        raise MalformedResponse(f"cannot decompress the batch: {error}") from error
     if not decompressor.eof and len(plain) == BODY_BYTES_MAX and count <= _COUNT_MAX:
         placeholders = _encoder.encode([_TOO_LARGE] * count)
         if placeholders.startswith(plain[: 1 if count < 16 else 3]):  # an array of as many rows
             return placeholders
     if not decompressor.eof or decompressor.unused_data:
-        raise MalformedAnswer("batch body is not exactly one compressed frame")
+        raise MalformedResponse("batch body is not exactly one compressed frame")
     return plain
 
 
-def load(compression: str | None) -> None:
+def import_codecs(compression: str | None) -> None:
     """Import the libraries that a batch with `compression` needs."""
     _crc32c()
     if compression is not None:

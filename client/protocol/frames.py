@@ -70,7 +70,7 @@ _receipt_in: Final = msgspec.msgpack.Decoder(ReceiptResponse).decode
 _page_decoder: Final = msgspec.msgpack.Decoder(PageHead)
 
 
-def response_in(frame: Frame) -> ReceiptResponse | ProblemResponse:
+def parse_response(frame: Frame) -> ReceiptResponse | ProblemResponse:
     """Return the response to an append. Raises MalformedFrame, MsgspecError."""
     if frame.kind == RECEIPT:
         return _receipt_in(frame.payload)
@@ -89,7 +89,7 @@ def page_parts(payload: bytes) -> tuple[PageHead, bytes]:
         raise MalformedFrame(f"malformed page: {error}") from error
 
 
-def frames_in(data: bytes) -> tuple[list[Frame], bytes]:
+def split_frames(data: bytes) -> tuple[list[Frame], bytes]:
     """Return the whole frames that `data` begins with, and the rest. Raises MalformedFrame."""
     found, at = [], 0
     while len(data) - at >= FRAME.size:

@@ -67,15 +67,19 @@ class PushedPages:
 
     async def page(self, offset: int | None, consistency: str = "local") -> Page:
         """Return the page at `offset`: the next one pushed, or the first of a new subscription."""
-        page = None if self._polls_only or consistency != "local" else await self._pushed(offset)
+        page = (
+            None
+            if self._polls_only or consistency != "local"
+            else await self._next_pushed_page(offset)
+        )
         if page is None:
-            position = ReadPosition(offset, self._stream_id, self._after(), consistency)
+            position = ReadPosition(offset, self._stream_id, self._required_index(), consistency)
             page = await self._poll(position)
         self._stream_id = page.stream_id
         self._seen = page.index
         return page
 
-    async def _pushed(self, offset: int | None) -> Page | None:
+    async def _next_pushed_page(self, offset: int | None) -> Page | None:
         """Return the pushed page at `offset`, subscribing first if necessary; None if no
         subscription can be opened at the preferred node.
         """
@@ -83,7 +87,7 @@ class PushedPages:
         try:
             if self._subscription is None or offset is None or offset != self._next_offset:
                 self.close()
-                after = self._after() or session.index or None
+                after = self._required_index() or session.index or None
                 self._subscription = await self._caller.follow(
                     self.stream, offset, after, self._stream_id
                 )
@@ -107,12 +111,12 @@ class PushedPages:
             self.close()
             raise
         self._next_offset = page.next_offset
-        session.see(page.index)
-        if self._subscription is not None and self._caller.has_nearer(self._subscription):
+        session.advance(page.index)
+        if self._subscription is not None and self._caller.has_nearer_node(self._subscription):
             self.close()
         return page
 
-    def _after(self) -> int | None:
+    def _required_index(self) -> int | None:
         """Return the Raft index that a node must have applied; None means the session token.
 
         After the first page the index is sent explicitly, so that the tail fails if the cluster's
@@ -120,10 +124,10 @@ class PushedPages:
         """
         return None if self._seen is None else max(self._seen, self._caller.session.index)
 
-    def leave_node(self) -> None:
+    def switch_node(self) -> None:
         """Continue at another node."""
         self.close()
-        self._caller.leave_node()
+        self._caller.switch_node()
 
     def close(self) -> None:
         """Cancel the subscription at the node."""

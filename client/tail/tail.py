@@ -16,7 +16,7 @@ from ..errors import (
     Refused,
 )
 from ..models.streams import Page
-from ..transport.retry import Backoff, is_worth_repeating
+from ..transport.retry import Backoff, is_retryable
 from .pushed_pages import PushedPages
 
 _log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class Tail:
                 elif until_empty and page.next_offset >= page.high_watermark:
                     return
                 elif page.lag_ms > LAG_MS_MAX:
-                    self._source.leave_node()
+                    self._source.switch_node()
         finally:
             self._source.close()
 
@@ -84,7 +84,7 @@ class Tail:
             self._consistency = "linearizable"  # the node may be lagging
             return await self._page()
         except Refused as failure:
-            if not is_worth_repeating(failure):
+            if not is_retryable(failure):
                 raise
             _log.warning(
                 "tail of stream %s failed, retrying: %s",

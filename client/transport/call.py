@@ -46,6 +46,6 @@ class Call:
     """The series that the request belongs to, if one node should serve all of it."""
 
     @property
-    def shows_session(self) -> bool:
+    def needs_session_token(self) -> bool:
         """True if the response must be at least as new as the session token."""
         return "after" in self.query and self.query["after"] is None

@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from ..native import is_patched, original
+from ..native import is_patched, unpatched
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
@@ -107,7 +107,7 @@ _sockets: Final[WeakSet[socket.socket]] = WeakSet()
 
 def _new_socket(address: AddrInfoType) -> socket.socket:
     family, kind, protocol, _, _ = address
-    made: socket.socket = original("socket", "socket")(family, kind, protocol)
+    made: socket.socket = unpatched("socket", "socket")(family, kind, protocol)
     _sockets.add(made)
     return made
 

@@ -163,11 +163,11 @@ class Endpoints:
         return None if leader is None or leader.is_aside else leader.url
 
     @property
-    def is_leader_in_reach(self) -> bool:
+    def is_leader_reachable(self) -> bool:
         """True if writes can go to the leader itself; else another node must forward them."""
         return self.reachable_leader is not None
 
-    def leads(self, node: str, url: str) -> None:
+    def set_leader(self, node: str, url: str) -> None:
         """Note that `node`, at `url`, is the leader."""
         self._leader = node
         try:
@@ -180,7 +180,7 @@ class Endpoints:
         if url not in self._endpoints and (url.startswith("https:") or not self._is_secret):
             self._endpoints[url] = _Endpoint(url, given=False, is_aside=True)
 
-    def answered(self, url: str, leader: str | None, term: int = 0) -> None:
+    def record_response(self, url: str, leader: str | None, term: int = 0) -> None:
         """Note that the node at `url` responded, and named `leader` as the leader of `term`."""
         self._preferred = url
         self._leader = leader or None
@@ -191,7 +191,7 @@ class Endpoints:
             endpoint.is_aside = False
             endpoint.is_lonely = not leader
 
-    def is_there(self, url: str, now: float, *, is_lonely: bool = False) -> None:
+    def is_reachable(self, url: str, now: float, *, is_lonely: bool = False) -> None:
         """Record that the node at `url` responded to a probe; `is_lonely` means that it knew no
         leader.
 
@@ -203,36 +203,36 @@ class Endpoints:
                 endpoint.failures = 0
                 endpoint.is_aside = False
 
-    def measured(self, url: str, taken_s: float, behind_ms: int = 0) -> None:
+    def record_latency(self, url: str, taken_s: float, behind_ms: int = 0) -> None:
         """Note the time that the node at `url` took to respond to a probe, and its lag."""
         if endpoint := self._endpoints.get(url):
             endpoint.is_behind = behind_ms >= BEHIND_MS
             endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_NEEDED:]
-            self._find_far()
+            self._find_distant_nodes()
 
-    def _slow(self) -> list[_Endpoint]:
+    def _slow_nodes(self) -> list[_Endpoint]:
         """Return the nodes whose probes were all much slower than the nearest node's."""
         known = [each for each in self._endpoints.values() if each.probes_s]
         near_s = [min(each.probes_s) for each in known if not (each.is_aside or each.is_lonely)]
         limit_s = 2 * min(near_s, default=float("inf")) + FAR_S
         return [each for each in known if min(each.probes_s) > limit_s]
 
-    def _find_far(self) -> None:
-        self._far = {each.url for each in self._slow() if len(each.probes_s) == PROBES_NEEDED}
+    def _find_distant_nodes(self) -> None:
+        self._far = {each.url for each in self._slow_nodes() if len(each.probes_s) == PROBES_NEEDED}
 
-    def has_nearer(self, url: str) -> bool:
+    def has_nearer_node(self, url: str) -> bool:
         """Return whether the node at `url` is far, and a read would now go to a near one."""
         return url in self._far and self.candidates(leader_first=False)[0] not in self._far
 
-    def is_still_away(self, url: str, now: float) -> None:
+    def is_still_avoided(self, url: str, now: float) -> None:
         """Record a failed probe of `url`. It extends the backoff of a node that is already set
         aside, and has no effect on other nodes.
         """
         endpoint = self._endpoints.get(url)
         if endpoint is not None and endpoint.is_aside:
-            self.failed(url, now)
+            self.record_failure(url, now)
 
-    def declined(self, url: str, now: float) -> None:
+    def record_refusal(self, url: str, now: float) -> None:
         """Note that the node at `url` is alive but cannot serve now: the next call asks another,
         and nodes that are set aside are probed soon.
         """
@@ -240,17 +240,17 @@ class Endpoints:
             self._preferred = None
         if declining := self._endpoints.get(url):
             declining.probes_s = ()  # being near gives it no precedence until its next probe
-            self._find_far()
+            self._find_distant_nodes()
         self._is_in_trouble = True
         for endpoint in self._endpoints.values():
             endpoint.ask_at = min(endpoint.ask_at, now + AVOID_S_FIRST)
 
-    def leave(self, now: float) -> None:
+    def avoid_last_node(self, now: float) -> None:
         """Treat the node that responded last as failed, so that later calls go to other nodes."""
         if self._preferred is not None:
-            self.failed(self._preferred, now)
+            self.record_failure(self._preferred, now)
 
-    def failed(self, url: str, now: float) -> None:
+    def record_failure(self, url: str, now: float) -> None:
         """Set the node at `url` aside: avoid it until a background probe succeeds.
 
         The probe is due after 1 s, doubling with each failure up to 30 s. Further failures before
@@ -266,7 +266,7 @@ class Endpoints:
             endpoint.is_aside = True
             endpoint.ask_at = now + pause
 
-    def due(self, now: float) -> list[str]:
+    def urls_to_probe(self, now: float) -> list[str]:
         """Return the URLs to probe now: those set aside whose pause is over, those whose distance
         is uncertain, and, if the list of members is due for a refresh, the lagging ones and one
         other.
@@ -283,7 +283,7 @@ class Endpoints:
             due += usable[self._turn % len(usable) :][:1] if usable else []
             self._turn += 1
         if len(known) > 1:
-            unsure = [each for each in self._slow() if len(each.probes_s) < PROBES_NEEDED]
+            unsure = [each for each in self._slow_nodes() if len(each.probes_s) < PROBES_NEEDED]
             new = [each for each in known if not each.is_probed]
             due += [each.url for each in (*new, *unsure) if not each.is_aside]
         for url in due:
@@ -336,7 +336,7 @@ def without_password(url: str) -> str:
     return re.sub(r"^(\w+://)?[^/]*@", r"\1", url)
 
 
-def masked(urls: str) -> str:
+def mask_passwords(urls: str) -> str:
     """Return a comma-separated list of URLs with the word PASSWORD in place of each password."""
     password = re.compile(r"^((?:\w+://)?[^/:]*:)[^/]*@")
     return ",".join(password.sub(r"\1PASSWORD@", url) for url in split_urls(urls))

@@ -17,5 +17,5 @@ class RefusedByProxy(NotSent):
         self.refusal = refusal
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """The request may have been applied, but its response did not arrive."""

@@ -21,8 +21,8 @@ from ..protocol import frames
 from ..protocol.frames import AppendHead, ProblemResponse, ReceiptResponse
 from .connecting import CONNECT_TIMEOUT_S, connected
 from .failures import NotSent
-from .framed import SILENT_S, FramedConnection, NoFrames, failure_in
-from .trust import reason_of, trust_now
+from .framed import SILENT_S, FramedConnection, FramesUnsupported, error_from_frame
+from .trust import current_tls_context, failure_reason
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class FramedAppend(msgspec.Struct, frozen=True, gc=False):
 
 
 class FramedResponse(msgspec.Struct, frozen=True, gc=False):
-    """A node's response to a framed append, with the interface of an `HttpAnswer`."""
+    """A node's response to a framed append, with the interface of an `HttpResponse`."""
 
     node: str
     answer: ReceiptResponse | ProblemResponse
@@ -68,7 +68,7 @@ class FramedResponse(msgspec.Struct, frozen=True, gc=False):
 
     def failure(self) -> CuteError | None:
         """Return the response's failure, or None for a receipt."""
-        return None if isinstance(self.answer, ReceiptResponse) else failure_in(self.answer)
+        return None if isinstance(self.answer, ReceiptResponse) else error_from_frame(self.answer)
 
     def shape(self) -> dict[str, Any]:
         """Return the receipt's fields; the response must be a receipt."""
@@ -105,38 +105,40 @@ class FramedPool:
         """Send one append to `node` and return its response; None if it lacks the framed protocol,
         or does not belong to `cluster`.
 
-        `timeout_ms` is the node's time limit. Raises NotSent or NoAnswer.
+        `timeout_ms` is the node's time limit. Raises NotSent or NoResponse.
         """
         connection = self._connections.get(node)
         began = monotonic()
-        if connection is None or not (connection.is_usable(began) and connection.is_of(cluster)):
-            connection = await self.opened(node, cluster, timeout_s)
+        if connection is None or not (
+            connection.is_usable(began) and connection.belongs_to(cluster)
+        ):
+            connection = await self.connection_to(node, cluster, timeout_s)
             timeout_s -= monotonic() - began
             if connection is None:
                 return None
         head = append.head(timeout_ms)
         if frames.append_size(head, batch) > connection.frame_bytes_max:
             # The limit rises with streams' settings, and only a new HELLO reports it.
-            connection = await self._greeted(node, timeout_s)
-            if connection is None or not connection.is_of(cluster):
+            connection = await self._wait_for_connection(node, timeout_s)
+            if connection is None or not connection.belongs_to(cluster):
                 return None
         answer = await connection.append(head, batch, timeout_s)
         return FramedResponse.of(node, answer, connection.cluster)
 
-    async def opened(
+    async def connection_to(
         self, node: str, cluster: str | None, timeout_s: float
     ) -> FramedConnection | None:
         """Return the connection to `node`; None if it lacks the framed protocol, or does not belong
         to `cluster`. Raises NotSent, ClientUnusable after `close`.
         """
-        connection = await self._any(node, timeout_s)
-        if connection is None or connection.is_of(cluster):
+        connection = await self._get_connection(node, timeout_s)
+        if connection is None or connection.belongs_to(cluster):
             return connection
         if connection.cluster is None:
             connection.abort()  # the node may know its cluster by the next connection
         return None
 
-    async def _any(self, node: str, timeout_s: float) -> FramedConnection | None:
+    async def _get_connection(self, node: str, timeout_s: float) -> FramedConnection | None:
         if self._is_closed:
             raise ClientUnusable("the client is closed")
         connection = self._connections.get(node)
@@ -144,9 +146,9 @@ class FramedPool:
             return connection
         if monotonic() < self._http_only_until.get(node, 0.0):
             return None
-        return await self._greeted(node, timeout_s)
+        return await self._wait_for_connection(node, timeout_s)
 
-    async def _greeted(self, node: str, timeout_s: float) -> FramedConnection | None:
+    async def _wait_for_connection(self, node: str, timeout_s: float) -> FramedConnection | None:
         """Open a connection, or wait for the one that is being opened. Raises NotSent."""
         opening = self._opening.get(node)
         if opening is None:
@@ -172,7 +174,7 @@ class FramedPool:
             self._http_only_until[node] = float("inf")  # a path means a proxy, which speaks HTTP
             return None
         assert url.hostname is not None
-        tls = trust_now(self._trust) if url.scheme == "https" else None
+        tls = current_tls_context(self._trust) if url.scheme == "https" else None
         port = url.port or (80 if tls is None else 443)
         connection: FramedConnection | None = None
         try:
@@ -180,7 +182,7 @@ class FramedPool:
             connection = await connected(made, url.hostname, port, tls)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello
-        except NoFrames as error:
+        except FramesUnsupported as error:
             _log.debug("no framed connection", extra={"node": node, "error": str(error)})
             self._http_only_until[node] = monotonic() + error.for_s
             return None
@@ -188,7 +190,7 @@ class FramedPool:
             self._http_only_until[node] = monotonic() + SILENT_S
             raise NotSent("connection timed out") from error
         except OSError as error:
-            raise NotSent(reason_of(error)) from error
+            raise NotSent(failure_reason(error)) from error
         finally:
             if connection is not None and not connection.is_usable(monotonic()):
                 await connection.close()

@@ -84,7 +84,7 @@ class View:
     """Base URLs of the nodes from which this node has not heard for `NO_CONTACT_MS`."""
 
 
-def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
+def reason_to_abandon(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
     """Return the reason to abandon the attempt given `view`, or None.
 
     `heard_at` is when the attempt's node last responded.
@@ -137,7 +137,7 @@ class LeaderWatch:
     def end(self, waiting: Waiting) -> None:
         self._waiting.pop(waiting, None)
 
-    def heard(self, node: str) -> None:
+    def record_response(self, node: str) -> None:
         """Note that `node` has responded. A calling thread may do so too."""
         now = self._heard_at[node] = monotonic()
         if now - self._looked_around_at < PERIOD_S:
@@ -152,7 +152,7 @@ class LeaderWatch:
     def _probe_due(self, now: float) -> None:
         """Probe the nodes that are due."""
         self._looked_around_at = now
-        for due in self._endpoints.due(now):
+        for due in self._endpoints.urls_to_probe(now):
             self._start_probe(due, RESPONSE_S)
 
     def _schedule_probe(self, at: float) -> None:
@@ -186,15 +186,15 @@ class LeaderWatch:
             info = await self._ask(node, timeout_s)
         except ConnectionError as error:
             _log.debug("node is not responding", extra={"node": node, "error": str(error)})
-            self._endpoints.is_still_away(node, monotonic())
+            self._endpoints.is_still_avoided(node, monotonic())
             return
         finally:
             del self._asking[node]
         now = self._heard_at[node] = monotonic()
         is_lonely = info is not None and info.leader is None
-        self._endpoints.is_there(node, now, is_lonely=is_lonely)
+        self._endpoints.is_reachable(node, now, is_lonely=is_lonely)
         own = [each.behind_ms or 0 for each in info.nodes if each.id == info.node] if info else []
-        self._endpoints.measured(node, now - began, max(own, default=0))
+        self._endpoints.record_latency(node, now - began, max(own, default=0))
         if info is not None:
             self._learn(info)
             gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
@@ -205,7 +205,7 @@ class LeaderWatch:
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):
             heard_at = self._heard_at.get(waiting.node, 0.0)
-            reason = reason_to_leave(waiting, view, heard_at, now)
+            reason = reason_to_abandon(waiting, view, heard_at, now)
             if reason is not None:
                 del self._waiting[waiting]
                 waiting.give_up(reason)

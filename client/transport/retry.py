@@ -66,7 +66,7 @@ class Attempts:
         return max(0.0, self.deadline - now)
 
 
-def is_worth_repeating(failure: CuteError) -> bool:
+def is_retryable(failure: CuteError) -> bool:
     """Return whether another attempt, perhaps at another node, may end differently.
 
     That is `retryable` of the failure's class, except for a full disk, which outlasts a call.
@@ -86,7 +86,9 @@ def pause_s(failure: CuteError, rounds: int, backoff: Backoff, *, all_tried: boo
     return backoff.pause_s(rounds) if all_tried else 0.0
 
 
-def settled(refusal: Refused, *, unanswered: bool, if_offset: int | None = None) -> CuteError:
+def refusal_or_unknown(
+    refusal: Refused, *, unanswered: bool, if_offset: int | None = None
+) -> CuteError:
     """Return the error to raise for a refused write: `refusal` itself, or OutcomeUnknown if an
     earlier attempt got no response (`unanswered`) and may still be applied.
     """
@@ -95,10 +97,10 @@ def settled(refusal: Refused, *, unanswered: bool, if_offset: int | None = None)
     if isinstance(refusal, ConditionFailed) and refusal.actual > (if_offset or 0):
         # Next offsets only grow: an offset that was passed can never match again.
         return refusal
-    return unknown(refusal)
+    return outcome_unknown(refusal)
 
 
-def unknown(failure: CuteError) -> OutcomeUnknown:
+def outcome_unknown(failure: CuteError) -> OutcomeUnknown:
     """Return OutcomeUnknown for a write that may have been applied; `failure` is its last error."""
     if isinstance(failure, OutcomeUnknown):
         return failure
@@ -110,7 +112,7 @@ def unknown(failure: CuteError) -> OutcomeUnknown:
     )
 
 
-def final(
+def deadline_error(
     failure: CuteError, attempts: Attempts, told: Mapping[str, str], *, writes: bool
 ) -> CuteError:
     """Return the error to raise when a call reaches its deadline.
@@ -118,7 +120,7 @@ def final(
     `failure` is the last error, and `told` has the last error message of each node.
     """
     if writes and attempts.unanswered:
-        return unknown(failure)
+        return outcome_unknown(failure)
     if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
         reasons = "; ".join(told.values())
         return ClusterUnreachable(f"no node responded in time: {reasons}", facts={"tried": [*told]})

@@ -16,7 +16,7 @@ _files: Final = WeakKeyDictionary[ssl.SSLContext, tuple[str, int]]()
 """Each context's CA file, with its modification time in ns since the epoch."""
 
 
-def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
+def load_ca_context(ca: str | os.PathLike[str]) -> ssl.SSLContext:
     """Return a context that trusts only the CA in a PEM file. Raises TypeError, ValueError."""
     with _importing:
         from ...common.plain_text import NoPlainText  # most clients need none
@@ -37,14 +37,14 @@ def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
         raise ValueError(f"ca: {os.fspath(ca)} cannot be read: {error.strerror}") from error
 
 
-def trust_now(own: ssl.SSLContext | None) -> ssl.SSLContext:
+def current_tls_context(own: ssl.SSLContext | None) -> ssl.SSLContext:
     """Return the context for a new connection: `own`, or one with the system's CAs.
 
     A CA that was added to the file of `own` is trusted from now on, so that a cluster can change
     its CA while clients run. A removed one stays trusted until the client ends.
     """
     if own is None:
-        return system_trust()
+        return system_tls_context()
     path, seen = _files.get(own, ("", 0))
     if path:
         from ...common.tls.pem import pem_file
@@ -59,12 +59,12 @@ def trust_now(own: ssl.SSLContext | None) -> ssl.SSLContext:
 
 
 @cache
-def system_trust() -> ssl.SSLContext:
+def system_tls_context() -> ssl.SSLContext:
     """Return a context with the system's CAs; cached, since reading them is slow."""
     return ssl.create_default_context()
 
 
-def reason_of(error: OSError) -> str:
+def failure_reason(error: OSError) -> str:
     """Return the reason for a failed connection, in plain words for TLS errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"certificate verification failed: {error.verify_message}"

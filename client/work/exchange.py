@@ -13,7 +13,7 @@ import msgspec
 
 from ...common.removed_jobs import RemovedJobs
 from ..errors import ClientUnusable
-from ..models.decoding import checked
+from ..models.decoding import convert_response
 from ..protocol import wire
 from ..record import Record
 from ..transport.call import Call
@@ -35,7 +35,7 @@ class Report:
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class WorkResponse:
     """The cluster's response to a worker: new jobs under one lease, and the jobs it has lost."""
 
     lease: int
@@ -78,7 +78,7 @@ class Exchange:
         self.knows_ahead: bool | None = None
         """True if the cluster distinguishes begun from prefetched jobs; None until it responds."""
 
-    async def say(
+    async def send_reports(
         self,
         reports: Iterable[Report],
         *,
@@ -86,7 +86,7 @@ class Exchange:
         is_ahead: bool = False,
         wait_s: float = 0.0,
         timeout_s: float = 0.0,
-    ) -> Taken:
+    ) -> WorkResponse:
         """Send job reports and request up to `take` new jobs.
 
         The new jobs count as begun unless `is_ahead`, which marks them as prefetched. If the first
@@ -110,13 +110,13 @@ class Exchange:
             tells_timeout=True,
         )
         deadline = monotonic() + (timeout_s or self._timeout_s) + wait_s
-        return await self._caller.call(call, Attempts(deadline), self._taken_from)
+        return await self._caller.call(call, Attempts(deadline), self._parse_response)
 
-    def _taken_from(self, shape: Any) -> Taken:
-        response = checked(_Response, shape)
+    def _parse_response(self, shape: Any) -> WorkResponse:
+        response = convert_response(_Response, shape)
         self.knows_ahead = response.suspects is not None
         jobs = [(job.attempt, wire.record_from(job.record)) for job in response.jobs]
-        return Taken(
+        return WorkResponse(
             response.lease or 0, jobs, response.lost, response.suspects or [], response.removed
         )
 

@@ -121,13 +121,13 @@ class Job:
         elif self._pid != getpid():
             pass  # the child of a fork is ending; the job belongs to its parent
         elif isinstance(error, Exception):
-            self._end(self, self._failure(error))
+            self._end(self, self._failure_report(error))
         elif is_from_stop_signal(error):
             self._end(self, self.said("returned"))
         elif is_cancellation(error) and self._cancelled is not None:
             self._cancelled(self, error)
         else:
-            self._end(self, self._failure(error))
+            self._end(self, self._failure_report(error))
         self._exit_guard = None
         return isinstance(error, Exception) and self._pid == getpid()
 
@@ -142,9 +142,9 @@ class Job:
             with suppress(ClientUnusable):
                 self._end(self, self.said("returned"))
 
-    def _failure(self, error: BaseException) -> Report:
+    def _failure_report(self, error: BaseException) -> Report:
         """Log the failure of this attempt, and return its report."""
-        reason = _described(error)
+        reason = _describe_error(error)
         _log.warning(
             "job at offset %s of stream %s failed (attempt %d): %s",
             self.record.offset,
@@ -168,7 +168,7 @@ class Job:
         return self.__exit__(kind, error, trace)
 
 
-def _described(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     """Describe a job's exception in a truncated string of valid Unicode, since its message may
     quote arbitrary record data.
     """

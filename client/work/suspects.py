@@ -18,7 +18,7 @@ configured.
 """
 
 
-class Suspects:
+class SuspectQueue:
     """A queue for fetched jobs that include suspects (jobs whose previous worker became
     unresponsive). It releases jobs as the application's loops ask for them, and reports each
     suspect to the cluster as begun before releasing it.
@@ -63,11 +63,11 @@ class Suspects:
     async def run(self, then: Callable[[], None]) -> None:
         """Release queued jobs until cancelled; call `then` each time the queue has been drained."""
         while True:
-            await self._until(lambda: self.are_there)
+            await self._wait_until(lambda: self.are_there)
             while self.waiting:
-                await self._until(lambda: not self.waiting or self._may_begin(self.waiting[0]))
+                await self._wait_until(lambda: not self.waiting or self._may_begin(self.waiting[0]))
                 if self.waiting:
-                    await self._begin(self._next())
+                    await self._start_jobs(self._next_jobs())
             self.are_there = False
             then()
 
@@ -88,7 +88,7 @@ class Suspects:
         """
         return job.is_suspect and self._attempts is not None and job.attempt + 1 >= self._attempts
 
-    def _next(self) -> list[Job]:
+    def _next_jobs(self) -> list[Job]:
         """Dequeue the next jobs to release: one job on its final attempt, or several other jobs."""
         # A crash counts as an attempt for each of them: jobs beyond what the waiting loops can take
         # would be blamed without having run.
@@ -100,12 +100,12 @@ class Suspects:
             jobs.append(self.waiting.popleft())
         return jobs
 
-    async def _begin(self, jobs: list[Job]) -> None:
+    async def _start_jobs(self, jobs: list[Job]) -> None:
         if any(job.is_suspect for job in jobs):
             jobs = await self._report_started(jobs)
         self._hand_out(jobs)
         if jobs and self._is_last_try(jobs[0]):
-            await self._until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
+            await self._wait_until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
 
     def _is_over(self, job: Job) -> bool:
         """Return whether `job`'s outcome has been reported, or will be sent with the request that
@@ -114,7 +114,7 @@ class Suspects:
         is_next_reported = bool(self.waiting) and self.waiting[0].is_suspect
         return job.is_noted or (is_next_reported and job in self._unreported())
 
-    async def _until(self, holds: Callable[[], bool]) -> None:
+    async def _wait_until(self, holds: Callable[[], bool]) -> None:
         while not holds():
             self._moved.clear()
             await self._moved.wait()

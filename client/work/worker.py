@@ -18,10 +18,10 @@ from ..errors import ClientUnusable, CuteError, Gap
 from ..models.groups import TxAppend, TxJob, TxReceipt
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
-from .exchange import Exchange, Report, Taken
+from .exchange import Exchange, Report, WorkResponse
 from .job import Job
 from .shutdown import is_cancellation, is_from_stop_signal
-from .suspects import Suspects
+from .suspects import SuspectQueue
 
 _log = logging.getLogger(__name__)
 
@@ -93,13 +93,13 @@ class Worker:
         self._held: dict[Job, None] = {}
         """All jobs whose outcome has not been reported."""
         self._ended: deque[tuple[Job, Report]] = deque()
-        self._suspects = Suspects(
+        self._suspects = SuspectQueue(
             attempts,
             lambda: 0 if self._ready else self._fetching,
             lambda: self._held.keys(),
             self._ended,
             self._report_started,
-            self._hand_out,
+            self._deliver_jobs,
         )
         self._ahead = 1
         """Number of jobs to keep prefetched."""
@@ -138,15 +138,17 @@ class Worker:
         self._running.cancel()
         await asyncio.gather(self._running, return_exceptions=True)
         is_shutdown = is_cancellation(error) or is_from_stop_signal(error)
-        for job, cause, _ in _emptied(self._cancelled):
+        for job, cause, _ in _drain_deque(self._cancelled):
             # A timeout leaves the task of the job's loop running; a shutdown cancels it.
             task = job._taker
             is_returned = is_shutdown or (task and (task.cancelled() or task.cancelling()))
             is_returned = is_returned and not isinstance(error, TimeoutError)
-            self._end(job, job.said("returned") if is_returned else job._failure(cause))
+            self._finish_job(
+                job, job.said("returned") if is_returned else job._failure_report(cause)
+            )
         if error is None:
             self._check_passed(older_than_s=0.0)
-        self._give_back([job for job in self._held if not job.is_begun])
+        self._return_jobs([job for job in self._held if not job.is_begun])
         self._has_left = True
         try:
             if self._ended:
@@ -226,7 +228,7 @@ class Worker:
                     self._last = job
                     return job
                 # This process slept, or lost the cluster: another worker may have it.
-                self._end(job, job.said("returned"))
+                self._finish_job(job, job.said("returned"))
         except IndexError:
             pass
         return None
@@ -237,16 +239,16 @@ class Worker:
     def _cancel(self, job: Job, cause: BaseException) -> None:
         """Hold a cancelled job until it is clear whether it timed out or the worker is stopping."""
         if self.is_stopped:
-            self._end(job, job.said("returned"))
+            self._finish_job(job, job.said("returned"))
         else:
             self._cancelled.append((job, cause, monotonic()))
 
     def _fail_cancelled(self) -> None:
-        for job, cause, _ in _emptied(self._cancelled):
+        for job, cause, _ in _drain_deque(self._cancelled):
             if job in self._held:  # else `transact` has reported it
-                self._end(job, job._failure(cause))
+                self._finish_job(job, job._failure_report(cause))
 
-    def _end(self, job: Job, report: Report) -> None:
+    def _finish_job(self, job: Job, report: Report) -> None:
         if job not in self._held:
             return  # `transact` has reported it
         if report.kind == "failed" and (
@@ -284,7 +286,7 @@ class Worker:
         self._suspects.wake()
         if self._ended:
             self._has_reports.set()
-        if self._room():
+        if self._free_slots():
             self._wanted.set()
 
     async def fetch(self) -> bool:
@@ -311,7 +313,7 @@ class Worker:
             self._fetch_jobs(),
             self._suspects.run(self._wanted.set),
             self._report(),
-            self._keep(),
+            self._renew_leases(),
             *([self._stop_when_empty()] if self._until_empty else []),
         )
         tasks = [self._loop.create_task(work) for work in works]
@@ -323,7 +325,7 @@ class Worker:
             await asyncio.gather(*tasks, return_exceptions=True)
             self._loop.call_soon(self._arrived.set)  # deferred: `fetch` must see the task done
 
-    def _room(self) -> int:
+    def _free_slots(self) -> int:
         """Return the number of jobs to ask for."""
         if self.is_stopped or self._suspects.are_there:
             return 0
@@ -338,7 +340,7 @@ class Worker:
         """Fetch jobs whenever there is room for them."""
         backoff, failures = Backoff(), 0
         while True:
-            count = self._room()
+            count = self._free_slots()
             if not count:
                 self._wanted.clear()
                 await self._wanted.wait()
@@ -357,7 +359,7 @@ class Worker:
                     attempt,
                     taken.lease,
                     ends_at,
-                    self._end,
+                    self._finish_job,
                     stream=self._stream,
                     cancelled=self._cancel,
                 )
@@ -370,9 +372,9 @@ class Worker:
             if taken.suspects:
                 self._suspects.add(jobs)
             elif jobs:
-                self._hand_out(jobs)
+                self._deliver_jobs(jobs)
 
-    def _hand_out(self, jobs: list[Job]) -> None:
+    def _deliver_jobs(self, jobs: list[Job]) -> None:
         self._ready.extend(jobs)
         self._arrived.set()
 
@@ -397,7 +399,7 @@ class Worker:
             self._has_reports.clear()
             await self._send_pending()
 
-    async def _keep(self) -> None:
+    async def _renew_leases(self) -> None:
         """Renew job leases periodically, and return prefetched jobs that have waited for `IDLE_S`
         so that other workers can run them.
         """
@@ -408,7 +410,7 @@ class Worker:
             now, waiting = monotonic(), [*self._ready, *self._suspects.waiting]
             if waiting and waiting[0].taken_at < now - IDLE_S:
                 self._ahead, self._may_be_more = 1, False
-                self._give_back(_emptied(self._ready) + _emptied(self._suspects.waiting))
+                self._return_jobs(_drain_deque(self._ready) + _drain_deque(self._suspects.waiting))
                 self._has_reports.set()
             with suppress(IndexError):
                 if self._cancelled[0][2] < now - IDLE_S:
@@ -466,7 +468,7 @@ class Worker:
         jobs = await self._log.jobs(self._stream, self._group, offset=self._first_failed)
         return not any(job.attempts for job in jobs)
 
-    def _give_back(self, jobs: list[Job]) -> None:
+    def _return_jobs(self, jobs: list[Job]) -> None:
         self._ended.extend((job, job.said("returned")) for job in jobs)
 
     async def _send_pending(self, *, keeps: bool = False) -> None:
@@ -474,7 +476,7 @@ class Worker:
         if not (self._ended or (keeps and self._held)):
             return
         try:
-            await self._send(kept=self._kept() if keeps else [])
+            await self._send(kept=self._jobs_to_renew() if keeps else [])
         except CuteError as failure:
             self._has_reports.set()
             await self._wait_or_raise(failure, GATHER_S)
@@ -486,8 +488,8 @@ class Worker:
         begun: Sequence[Job] = (),
         take: int = 0,
         timeout_s: float = 0.0,
-    ) -> Taken:
-        ended = _emptied(self._ended)
+    ) -> WorkResponse:
+        ended = _drain_deque(self._ended)
         for job, _ in ended:
             self._held.pop(job, None)
         reports = [each for _, each in ended]
@@ -498,7 +500,7 @@ class Worker:
         ends_at = uptime_s() + self._ttl_s
         wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
         try:
-            taken = await self._exchange.say(
+            taken = await self._exchange.send_reports(
                 reports, take=take, is_ahead=is_ahead, wait_s=wait_s, timeout_s=timeout_s
             )
         except BaseException:
@@ -530,7 +532,7 @@ class Worker:
             self._gaps.append(Gap(removed.start, removed.end, facts=facts, detail=str(removed)))
             self._arrived.set()
 
-    def _kept(self) -> list[Job]:
+    def _jobs_to_renew(self) -> list[Job]:
         """Return the jobs whose leases must be renewed, and drop expired jobs that were never
         begun.
         """
@@ -554,7 +556,7 @@ class Worker:
         await asyncio.sleep(pause_s)
 
 
-def _emptied(items: deque[T]) -> list[T]:
+def _drain_deque(items: deque[T]) -> list[T]:
     """Remove and return all items of a deque that other threads may be modifying concurrently."""
     taken = []
     try:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ..plain_text import NoPlainText
-from .expiry import end_of, issuer_ends, trust_end
+from .expiry import ca_expiry, expiry_of, issuer_expiries
 from .pem import pem_file, read_pem
 
 logger = logging.getLogger("cute_logger.replication.tls.certificates")  # the released name
@@ -82,7 +82,7 @@ class Certificates:
         self._files = files
         self._node = node
         self._host = host
-        self._seen = self._contents()
+        self._seen = self._file_contents()
         self.current = self._load()
         self.files_fault = ""
         """The reason that the files on disk are not in use; empty if they are."""
@@ -90,7 +90,7 @@ class Certificates:
         self._warned_at = 0.0
         self._warn()
 
-    def move(self, other: Certificates) -> None:
+    def switch_files(self, other: Certificates) -> None:
         """Switch to the certificate files of `other`.
 
         Raises BadCertificate if its certificate is expired or not yet valid while the current one
@@ -109,22 +109,22 @@ class Certificates:
     def check(self) -> None:
         """Load the files if they are new and valid; else log the problem every `REMIND_S`."""
         try:
-            contents = self._contents()
+            contents = self._file_contents()
             is_new = contents != self._seen or self._is_refused()
             if is_new:
                 found = self._load()
                 if found.fault and not self._is_refused():
                     raise BadCertificate(found.fault)
                 self._seen, self.current = contents, found
-            self._note_fault("")
+            self._log_file_error("")
             if is_new and not self.current.fault:
                 self._warned_at = 0.0
                 logger.info("new certificates are in use", extra={"path": self._files.cert})
         except BadCertificate as error:
-            self._note_fault(str(error))
+            self._log_file_error(str(error))
         self._warn()
 
-    def _note_fault(self, fault: str) -> None:
+    def _log_file_error(self, fault: str) -> None:
         """Log an error in the TLS files when it appears, changes or clears, and every REMIND_S."""
         event, now = "the old certificates stay in use", time.monotonic()
         extra = {"reason": fault or self.files_fault, "runbook": "docs/runbooks/certificates.md"}
@@ -157,7 +157,7 @@ class Certificates:
                     "a certificate expires soon", extra={"path": path, "days_left": days}
                 )
 
-    def _contents(self) -> tuple[bytes, ...]:
+    def _file_contents(self) -> tuple[bytes, ...]:
         files = self._files
         named = {"tls_cert": files.cert, "tls_key": files.key, "tls_ca": files.ca}
         return tuple(_read(setting, path) for setting, path in named.items())
@@ -174,8 +174,8 @@ class Certificates:
         to_http = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in from_nodes, to_nodes, to_http:
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            self._trust(context)
-        own, fault = self._tried(from_nodes, to_nodes, to_clients, to_http)
+            self._load_ca(context)
+        own, fault = self._verified_certificate(from_nodes, to_nodes, to_clients, to_http)
         if node_named_by(own) != self._node:
             raise BadCertificate(
                 f"tls_cert: {self._files.cert} is for {node_named_by(own) or 'no node'}, but this"
@@ -185,18 +185,20 @@ class Certificates:
         def accepts(client: ssl.SSLContext) -> bool:
             client.verify_flags |= _AT_ANY_TIME
             with suppress(ssl.SSLError):
-                return bool(_meet(to_clients, client, self._host))
+                return bool(_handshake_in_memory(to_clients, client, self._host))
             return False
 
         ends = {
-            "tls_cert": min([end_of(own), *issuer_ends(self._files.cert, is_accepted=not fault)]),
-            "tls_ca": trust_end(to_http, accepts),
+            "tls_cert": min(
+                [expiry_of(own), *issuer_expiries(self._files.cert, is_accepted=not fault)]
+            ),
+            "tls_ca": ca_expiry(to_http, accepts),
         }
         if fault and ends["tls_ca"] <= time.time():
             fault = f"tls_ca: {self._files.ca} has expired"
         return Contexts(to_clients, from_nodes, to_nodes, to_http, ends, fault)
 
-    def _tried(
+    def _verified_certificate(
         self,
         from_nodes: ssl.SSLContext,
         to_nodes: ssl.SSLContext,
@@ -211,10 +213,10 @@ class Certificates:
 
         def meet() -> dict[str, Any]:
             try:
-                _meet(to_clients, to_http, self._host)
-                return _meet(from_nodes, to_nodes)
+                _handshake_in_memory(to_clients, to_http, self._host)
+                return _handshake_in_memory(from_nodes, to_nodes)
             except ssl.SSLCertVerificationError as error:
-                text = f"tls_cert: {self._files.cert} would be refused: {reason_of(error)}"
+                text = f"tls_cert: {self._files.cert} would be refused: {ssl_error_text(error)}"
                 raise BadCertificate(text) from error
 
         strict = from_nodes, to_nodes, to_http
@@ -269,7 +271,7 @@ class Certificates:
                 return number
         return 0
 
-    def _trust(self, context: ssl.SSLContext) -> None:
+    def _load_ca(self, context: ssl.SSLContext) -> None:
         try:
             with pem_file(self._files.ca) as path:
                 context.load_verify_locations(path)
@@ -290,7 +292,7 @@ def node_named_by(certificate: Mapping[str, Any] | None) -> str | None:
     return uris[0].removeprefix(NODE_URI) if len(uris) == 1 else None
 
 
-def reason_of(error: ssl.SSLError) -> str:
+def ssl_error_text(error: ssl.SSLError) -> str:
     """Return OpenSSL's error message without its codes and line numbers."""
     text = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
     return (text or str(error)).lower().replace("_", " ")
@@ -305,7 +307,7 @@ def _read(setting: str, path: str) -> bytes:
         raise BadCertificate(f"{setting}: {path} cannot be read: {error}") from error
 
 
-def _meet(
+def _handshake_in_memory(
     server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None
 ) -> dict[str, Any]:
     """Run a handshake in memory; return the server's certificate. Raises SSLError."""

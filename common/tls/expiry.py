@@ -10,11 +10,11 @@ from typing import Any
 from .pem import pem_file
 
 
-def end_of(certificate: Mapping[str, Any]) -> float:
+def expiry_of(certificate: Mapping[str, Any]) -> float:
     return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
-def issuer_ends(path: str, *, is_accepted: bool) -> list[float]:
+def issuer_expiries(path: str, *, is_accepted: bool) -> list[float]:
     """Return the expiry of the CA certificates that follow a node's own in its file.
 
     If the chain `is_accepted` today, an expired one is not needed, and is left out.
@@ -22,17 +22,17 @@ def issuer_ends(path: str, *, is_accepted: bool) -> list[float]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with pem_file(path) as plain:
         context.load_verify_locations(plain)
-    ends = map(end_of, context.get_ca_certs())
+    ends = map(expiry_of, context.get_ca_certs())
     return [end for end in ends if not is_accepted or end > time.time()]
 
 
-def trust_end(trusted: ssl.SSLContext, accepts: Callable[[ssl.SSLContext], bool]) -> float:
+def ca_expiry(trusted: ssl.SSLContext, accepts: Callable[[ssl.SSLContext], bool]) -> float:
     """Return the time until which the CA certificates in `trusted` vouch for a node.
 
     A file may also hold unrelated CAs, or an old and a new one with the same name. So certificates
     are added, the longest-lived first, until a client context with them `accepts` the node.
     """
-    ends = map(end_of, trusted.get_ca_certs())
+    ends = map(expiry_of, trusted.get_ca_certs())
     *longer, shortest = sorted(
         zip(ends, trusted.get_ca_certs(binary_form=True), strict=True), reverse=True
     )

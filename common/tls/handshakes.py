@@ -142,7 +142,7 @@ class PendingConnection(asyncio.Protocol):
         self._transport.resume_reading()
         shaken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         shaken.add_done_callback(self._on_handshake_done)
-        wrapped = _Wrapped(self._inside, self._handshakes, shaken)
+        wrapped = _ServerTlsProtocol(self._inside, self._handshakes, shaken)
         self._transport.set_protocol(wrapped)
         wrapped.connection_made(self._transport)
         wrapped.get_buffer(len(data))[: len(data)] = data
@@ -153,7 +153,7 @@ class PendingConnection(asyncio.Protocol):
         self._handshakes.end(self._transport)
 
 
-class _Wrapped(TlsProtocol):
+class _ServerTlsProtocol(TlsProtocol):
     """A server's TLS protocol that shares one receive buffer with all others on its port.
 
     Received bytes are decrypted at once, and asyncio's 256 KiB per connection is too much for

@@ -67,7 +67,7 @@ class ArchivePiece(msgspec.Struct):
         folder = _folder(self.cluster_id, history)
         return f"{folder}/{self.first:020d}.{self.last:020d}.{self.complete_until}"
 
-    def numbered(self) -> list[Entry]:
+    def indexed_entries(self) -> list[Entry]:
         return [
             Entry(cast("bytes", payload), at, term)
             for at, (term, payload) in enumerate(self.entries, self.first)
@@ -141,7 +141,7 @@ class Archive:
         self.backups = [each for each in self._backups if each.history == history]
         self.pieces = sorted(each for each in self._files[history] if is_complete(each.name))
 
-    def earlier(self) -> Archive | None:
+    def previous_history(self) -> Archive | None:
         """Return the previous history that has a backup, from the same listing."""
         before = [each.history for each in self._backups if each.history < self.history]
         if not before:
@@ -152,7 +152,7 @@ class Archive:
 
     def histories(self) -> list[Archive]:
         """Return this history and the earlier ones, the oldest first."""
-        earlier = self.earlier()
+        earlier = self.previous_history()
         return [*(earlier.histories() if earlier else ()), self]
 
     @property
@@ -191,7 +191,7 @@ class Archive:
                 index = piece.last
         return chain
 
-    def range_from(self, backup: BackupFile) -> Range:
+    def restorable_range(self, backup: BackupFile) -> Range:
         """Return the moments that the backup and the pieces after it can restore."""
         chain = self.chain(backup.raft_index)
         last = chain[-1].last if chain else backup.raft_index
@@ -204,7 +204,7 @@ class Archive:
         found = list[Range]()
         for backup in self.backups:
             if not found or backup.raft_index > found[-1].last_index:
-                found.append(self.range_from(backup))
+                found.append(self.restorable_range(backup))
         return [each for each in found if each.last_index > each.first_index]
 
     def holes(self) -> list[tuple[int, int]]:
@@ -275,7 +275,7 @@ class Archive:
                     f"{self.location.url}/{file.name} does not continue the log at index {index}:"
                     " it is from another copy of the cluster"
                 )
-            yield from piece.numbered()[index + 1 - piece.first :]
+            yield from piece.indexed_entries()[index + 1 - piece.first :]
             following = piece.successor()
             index, term, digest = piece.last, following.term_before, following.digest_before
             progress.advance(file.size)

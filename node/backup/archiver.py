@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from cute_logger.client import CuteError, Forbidden, NotReady, Refused, Unauthenticated
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.common.units import counted
+from cute_logger.common.units import count_text
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.state.sections import meta_of
 from cute_logger.storage.errors import StorageError
@@ -27,16 +27,16 @@ from .catalog import (
     BackupFile,
     BadBackup,
     backups_in,
+    damage_marker_name,
     load,
-    mark_of,
     read_checked,
     time_text,
 )
-from .create import PIECE_BYTES, all_of, record, take
+from .create import PIECE_BYTES, record_backup, run_concurrently, take
 from .history import compare, contradicts
 from .location import BackupLocation
 from .progress import NO_PROGRESS
-from .reuse import is_sound
+from .reuse import is_intact
 
 POLL_S = 0.25
 RETRY_S = 1.0
@@ -127,7 +127,7 @@ class Archiver:
         )
         with self._writer:
             try:
-                await all_of(_repeat(*step, self._say) for step in steps)
+                await run_concurrently(_run_forever(*step, self._say) for step in steps)
             finally:
                 await self._write()
 
@@ -138,7 +138,7 @@ class Archiver:
         if self._is_superseded:
             await self._start_over()
         if self._piece is None:
-            await self._leave_leader()
+            await self._prefer_follower()
             self._piece = await self._resume((await self._read(0)).cluster_id)
             self._say(f"archiving cluster {self._piece.cluster_id} from index {self._piece.first}")
         piece, is_caught_up = self._piece, False
@@ -190,7 +190,7 @@ class Archiver:
                 data = await self._reads.log(first, digest=digest, timeout=timeout_s)
                 got = RaftEntries.decode(data)
             except ValueError as error:
-                self._reads.leave_node()
+                self._reads.switch_node()
                 raise NotReady(f"a node sent damaged entries: {error}") from None
             except Refused as refusal:
                 if refusal.code != "not_found":  # from a build without this route
@@ -201,17 +201,17 @@ class Archiver:
                 if got.first <= first or not first:
                     return got
                 best = got if best is None or got.first < best.first else best
-            self._reads.leave_node()
+            self._reads.switch_node()
         self._read_s = READ_S
         if best is None:
             raise NotReady("no node serves its log: archiving requires Cute Logger 0.4.0 or later")
         return best
 
-    async def _leave_leader(self) -> None:
+    async def _prefer_follower(self) -> None:
         """Learn the current members, and prefer a follower, which has less to do."""
         info = await self._reads.cluster(timeout=CONTACT_S)
         if info.node == info.leader:
-            self._reads.leave_node()
+            self._reads.switch_node()
 
     async def _write(self) -> None:
         """Write the open piece, if it has entries, and begin the next."""
@@ -241,10 +241,10 @@ class Archiver:
         """Start over if a backup has begun a new history. Raises Diverged otherwise."""
         backups = await asyncio.to_thread(backups_in, self._location, piece.cluster_id)
         if not backups or backups[-1].history <= self._history:
-            raise self._diverged(piece.cluster_id, piece.last)
+            raise self._diverged_error(piece.cluster_id, piece.last)
         await self._start_over()
 
-    def _diverged(self, cluster_id: str, index: int) -> Diverged:
+    def _diverged_error(self, cluster_id: str, index: int) -> Diverged:
         return Diverged(
             f"entry {index} of cluster {cluster_id} differs from that at {self._location.url}: the"
             " nodes' data was copied or rolled back. After a rollback, run `cute backup create` to"
@@ -256,16 +256,16 @@ class Archiver:
         archive = await asyncio.to_thread(Archive, self._location, cluster_id)
         found = await compare(self._reads, archive)
         if found.contradicts_archive:
-            raise self._diverged(cluster_id, max(each.last for each in archive.pieces))
+            raise self._diverged_error(cluster_id, max(each.last for each in archive.pieces))
         piece, self._history = None, archive.history
         if found.is_same_history:
-            piece = await asyncio.to_thread(_after_archive, archive, self._say)
+            piece = await asyncio.to_thread(_piece_after_archive, archive, self._say)
         if piece is None:
             reason = f"{self._location.url} has no usable backup of cluster {cluster_id}"
-            piece = await self._after_new_backup(f"{reason}: taking one")
+            piece = await self._piece_after_new_backup(f"{reason}: taking one")
         return piece
 
-    async def _after_new_backup(self, message: str | None = None) -> ArchivePiece:
+    async def _piece_after_new_backup(self, message: str | None = None) -> ArchivePiece:
         """Take a backup to continue from; rarely if reads fail, since each sends everything."""
         if time.monotonic() < self._unreadable_until:
             raise BadBackup(f"{self._location.url} does not return the backup that was written")
@@ -274,7 +274,7 @@ class Archiver:
         backup = await self._back_up()
         self._history = backup.history
         try:
-            piece = await asyncio.to_thread(_after_backup, self._location, backup)
+            piece = await asyncio.to_thread(_piece_after_backup, self._location, backup)
         except BadBackup:
             self._unreadable_s = min(4 * self._unreadable_s or RETRY_S, EXPIRY_S)
             self._unreadable_until = time.monotonic() + self._unreadable_s
@@ -291,21 +291,21 @@ class Archiver:
                 f"{missing}, so the moments from {time_text(piece.complete_until)} to the next"
                 " backup cannot be restored. Raise wal_retain_bytes if this recurs"
             )
-            self._note_gap(piece.cluster_id, piece.last + 1, oldest - 1, reason)
+            self._record_gap(piece.cluster_id, piece.last + 1, oldest - 1, reason)
         else:
             self._say(missing)
         archive = await asyncio.to_thread(Archive, self._location, piece.cluster_id)
         after = None
         if (await compare(self._reads, archive)).is_same_history:
             usable = [each for each in archive.backups if each.raft_index >= oldest - 1]
-            after = await asyncio.to_thread(_after_first_readable, archive, usable, self._say)
+            after = await asyncio.to_thread(_piece_after_readable, archive, usable, self._say)
             self._history = archive.history
         if after is None:
-            after = await self._after_new_backup()
+            after = await self._piece_after_new_backup()
         self._piece, self._target = after, None
         self._say(f"continuing from the backup at index {after.last}")
 
-    def _note_gap(self, cluster_id: str, first: int, last: int, reason: str) -> None:
+    def _record_gap(self, cluster_id: str, first: int, last: int, reason: str) -> None:
         if self._known_gap != (cluster_id, first):
             self._known_gap, self._gap = (cluster_id, first), (first, last)
             self._say(f"gap in the archive: {reason}")
@@ -319,7 +319,7 @@ class Archiver:
                 self._say(f"warning: {warning}")
             made = taken.backup
             self._say(f"took backup {time_text(made.timestamp)} at index {made.index}")
-            await record(self._reports, self._location, made)
+            await record_backup(self._reports, self._location, made)
         file = BackupFile.parse(taken.name)
         assert file is not None
         return file
@@ -337,7 +337,7 @@ class Archiver:
         if self._piece is not None and is_current and self._report_at <= now:
             await self._reports.note_archive(url=self._location.url, index=self._piece.first - 1)
             self._report_at = now + REPORT_S
-            await self._leave_leader()
+            await self._prefer_follower()
 
     async def _check(self) -> None:
         """Audit the location when that is due, or when a quick look finds it changed."""
@@ -369,10 +369,10 @@ class Archiver:
         # One wrong clock, here or in the cluster, must not expire anything.
         now_ms = min(time.time() * 1000, time.monotonic() * 1000 + self._clock_offset_ms)
         before_ms = int(now_ms - self._keep_s * 1000)
-        loss = await asyncio.to_thread(_loss, archive, history, piece.first - 1)
+        loss = await asyncio.to_thread(_lost_entries, archive, history, piece.first - 1)
         self._is_stored = loss is None
         if loss is not None:
-            self._note_gap(piece.cluster_id, *loss)
+            self._record_gap(piece.cluster_id, *loss)
         if loss is not None or all(each.timestamp <= before_ms for each in archive.backups):
             made = await self._back_up()
             self._is_superseded = made.history != self._history
@@ -384,14 +384,14 @@ class Archiver:
         try:
             if removed := await asyncio.to_thread(archive.expire, before_ms):
                 before = time_text(max(0, before_ms))
-                self._say(f"removed {counted(removed, 'piece')} from before {before}")
+                self._say(f"removed {count_text(removed, 'piece')} from before {before}")
         except (StorageError, OSError) as error:  # a location may refuse all deletions
             if time.monotonic() >= self._expiry_warning_at:
                 self._expiry_warning_at = time.monotonic() + UNUSED_S
                 self._say(f"removing old pieces failed: {error}; archiving continues")
 
 
-def _loss(archive: Archive, history: int, last_index: int) -> tuple[int, int, str] | None:
+def _lost_entries(archive: Archive, history: int, last_index: int) -> tuple[int, int, str] | None:
     """Return the lost entries and the reason, if the listing does not restore `last_index`."""
     location = archive.location
     if not archive.backups or archive.history != history:
@@ -402,11 +402,11 @@ def _loss(archive: Archive, history: int, last_index: int) -> tuple[int, int, st
     except BadBackup as error:
         return newest.raft_index, last_index, str(error)
     for name in (backup.checkpoint, *backup.pieces):
-        is_damaged = mark_of(name) in files and not is_sound(location, name)
+        is_damaged = damage_marker_name(name) in files and not is_intact(location, name)
         if name not in files or files[name].is_cold or is_damaged:
             return newest.raft_index, last_index, f"{location.url}/{name} is missing or unreadable"
-    archive.pieces = [each for each in archive.pieces if mark_of(each.name) not in files]
-    reached = archive.range_from(newest).last_index
+    archive.pieces = [each for each in archive.pieces if damage_marker_name(each.name) not in files]
+    reached = archive.restorable_range(newest).last_index
     if reached >= last_index:
         return None
     later = (each.first - 1 for each in archive.pieces if each.first > reached)
@@ -414,37 +414,37 @@ def _loss(archive: Archive, history: int, last_index: int) -> tuple[int, int, st
     return reached + 1, last, archive.describe_hole(reached + 1, last)
 
 
-def _after_archive(archive: Archive, say: Callable[[str], None]) -> ArchivePiece | None:
+def _piece_after_archive(archive: Archive, say: Callable[[str], None]) -> ArchivePiece | None:
     """Return an empty piece that follows the last readable one; None if a backup is needed."""
     if not archive.backups:
         return None
     newest = archive.backups[-1]
-    end = archive.range_from(newest).last_index  # pieces after a hole do not count
+    end = archive.restorable_range(newest).last_index  # pieces after a hole do not count
     files = (each for each in archive.pieces if archive.backups[0].raft_index <= each.last <= end)
     if (piece := archive.last_readable(files)) is not None:
         return piece.successor()
-    return _after_first_readable(archive, [newest], say)
+    return _piece_after_readable(archive, [newest], say)
 
 
-def _after_first_readable(
+def _piece_after_readable(
     archive: Archive, backups: list[BackupFile], say: Callable[[str], None]
 ) -> ArchivePiece | None:
     for backup in backups:
         try:
-            return _after_backup(archive.location, backup)
+            return _piece_after_backup(archive.location, backup)
         except BadBackup as error:
             say(f"skipping a backup: {error}")
     return None
 
 
-def _after_backup(location: BackupLocation, file: BackupFile) -> ArchivePiece:
+def _piece_after_backup(location: BackupLocation, file: BackupFile) -> ArchivePiece:
     backup = load(location, file.name)
     sections = checkpoint.parse(read_checked(location, backup.checkpoint), backup.checkpoint)
     term = meta_of(sections).applied_term
     return ArchivePiece(FORMAT, backup.cluster_id, backup.index + 1, term, None, file.timestamp, [])
 
 
-async def _repeat(
+async def _run_forever(
     step: Callable[[], Awaitable[None]],
     activity: str,
     pause_s_max: float,

@@ -39,7 +39,7 @@ from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import restore
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.segment_reference import is_reference, resolved, source_of
+from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.log.state import LogState
@@ -119,7 +119,7 @@ class BackupFile(NamedTuple):
         return cls(history, int(match["index"]), to_ms(moment), number, name, entry)
 
 
-class Piece(NamedTuple):
+class SegmentPiece(NamedTuple):
     """A range of a segment's bytes, as its file's name describes it."""
 
     stream: int
@@ -128,7 +128,7 @@ class Piece(NamedTuple):
     end: int
 
     @classmethod
-    def parse(cls, name: str) -> Piece | None:
+    def parse(cls, name: str) -> SegmentPiece | None:
         """Parse a `label`, with or without a trailing digest."""
         match = _PIECE.match(name)
         segment = parse_stem(match[2]) if match is not None else None
@@ -172,7 +172,7 @@ def read_checked(location: BackupLocation, name: str) -> bytes:
         fault = "is damaged: its checksum does not match"
     if not name.startswith("backups/"):
         with suppress(StorageError, OSError):  # a reader may lack the right to write
-            location.write(mark_of(name), b"")
+            location.write(damage_marker_name(name), b"")
     raise BadBackup(f"{location.url}/{name} {fault}")
 
 
@@ -186,7 +186,7 @@ def is_complete(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def mark_of(name: str) -> str:
+def damage_marker_name(name: str) -> str:
     """Return the name of the file which says that a checkpoint or piece was found damaged."""
     cluster_id, _, rest = name.removeprefix("archive/").partition("/")
     return f"{cluster_id}/damaged/{rest.replace('/', '_')}"
@@ -201,10 +201,12 @@ def with_links_resolved(
             yield batch
             continue
         side, start = source_of(batch)
-        pieces = sorted((piece, name) for name in backup.pieces if (piece := Piece.parse(name)))
+        pieces = sorted(
+            (piece, name) for name in backup.pieces if (piece := SegmentPiece.parse(name))
+        )
         names = [name for piece, name in pieces if piece[:2] == (side, SegmentName(start, 0))]
         parts = (parse_all(read_checked(location, name))[0] for name in names)
-        yield from resolved(batch, chain.from_iterable(parts))
+        yield from resolve_batches(batch, chain.from_iterable(parts))
 
 
 def write_named(location: BackupLocation, label: str, data: bytes) -> str:
@@ -280,7 +282,7 @@ def _has_later_append(location: BackupLocation, name: str, other: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _last_append_ms(location: BackupLocation, name: str) -> int:
-    return last_append_ms(state_of(location, load(location, name)).machine)
+    return last_append_ms(load_state(location, load(location, name)).machine)
 
 
 def last_append_ms(machine: StateMachine) -> int:
@@ -298,7 +300,7 @@ def first_after_rollbacks(backups: Iterable[BackupFile]) -> list[str]:
     return found
 
 
-def names_in(location: BackupLocation, *cluster_ids: str) -> list[str]:
+def manifest_names(location: BackupLocation, *cluster_ids: str) -> list[str]:
     """Return the manifests of all backups, or of those clusters', the oldest first."""
     return [each.name for each in backups_in(location, *cluster_ids)]
 
@@ -370,15 +372,15 @@ def _has_readable_state(location: BackupLocation, name: str) -> bool:
     return True
 
 
-def newest(location: BackupLocation, cluster_id: str) -> Backup:
+def newest_backup(location: BackupLocation, cluster_id: str) -> Backup:
     """Return the cluster's newest backup. Raises BadBackup, also if there is none."""
-    names = names_in(location, cluster_id)
+    names = manifest_names(location, cluster_id)
     if not names:
         raise BadBackup(f"there is no backup of cluster {cluster_id} at {location.url}")
     return load(location, names[-1])
 
 
-class State(NamedTuple):
+class BackupState(NamedTuple):
     """A backup's content without the records."""
 
     sections: list[bytes]
@@ -387,7 +389,7 @@ class State(NamedTuple):
     """The extent of each stream's segments, by the stream's number."""
 
 
-def state_of(location: BackupLocation, backup: Backup) -> State:
+def load_state(location: BackupLocation, backup: Backup) -> BackupState:
     """Load a backup's checkpoint. Raises BadBackup."""
     name = backup.checkpoint
     data = read_checked(location, name)
@@ -397,7 +399,7 @@ def state_of(location: BackupLocation, backup: Backup) -> State:
         raise BadBackup(f"{location.url}/{name} cannot be restored: {error}") from error
 
 
-def parse_state(data: bytes, name: str) -> State:
+def parse_state(data: bytes, name: str) -> BackupState:
     """Parse a checkpoint, called `name` in errors. Raises StorageError."""
     sections, machine = checkpoint.parse(data, name), StateMachine(BatchCache(0), 0)
-    return State(sections, machine, restore(sections, machine))
+    return BackupState(sections, machine, restore(sections, machine))

@@ -12,7 +12,7 @@ from cute_logger.storage.segments.store import parse_all
 from .catalog import BadBackup
 
 
-class Link(NamedTuple):
+class ChainLink(NamedTuple):
     """The offset and digest that the next batch must continue from; None if unknown."""
 
     next_offset: int | None
@@ -22,15 +22,15 @@ class Link(NamedTuple):
 class Chain:
     """A check that offsets have no gap, and each batch has the digest of the one before."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: ChainLink) -> None:
         self.link = link
 
     @classmethod
     def from_offset(cls, base_offset: int) -> Chain:
         """Return a chain that begins at a stream's oldest segment."""
-        return cls(Link(base_offset, None if base_offset else CHAIN_START))
+        return cls(ChainLink(base_offset, None if base_offset else CHAIN_START))
 
-    def take(self, data: bytes, name: str) -> int:
+    def check_batches(self, data: bytes, name: str) -> int:
         """Check the next batches, and return the end position of the last complete one.
 
         Raises BadBackup, using `name` to identify `data`.
@@ -39,22 +39,22 @@ class Chain:
         if error is not None and not (batches and isinstance(error, IncompleteBatch)):
             raise BadBackup(f"{name} is damaged at byte {end}: {error.reason}")
         for batch in batches:
-            self._follow(Link(batch.base_offset, batch.chain), name)
-            self.link = Link(batch.next_offset, batch.digest())
+            self._check_link(ChainLink(batch.base_offset, batch.chain), name)
+            self.link = ChainLink(batch.next_offset, batch.digest())
         return end
 
-    def skip(self, before: Link, behind: Link, name: str) -> None:
+    def skip(self, before: ChainLink, behind: ChainLink, name: str) -> None:
         """Skip bytes that were checked already, which lead from `before` to `behind`."""
-        self._follow(before, name)
+        self._check_link(before, name)
         self.link = behind
 
     def end_segment(self, seam: Compacted | None, name: str) -> None:
         """End a segment; `seam` says what follows one that compaction made."""
         if seam is not None:
-            self._follow(Link(self.link.next_offset, seam.digest), name)
+            self._check_link(ChainLink(self.link.next_offset, seam.digest), name)
             self.link = self.link._replace(digest=seam.bridge)
 
-    def _follow(self, found: Link, name: str) -> None:
+    def _check_link(self, found: ChainLink, name: str) -> None:
         for wanted, came in zip(self.link, found, strict=True):
             if None not in (wanted, came) and wanted != came:
                 offset = self.link.next_offset

@@ -9,8 +9,8 @@ from functools import partial
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.segments.names import SegmentName
 
-from .catalog import Backup, BadBackup, Piece, State, read_checked, state_of
-from .chain import Chain, Link
+from .catalog import Backup, BackupState, BadBackup, SegmentPiece, load_state, read_checked
+from .chain import Chain, ChainLink
 from .location import BackupLocation, read_ahead
 from .progress import Progress
 
@@ -19,22 +19,22 @@ def check(
     location: BackupLocation,
     backup: Backup,
     progress: Progress,
-    known: dict[str, tuple[Link, Link]],
+    known: dict[str, tuple[ChainLink, ChainLink]],
 ) -> None:
     """Read a whole backup as a restore would, except for the pieces in `known`.
 
     Raises BadBackup.
     """
-    for _ in contents(location, backup, state_of(location, backup), progress, known):
+    for _ in contents(location, backup, load_state(location, backup), progress, known):
         pass
 
 
 def contents(
     location: BackupLocation,
     backup: Backup,
-    state: State,
+    state: BackupState,
     progress: Progress,
-    known: dict[str, tuple[Link, Link]],
+    known: dict[str, tuple[ChainLink, ChainLink]],
     only: Stream | None = None,
 ) -> Iterator[tuple[int, SegmentName, bytes]]:
     """Yield the checked bytes of all segments, or of one stream's, in order. Raises BadBackup.
@@ -42,14 +42,18 @@ def contents(
     Pieces in `known` are skipped; it has the links before and after each piece that was checked.
     """
     logs = state.logs if only is None else {only.id: state.logs[only.id]}
-    pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
+    pieces = defaultdict[tuple[int, SegmentName], list[tuple[SegmentPiece, str]]](list)
     for name in backup.pieces:
-        piece = Piece.parse(name)
+        piece = SegmentPiece.parse(name)
         if piece is None:
             raise BadBackup(f"{location.url}/{name} is not a valid backup file name")
         pieces[piece.stream, piece.segment].append((piece, name))
     segments = [
-        (stream, name, _whole(sorted(pieces[stream, name]), size, f"stream {stream}, {name}"))
+        (
+            stream,
+            name,
+            _segment_pieces(sorted(pieces[stream, name]), size, f"stream {stream}, {name}"),
+        )
         for stream, log in logs.items()
         for name, (_, size) in zip(log.names(), log.segments, strict=True)
     ]
@@ -69,7 +73,7 @@ def contents(
                 chain.skip(*known[name], name)
                 continue
             before, data = chain.link, next(data_of)
-            if chain.take(data, name) != len(data):
+            if chain.check_batches(data, name) != len(data):
                 raise BadBackup(f"{location.url}/{name} ends in the middle of a batch")
             known[name] = (before, chain.link)
             progress.advance(len(data))
@@ -85,7 +89,7 @@ def contents(
             raise BadBackup(f"the stored records of {each.name} are from another history")
 
 
-def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[str]:
+def _segment_pieces(pieces: Sequence[tuple[SegmentPiece, str]], size: int, what: str) -> list[str]:
     """Return the names of the pieces if they are a segment of `size` bytes. Raises BadBackup."""
     end = 0
     for piece, _ in pieces:

@@ -21,7 +21,7 @@ from cute_logger.client import NoLeader, Refused
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.client.models.cluster import ClusterInfo
-from cute_logger.common.units import counted
+from cute_logger.common.units import count_text
 from cute_logger.replication.streams.inspection.survey import extents
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.log.log import LogState
@@ -31,7 +31,7 @@ from .catalog import (
     Backup,
     BadBackup,
     Lineage,
-    Piece,
+    SegmentPiece,
     digest,
     has_digest,
     last_append_ms,
@@ -40,11 +40,11 @@ from .catalog import (
     save,
     write_named,
 )
-from .chain import Chain, Link
+from .chain import Chain, ChainLink
 from .history import compare, last_recorded, log_after
 from .location import IN_FLIGHT_MAX, BackupLocation
 from .progress import Progress
-from .reuse import StoredPieces, is_sound
+from .reuse import StoredPieces, is_intact
 
 PIECE_BYTES = 16 << 20
 """Maximum bytes of a segment in one file."""
@@ -72,7 +72,7 @@ class SegmentGone(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class BackupResult:
     name: str
     backup: Backup
     sent_bytes: int
@@ -85,13 +85,13 @@ class Taken:
 
 async def take(
     calls: BackupCalls, location: BackupLocation, progress: Progress, *, is_suspect: bool = False
-) -> Taken:
+) -> BackupResult:
     """Take a backup. With `is_suspect`, read back every piece that it reuses.
 
-    The caller records it in the cluster with `record`. Raises BadBackup, and what the client and
-    the location raise.
+    The caller records it in the cluster with `record_backup`. Raises BadBackup, and what the client
+    and the location raise.
     """
-    with closing(_Copy(calls, location, progress, is_suspect=is_suspect)) as copy:
+    with closing(_BackupRun(calls, location, progress, is_suspect=is_suspect)) as copy:
         left = ATTEMPTS
         while left:
             began = time.monotonic()
@@ -101,25 +101,25 @@ async def take(
     raise BadBackup("segments were removed faster than they could be copied; try again")
 
 
-async def record(calls: BackupCalls, location: BackupLocation, backup: Backup) -> None:
+async def record_backup(calls: BackupCalls, location: BackupLocation, backup: Backup) -> None:
     """Record a backup in the cluster, for monitoring and as the next backup's proof of descent."""
     await calls.note(name=backup.label, url=location.url, index=backup.index, size=backup.bytes)
 
 
 async def create_backup(
     calls: BackupCalls, location: BackupLocation, progress: Progress, info: ClusterInfo
-) -> Taken:
+) -> BackupResult:
     """Take a backup of the cluster that `info` describes, and record it. Raises as `take` does."""
     # A `verify` that may not write to the location leaves no marks there.
     is_suspect = (info.verify_failed_at or 0) > (info.newest_backup_at or 0)
     taken = await take(calls, location, progress, is_suspect=is_suspect)
-    await record(calls, location, taken.backup)
+    await record_backup(calls, location, taken.backup)
     return taken
 
 
 def remove_older(
     location: BackupLocation,
-    taken: Taken,
+    taken: BackupResult,
     keep_ms: int,
     predecessors: Sequence[str],
     removed: list[str],
@@ -135,19 +135,19 @@ def remove_older(
         Archive(location, owner).expire()
 
 
-class _Job(NamedTuple):
+class _SegmentJob(NamedTuple):
     """The work on one segment."""
 
-    segment: Piece
-    kept: list[tuple[Piece, str]]
+    segment: SegmentPiece
+    kept: list[tuple[SegmentPiece, str]]
     """The stored pieces at its start, with their names."""
 
     @property
-    def rest(self) -> Piece:
+    def rest(self) -> SegmentPiece:
         return self.segment._replace(start=self.kept[-1][0].end if self.kept else 0)
 
 
-class _Copy:
+class _BackupRun:
     """One backup run: copies a checkpoint and its segments from a node to the location.
 
     Owns the rate limit, the count of bytes sent and the proven pieces, across attempts. Pieces
@@ -183,7 +183,7 @@ class _Copy:
     async def _run(self, function: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
 
-    async def attempt(self) -> Taken:
+    async def attempt(self) -> BackupResult:
         began = time.monotonic()
         async with AsyncExitStack() as holding:
             state = await self._checkpoint(holding)
@@ -193,7 +193,7 @@ class _Copy:
             log = await log_after(self._calls, index)
             now_ms = log.timestamp if log is not None else time.time_ns() // 1_000_000
             now_ms -= int((time.monotonic() - began) * 1000)
-            await self._survey(log.digest_before if log is not None else None, now_ms)
+            await self._list_location(log.digest_before if log is not None else None, now_ms)
             pieces = await self._copy_segments(logs)
         label = f"{self._cluster_id}/checkpoints/{index:020d}"
         backup = Backup(
@@ -206,8 +206,8 @@ class _Copy:
             {name: extent.records for name, extent in extents(machine).items()},
             len(state) + sum(size for log in logs.values() for _, size in log.segments),
         )
-        name = await self._run(self._save, backup)
-        return Taken(name, backup, self._sent_bytes + len(state), now_ms, [*self._warnings])
+        name = await self._run(self._save_manifest, backup)
+        return BackupResult(name, backup, self._sent_bytes + len(state), now_ms, [*self._warnings])
 
     async def _checkpoint(self, holding: AsyncExitStack) -> bytes:
         """Return a node's checkpoint. Raises NoLeader after `LEADERLESS_S` without a leader."""
@@ -233,7 +233,7 @@ class _Copy:
             " To save a node's data meanwhile, stop that node and copy its data folder"
         )
 
-    async def _survey(self, entry: bytes | None, now_ms: int) -> None:
+    async def _list_location(self, entry: bytes | None, now_ms: int) -> None:
         """List the location, and decide which history the backup belongs to."""
         url = self._location.url
         label = await last_recorded(self._calls, self._cluster_id, url)
@@ -268,25 +268,25 @@ class _Copy:
 
     async def _copy_segments(self, logs: Mapping[int, LogState]) -> list[str]:
         """Store all segments, and return the names of their pieces. Raises SegmentGone."""
-        jobs = [_Job(each, self._stored.plan(each)) for each in _segments(logs)]
+        jobs = [_SegmentJob(each, self._stored.plan(each)) for each in _segments(logs)]
         reused = {name for job in jobs for _, name in job.kept}
         find = partial(self._stored.find_damaged, is_suspect=self._is_suspect)
         self._damaged = await self._run(find, reused - self._checked, self._lineage.number)
         self._checked |= reused - self._damaged
         if self._damaged:
             self._warnings[
-                f"{counted(len(self._damaged), 'stored piece')} at {self._location.url} had to be"
-                f" written again, such as {min(self._damaged)}: missing, damaged or unreadable."
+                f"{count_text(len(self._damaged), 'stored piece')} at {self._location.url} had to"
+                f" be written again, such as {min(self._damaged)}: missing, damaged or unreadable."
                 " `cute backup verify` shows whether earlier backups are affected"
             ] = None
-        large, small = deque[_Job](), deque[_Job]()
+        large, small = deque[_SegmentJob](), deque[_SegmentJob]()
         # The newest streams first: they are the likeliest to vanish, if the node cannot keep them.
         for job in sorted(jobs, key=lambda job: (bool(job.kept), -job.segment.stream)):
             (large if self._bytes_to_fetch(job) > REQUEST_BYTES else small).append(job)
         self._progress.begin(self._sent_bytes + sum(map(self._bytes_to_fetch, jobs)))
-        names, gone = list[str](), list[_Job]()
+        names, gone = list[str](), list[_SegmentJob]()
 
-        async def work(queue: deque[_Job]) -> None:
+        async def work(queue: deque[_SegmentJob]) -> None:
             while queue:
                 job = queue.popleft()
                 try:
@@ -294,18 +294,18 @@ class _Copy:
                 except SegmentGone:
                     gone.append(job)
 
-        await all_of(work(queue) for queue in [large] * COPIERS + [small] * IN_FLIGHT_MAX)
+        await run_concurrently(work(queue) for queue in [large] * COPIERS + [small] * IN_FLIGHT_MAX)
         if gone:
             raise SegmentGone
-        for name, piece in self._stored.marked().items():
+        for name, piece in self._stored.marked_damaged().items():
             if name not in reused:
                 await self._repair_for_earlier_backups(piece, name)
         return names
 
-    async def _repair_for_earlier_backups(self, piece: Piece, name: str) -> None:
+    async def _repair_for_earlier_backups(self, piece: SegmentPiece, name: str) -> None:
         """Write a damaged piece again, if the node still has its bytes and the location lets us."""
         with suppress(SegmentGone, StorageError, OSError):
-            if not await self._run(is_sound, self._location, name):
+            if not await self._run(is_intact, self._location, name):
                 data = await self._fetch(piece)
                 if has_digest(name, data):
                     await self._run(self._location.write, name, data)
@@ -313,26 +313,30 @@ class _Copy:
     def _is_reusable(self, name: str) -> bool:
         return name in self._proven and name not in self._damaged
 
-    def _bytes_to_fetch(self, job: _Job) -> int:
+    def _bytes_to_fetch(self, job: _SegmentJob) -> int:
         doubted = (piece.size for piece, name in job.kept if not self._is_reusable(name))
         return job.rest.size + sum(doubted)
 
-    async def _copy_segment(self, job: _Job) -> list[str]:
+    async def _copy_segment(self, job: _SegmentJob) -> list[str]:
         names, rest = [], job.rest
         for piece, stored in job.kept:
-            name = stored if self._is_reusable(stored) else await self._confirm(piece, stored)
+            name = stored if self._is_reusable(stored) else await self._verify_piece(piece, stored)
             if name is None:
                 rest = rest._replace(start=piece.start)
                 break
             names.append(name)
-        batches = Chain(Link(None, None) if rest.start else Link(rest.segment.base_offset, None))
+        batches = Chain(
+            ChainLink(None, None) if rest.start else ChainLink(rest.segment.base_offset, None)
+        )
         while rest.size:
-            name, size = await self._run(self._keep, rest, await self._fetch(rest), batches)
+            name, size = await self._run(
+                self._store_batches, rest, await self._fetch(rest), batches
+            )
             names.append(name)
             rest = rest._replace(start=rest.start + size)
         return names
 
-    async def _confirm(self, piece: Piece, name: str) -> str | None:
+    async def _verify_piece(self, piece: SegmentPiece, name: str) -> str | None:
         """Compare a stored piece with the node's bytes, and write it again if it is damaged.
 
         Return its name from now on; None if the node has other bytes.
@@ -346,12 +350,12 @@ class _Copy:
             return await self._run(self._store, name.rpartition(".")[0], data)
         return name
 
-    async def _fetch(self, rest: Piece) -> bytes:
+    async def _fetch(self, rest: SegmentPiece) -> bytes:
         """Return the next bytes of a segment, as many as one file takes."""
         size, parts = min(rest.end - rest.start, PIECE_BYTES), list[bytes]()
         for at in range(rest.start, rest.start + size, REQUEST_BYTES):
             length = min(REQUEST_BYTES, rest.start + size - at)
-            await self._pace(length)
+            await self._throttle(length)
             try:
                 data = await self._calls.segment(rest.stream, *rest.segment, at, length)
             except Refused as refusal:
@@ -364,14 +368,14 @@ class _Copy:
             self._progress.advance(length)
         return b"".join(parts)
 
-    async def _pace(self, length: int) -> None:
+    async def _throttle(self, length: int) -> None:
         now = time.monotonic()
         self._next_at = max(self._next_at, now - PACE_SLACK_S) + length / BYTES_PER_S
         await asyncio.sleep(self._next_at - now)
 
-    def _keep(self, rest: Piece, data: bytes, batches: Chain) -> tuple[str, int]:
+    def _store_batches(self, rest: SegmentPiece, data: bytes, batches: Chain) -> tuple[str, int]:
         """Check and write the whole batches in `data`; return the file's name and their size."""
-        size = batches.take(data, rest.label(self._cluster_id))
+        size = batches.check_batches(data, rest.label(self._cluster_id))
         name = self._store(
             rest._replace(end=rest.start + size).label(self._cluster_id), data[:size]
         )
@@ -386,13 +390,13 @@ class _Copy:
         else:
             with suppress(StorageError, OSError):  # some locations refuse to overwrite
                 self._location.write(name, data)
-            if not is_sound(self._location, name):
+            if not is_intact(self._location, name):
                 name = write_named(self._location, f"{label}.{self._lineage.number}", data)
         self._proven.add(name)
         self._checked.add(name)
         return name
 
-    def _save(self, backup: Backup) -> str:
+    def _save_manifest(self, backup: Backup) -> str:
         """Write the manifest; raise SegmentGone if a file that it needs has vanished."""
         name = save(self._location, backup, self._lineage)
         lost = {backup.checkpoint, *backup.pieces} - self._location.files(backup.cluster_id).keys()
@@ -404,7 +408,7 @@ class _Copy:
         return name
 
 
-async def all_of(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def run_concurrently(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run the steps concurrently; an error in one cancels the others."""
     tasks = [asyncio.create_task(step) for step in steps]
     try:
@@ -415,8 +419,8 @@ async def all_of(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _segments(logs: Mapping[int, LogState]) -> Iterator[Piece]:
+def _segments(logs: Mapping[int, LogState]) -> Iterator[SegmentPiece]:
     """Yield all segments that a state names, each as one piece."""
     for stream, log in logs.items():
         for name, (_, size) in zip(log.names(), log.segments, strict=True):
-            yield Piece(stream, name, 0, size)
+            yield SegmentPiece(stream, name, 0, size)

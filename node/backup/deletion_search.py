@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cute_logger.replication.model.partitions import partitions_of, whole_of
+from cute_logger.replication.model.partitions import base_stream_name, partitions_of
 from cute_logger.replication.model.patterns import patterns_of
 from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
@@ -17,7 +17,7 @@ from cute_logger.storage.wal.wal import Entry
 from .archive import Archive
 from .catalog import BackupFile, BadBackup, time_text
 from .expiry import record_count
-from .fallback import sound_states
+from .fallback import readable_states
 from .progress import Progress
 from .replaying import replay_in_memory, time_at, wall_time
 
@@ -37,7 +37,7 @@ def matcher(text: str) -> Callable[[str], bool]:
     return lambda name: "@" not in name and name[0] != "_" and patterns.match(name)
 
 
-class LastMoment(NamedTuple):
+class LastState(NamedTuple):
     """The last restorable state of a stream: before its deletion, or at the end of a replay."""
 
     name: str
@@ -61,14 +61,14 @@ class LastMoment(NamedTuple):
     """Approximate size of all streams at this moment."""
 
 
-def last_moments(
+def last_states(
     archive: Archive,
     is_wanted: Callable[[str], bool],
     progress: Progress,
     warnings: list[str],
     last_index: int | None = None,
     since_ms: int = 0,
-) -> Iterator[LastMoment]:
+) -> Iterator[LastState]:
     """Yield the last moment of each stream whose name `is_wanted`, newest first.
 
     Entries after `last_index` are ignored, and the search ends at a backup before `since_ms`.
@@ -92,15 +92,15 @@ def _search(
     warnings: list[str],
     last_index: int | None,
     since_ms: int,
-) -> Iterator[LastMoment]:
+) -> Iterator[LastState]:
     limit, has_found = last_index, False
     later: _Contents | None = None
-    for base, machine in sound_states(archive, warnings, last_index):
+    for base, machine in readable_states(archive, warnings, last_index):
         contents = _Contents.of(machine, is_wanted)
         if later is None or later.may_follow_deletion(contents, is_certain=has_found):
-            end = archive.range_from(base).last_index
+            end = archive.restorable_range(base).last_index
             end = end if limit is None else min(end, limit)
-            found = _moments_after(archive, base, machine, is_wanted, end, progress)
+            found = _last_states_after(archive, base, machine, is_wanted, end, progress)
             if later is not None:
                 known = {each.stream_id for each in found}
                 warnings += [
@@ -147,16 +147,16 @@ class _Contents(NamedTuple):
         return not is_certain and not self.all.issuperset(created)
 
 
-def _moments_after(
+def _last_states_after(
     archive: Archive,
     base: BackupFile,
     machine: StateMachine,
     is_wanted: Callable[[str], bool],
     end: int,
     progress: Progress,
-) -> list[LastMoment]:
+) -> list[LastState]:
     """Replay from `base` to `end`; return the deletions, oldest first, then the streams left."""
-    found, timed, timestamp = list[LastMoment](), 0, base.timestamp
+    found, timed, timestamp = list[LastState](), 0, base.timestamp
     trimmed_ms = dict[str, int]()
     """A time before each stream's first trim."""
     trimmed = list[str]()
@@ -171,7 +171,7 @@ def _moments_after(
         records = sum(map(record_count, streams))
         emptied_ms = trimmed_ms.pop(stream.name, base.timestamp)
         found.append(
-            LastMoment(
+            LastState(
                 stream.name,
                 stream.id,
                 stream.identity,
@@ -193,7 +193,7 @@ def _moments_after(
             for name in filter(is_wanted, partitions_of(machine.streams, stream.name)):
                 note(machine.streams[name], command)
         else:
-            names = filter(is_wanted, (stream.name, whole_of(stream.name)))
+            names = filter(is_wanted, (stream.name, base_stream_name(stream.name)))
             trimmed.extend(name for name in names if name not in trimmed_ms)
 
     machine.before_removal = before_removal
@@ -210,12 +210,12 @@ def _moments_after(
     return found
 
 
-def deletion_runs(moments: Iterable[LastMoment]) -> Iterator[list[LastMoment]]:
+def deletion_runs(moments: Iterable[LastState]) -> Iterator[list[LastState]]:
     """Group deletions, newest first, by the command that probably made them.
 
     A command deletes without a long pause, and only streams that existed when it began.
     """
-    run, newest_id = list[LastMoment](), 0
+    run, newest_id = list[LastState](), 0
     for moment in moments:
         if moment.deletion is not None and moment.deletion.if_idle:
             continue
@@ -244,7 +244,7 @@ class Trims:
     cluster_bytes: int
 
 
-class Existing(NamedTuple):
+class ExistingStream(NamedTuple):
     """A stream as the running cluster has it."""
 
     name: str
@@ -263,7 +263,7 @@ class Existing(NamedTuple):
 
 
 def find_trims(
-    archive: Archive, existing: Existing, progress: Progress, warnings: list[str]
+    archive: Archive, existing: ExistingStream, progress: Progress, warnings: list[str]
 ) -> Trims | None:
     """Return the trims to undo, if any. Raises BadBackup.
 
@@ -273,10 +273,10 @@ def find_trims(
     found: Trims | None = None
     later_starts, limit = existing.starts, None
     try:
-        for base, machine in sound_states(archive, warnings):
+        for base, machine in readable_states(archive, warnings):
             starts, is_oldest = existing.starts_in(machine), not existing.is_in(machine)
             if starts != later_starts:
-                end = archive.range_from(base).last_index
+                end = archive.restorable_range(base).last_index
                 is_connected = found is not None and end >= found.base.raft_index
                 end = end if limit is None else min(end, limit)
                 trims, is_routine = None, True
@@ -311,7 +311,7 @@ def _trims_after(
     archive: Archive,
     base: BackupFile,
     machine: StateMachine,
-    existing: Existing,
+    existing: ExistingStream,
     end: int,
     progress: Progress,
 ) -> tuple[Trims | None, bool]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.idle_streams import due_deletions
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.retention import kept_from
+from cute_logger.replication.state.retention import retention_start
 from cute_logger.replication.state.stream import Stream
 
 SOON_MS = 60_000
@@ -18,7 +18,7 @@ COPY_MS = 3_600_000
 _NAMES_MAX = 10
 
 
-def listed(names: Collection[str]) -> str:
+def names_text(names: Collection[str]) -> str:
     """Return the first few names in order, and how many more there are."""
     more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
     return ", ".join(sorted(names)[:_NAMES_MAX]) + more
@@ -29,7 +29,7 @@ def imminent_removals(machine: StateMachine) -> list[str]:
     then_ms = machine.log_time + SOON_MS
 
     def loses_most(stream: Stream) -> bool:
-        return 2 * kept_from(stream, then_ms) > stream.log_start_offset + stream.next_offset
+        return 2 * retention_start(stream, then_ms) > stream.log_start_offset + stream.next_offset
 
     streams = (each for each in machine.streams.values() if each.has_retention)
     idle = (  # a new leader first waits for clients to return
@@ -42,14 +42,14 @@ def imminent_removals(machine: StateMachine) -> list[str]:
         (f"{policy.DELETE_IDLE} deletes", idle),
     ]
     return [
-        f"{what} {listed(names)} within a minute of the start. To prevent that, start the nodes"
+        f"{what} {names_text(names)} within a minute of the start. To prevent that, start the nodes"
         " with --retention-period 1h, and change the setting with `cute stream alter`"
         for what, found in rows
-        if (names := {whole_of(name) for name in found if not name.startswith("_")})
+        if (names := {base_stream_name(name) for name in found if not name.startswith("_")})
     ]
 
 
-def short_limits(stream: Stream, within_ms: int) -> list[str]:
+def imminent_limits(stream: Stream, within_ms: int) -> list[str]:
     """Return the settings that remove a new stream's records, or itself, in `within_ms`."""
     names = ["retention.ms"] if policy.deletes(stream.config) else []
     names = [name for name in names if 0 <= stream.number(name) < within_ms]

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
-from .catalog import Backup, BackupFile, BadBackup, load, state_of, time_text
+from .catalog import Backup, BackupFile, BadBackup, load, load_state, time_text
 from .location import BackupLocation
 
 DISCARDED_HISTORY = (
@@ -21,14 +21,14 @@ DISCARDED_HISTORY = (
 )
 
 
-def substitute(
+def substitute_backup(
     archive: Archive, damaged: BackupFile, damage: BadBackup, warnings: list[str]
 ) -> tuple[BackupFile, Backup]:
     """Return the earlier backup that replaces `damaged`, and add a warning. Raises BadBackup."""
     found = _earlier_without(archive, damaged, damage)
     if found is None:
         raise damage
-    reached = archive.range_from(found[0])
+    reached = archive.restorable_range(found[0])
     if reached.last_index < damaged.raft_index:
         time = time_text(min(reached.last_timestamp, damaged.timestamp - 1))
         raise BadBackup(f"{damage}. --until {time} restores the last state before that backup")
@@ -37,7 +37,7 @@ def substitute(
 
 
 @contextmanager
-def naming_alternative(archive: Archive, damaged: BackupFile) -> Iterator[None]:
+def suggest_alternative(archive: Archive, damaged: BackupFile) -> Iterator[None]:
     """Add the options that avoid `damaged` to a BadBackup, in a restore from backups alone."""
     try:
         yield
@@ -46,7 +46,7 @@ def naming_alternative(archive: Archive, damaged: BackupFile) -> Iterator[None]:
         if found is None:
             raise
         advice = f"--no-archive --until {time_text(found[0].timestamp)} restores an earlier backup"
-        if archive.range_from(found[0]).last_index >= damaged.raft_index:
+        if archive.restorable_range(found[0]).last_index >= damaged.raft_index:
             advice += "; without --no-archive, nothing is lost"
         raise BadBackup(f"{damage}. {advice}") from None
 
@@ -73,12 +73,12 @@ def _earlier_without(
     return None
 
 
-def sound_states(
+def readable_states(
     archive: Archive, warnings: list[str], last_index: int | None = None
 ) -> Iterator[tuple[BackupFile, StateMachine]]:
     """Yield the backups up to `last_index` with their states, newest first.
 
-    A damaged one is left out if it has a `substitute`. Raises BadBackup.
+    A damaged one is left out if it has a `substitute_backup`. Raises BadBackup.
     """
     files = [
         each for each in archive.backups if last_index is None or each.raft_index <= last_index
@@ -86,9 +86,9 @@ def sound_states(
     while files:
         file = files.pop()
         try:
-            machine = state_of(archive.location, load(archive.location, file.name)).machine
+            machine = load_state(archive.location, load(archive.location, file.name)).machine
         except BadBackup as damage:
-            del files[files.index(substitute(archive, file, damage, warnings)[0]) + 1 :]
+            del files[files.index(substitute_backup(archive, file, damage, warnings)[0]) + 1 :]
         else:
             yield file, machine
 

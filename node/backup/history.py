@@ -26,11 +26,11 @@ from .catalog import BackupFile, owner_of
 _NOTES_PER_PAGE = 100
 
 
-class _Reads(BackupCalls, ReadCalls):
+class _StreamReads(BackupCalls, ReadCalls):
     """Reads of streams on the connections of the backup calls."""
 
 
-class _Note(msgspec.Struct):
+class _BackupRecord(msgspec.Struct):
     """The cluster's record of a finished backup."""
 
     name: str
@@ -103,7 +103,7 @@ async def _contradicts(calls: BackupCalls, archive: Archive) -> bool:
 
 
 async def _has_recorded(calls: BackupCalls, backup: BackupFile) -> bool:
-    async with aclosing(_notes(calls)) as notes:
+    async with aclosing(_backup_records(calls)) as notes:
         async for index, note in notes:
             if backup.name.startswith(f"{note.name}."):
                 return True
@@ -118,7 +118,7 @@ async def last_recorded(calls: BackupCalls, cluster_id: str | None, url: str) ->
     A restored cluster also has the records of its predecessor, which do not count.
     """
     left = _NOTES_PER_PAGE
-    async with aclosing(_notes(calls)) as notes:
+    async with aclosing(_backup_records(calls)) as notes:
         async for _, note in notes:
             if note.url == url and owner_of(f"{note.name}.") == cluster_id:
                 return note.name
@@ -127,16 +127,16 @@ async def last_recorded(calls: BackupCalls, cluster_id: str | None, url: str) ->
     return None
 
 
-async def _notes(calls: BackupCalls) -> AsyncGenerator[tuple[int, _Note], None]:
+async def _backup_records(calls: BackupCalls) -> AsyncGenerator[tuple[int, _BackupRecord], None]:
     """Yield the cluster's records of backups, each with its own Raft index, the newest first."""
-    reads, offset = _Reads(calls), None
+    reads, offset = _StreamReads(calls), None
     with suppress(UnknownStream):
         while True:
             page = await reads.read_page(
                 BACKUPS, offset, limit=_NOTES_PER_PAGE, order="desc", consistency="linearizable"
             )
             for record in page.records:
-                note = msgspec.json.decode(record.value, type=_Note)
+                note = msgspec.json.decode(record.value, type=_BackupRecord)
                 yield record.index or note.index, note
             if not page.records or (offset := page.records[-1].offset) <= page.log_start_offset:
                 return

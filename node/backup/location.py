@@ -22,7 +22,7 @@ from typing import IO, Any, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
 from cute_logger.storage.errors import StorageError
-from cute_logger.storage.filesystem import OS_FILES, share_owner
+from cute_logger.storage.filesystem import OS_FILES, inherit_owner
 
 from ..setting_values import parse_path
 
@@ -62,7 +62,7 @@ class UnreadableFile(StorageError):
     """The location lists a file, but does not return its bytes; the message says why."""
 
 
-class Stored(NamedTuple):
+class StoredFile(NamedTuple):
     """A file in a listing."""
 
     size: int
@@ -75,7 +75,7 @@ class Stored(NamedTuple):
 class BackupLocation(Hashable, Protocol):
     url: str
 
-    def files(self, folder: str = "") -> dict[str, Stored]:
+    def files(self, folder: str = "") -> dict[str, StoredFile]:
         """Return every file below `folder`, by name; none if it is not there."""
         ...
 
@@ -176,7 +176,7 @@ class Folder:
         self.url = path
         self._root = Path(path)
 
-    def files(self, folder: str = "") -> dict[str, Stored]:
+    def files(self, folder: str = "") -> dict[str, StoredFile]:
         def unless_gone(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
                 raise error  # an unreadable folder must not pass for an empty one
@@ -187,7 +187,7 @@ class Folder:
             for name in names:
                 with suppress(FileNotFoundError):  # removed meanwhile
                     facts = os.stat(f"{parent}/{name}")
-                    found[prefix + name] = Stored(facts.st_size, facts.st_mtime_ns // 1_000_000)
+                    found[prefix + name] = StoredFile(facts.st_size, facts.st_mtime_ns // 1_000_000)
         return found
 
     def exists(self, name: str) -> bool:
@@ -229,7 +229,7 @@ class Folder:
                     file.write(part)
                     file.flush()
                     os.fsync(file.fileno())
-            share_owner(partial)
+            inherit_owner(partial)
         except OSError as error:
             with suppress(OSError):
                 os.unlink(partial)  # a full disk needs the room
@@ -284,7 +284,7 @@ class ObjectStorage:
         self._root = root.rstrip("/")
 
     @contextmanager
-    def _told(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         """Raise any error of the storage library as UnreachableLocation, except that a file is
         missing or exists.
         """
@@ -306,8 +306,8 @@ class ObjectStorage:
         if _HAS_BUCKETS.match(self.url):
             raise UnreachableLocation(f"{self.url}: no such bucket") from None
 
-    def files(self, folder: str = "") -> dict[str, Stored]:
-        with self._told():
+    def files(self, folder: str = "") -> dict[str, StoredFile]:
+        with self._translate_errors():
             self._system.invalidate_cache()
             # Without a prefix s3fs asks of an empty folder whether it is a file.
             prefix = f"{folder}/" if folder else ""
@@ -316,7 +316,9 @@ class ObjectStorage:
             except FileNotFoundError:
                 self._check_bucket()
                 return {}
-        names = {path[len(self._root) + 1 :]: _stored(facts) for path, facts in found.items()}
+        names = {
+            path[len(self._root) + 1 :]: _to_stored_file(facts) for path, facts in found.items()
+        }
         return {
             name: stored
             for name, stored in names.items()
@@ -324,14 +326,14 @@ class ObjectStorage:
         }
 
     def exists(self, name: str) -> bool:
-        with self._told(), suppress(FileNotFoundError, PermissionError):  # see `read`
+        with self._translate_errors(), suppress(FileNotFoundError, PermissionError):  # see `read`
             self._system.invalidate_cache()
             return bool(self._system.info(f"{self._root}/{name}")["type"] == "file")
         return False
 
     def read(self, name: str) -> bytes:
         try:
-            with self._told():
+            with self._translate_errors():
                 # Without `start`, s3fs first asks for the size, in a request of its own.
                 data: bytes = self._system.cat_file(f"{self._root}/{name}", start=0)
         except UnreachableLocation as error:
@@ -344,7 +346,10 @@ class ObjectStorage:
     def parts(self, name: str) -> Iterator[bytes]:
         if not self.exists(name) and name not in self.files(name.rpartition("/")[0]):
             raise FileNotFoundError(name)
-        with self._told(), self._system.open(f"{self._root}/{name}", cache_type="none") as file:
+        with (
+            self._translate_errors(),
+            self._system.open(f"{self._root}/{name}", cache_type="none") as file,
+        ):
             while part := file.read(PART_BYTES):
                 yield part
 
@@ -369,7 +374,7 @@ class ObjectStorage:
 
     def _put(self, name: str, put: Callable[[str], object]) -> None:
         path = f"{self._root}/{name}"
-        with self._told():
+        with self._translate_errors():
             try:
                 put(path)
             except FileNotFoundError:
@@ -379,7 +384,7 @@ class ObjectStorage:
 
     def move(self, name: str, target: str) -> None:
         try:
-            with self._told():
+            with self._translate_errors():
                 self._system.cp_file(f"{self._root}/{name}", f"{self._root}/{target}")
         except UnreachableLocation:
             if name in self.files(name.rpartition("/")[0]):  # see `read`
@@ -388,25 +393,25 @@ class ObjectStorage:
         self.remove(name)
 
     def remove(self, name: str) -> None:
-        with self._told():
+        with self._translate_errors():
             self._system.rm_file(f"{self._root}/{name}")
 
     def remove_empty_folders(self, folder: str) -> None:
         if _HAS_BUCKETS.match(self.url):
             return
-        with self._told():
+        with self._translate_errors():
             for path, _, names in self._system.walk(f"{self._root}/{folder}", topdown=False):
                 if not names:
                     with suppress(OSError):  # it has folders that are not empty
                         self._system.rmdir(path)
 
     def written_ms(self, name: str) -> int:
-        with self._told():
+        with self._translate_errors():
             return int(self._system.modified(f"{self._root}/{name}").timestamp() * 1000)
 
 
-def _stored(facts: dict[str, Any]) -> Stored:
+def _to_stored_file(facts: dict[str, Any]) -> StoredFile:
     """Convert an entry of a listing by `fsspec`; its systems name the time differently."""
     written = facts.get("LastModified") or facts.get("last_modified") or facts.get("mtime")
     written_ms = int(written.timestamp() * 1000) if isinstance(written, datetime) else None
-    return Stored(facts["size"], written_ms, facts.get("StorageClass") in _COLD)
+    return StoredFile(facts["size"], written_ms, facts.get("StorageClass") in _COLD)

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from cute_logger.replication.engine.forced_recovery import EVENTS
-from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.raft.members import Config
 from cute_logger.storage.errors import StorageError
 
-from .catalog import BadBackup, load, names_in, owner_of, state_of, time_text
+from .catalog import BadBackup, load, load_state, manifest_names, owner_of, time_text
 from .location import BackupLocation
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class SeveralOwners(InvalidChoice):
 
 def known_owner(location: BackupLocation, beginning: str) -> str:
     """Return the one cluster id at the location that has this prefix. Raises BadBackup."""
-    owners = {owner for name in names_in(location) if (owner := owner_of(name)) is not None}
+    owners = {owner for name in manifest_names(location) if (owner := owner_of(name)) is not None}
     found = sorted(owner for owner in owners if owner.startswith(beginning))
     if beginning in found or len(found) == 1:
         return beginning if beginning in found else found[0]
@@ -52,7 +52,7 @@ def select_owner(location: BackupLocation, beginning: str | None, own: str | Non
     if beginning:
         return known_owner(location, beginning)
     names = defaultdict[str, list[str]](list)
-    for name in names_in(location):
+    for name in manifest_names(location):
         if (owner := owner_of(name)) is not None:
             names[owner].append(name)
     if not names:
@@ -68,7 +68,7 @@ def select_owner(location: BackupLocation, beginning: str | None, own: str | Non
 def owners_with(location: BackupLocation, stream: str, *, besides: str) -> list[str]:
     """Return the ids of the other clusters that have `stream` in a backup, the latest first."""
     found = list[str]()
-    for name in reversed(names_in(location)):
+    for name in reversed(manifest_names(location)):
         owner = owner_of(name)
         if owner is not None and owner not in (besides, *found):
             with suppress(BadBackup):
@@ -82,9 +82,9 @@ def _summary(location: BackupLocation, names: list[str]) -> str:
     for name in reversed(names):
         with suppress(BadBackup):
             newest = load(location, name)
-            members = state_of(location, newest).machine.members or Config(())
+            members = load_state(location, newest).machine.members or Config(())
             nodes = ", ".join(f"{each.id} {each.host}:{each.port}" for each in members.members)
-            streams = sorted({whole_of(each) for each in newest.streams if each[0] != "_"})
+            streams = sorted({base_stream_name(each) for each in newest.streams if each[0] != "_"})
             told = ", ".join(streams[:_STREAMS_TOLD])
             more = f" and {len(streams) - _STREAMS_TOLD} more" if streams[_STREAMS_TOLD:] else ""
             return f"until {time_text(newest.timestamp)}, nodes {nodes}, streams {told}{more}"

@@ -11,9 +11,9 @@ from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
 from .catalog import BackupFile, BadBackup, load, time_text
-from .deletion_search import LastMoment, deletion_runs, is_pattern, last_moments, matcher
-from .expiry import listed
-from .fallback import DISCARDED_HISTORY, naming_alternative, newest_first, sound_states
+from .deletion_search import LastState, deletion_runs, is_pattern, last_states, matcher
+from .expiry import names_text
+from .fallback import DISCARDED_HISTORY, newest_first, readable_states, suggest_alternative
 from .location import BackupLocation
 from .point_in_time import BackupRollForward, RestorePoint, backups_around
 from .progress import NO_PROGRESS, Progress
@@ -56,7 +56,7 @@ def plan_restore(
         point = target.point
         history = archive if point is None else point.history_in(archive)
         replay = plan_replay(history, point, progress) if use_archive else None
-        plan = replay or _from_backups(history, point)
+        plan = replay or _plan_from_backups(history, point)
         if history.history != archive.history:
             plan.warnings.append(DISCARDED_HISTORY)
         if point is None:
@@ -67,13 +67,13 @@ def plan_restore(
     return plan
 
 
-def _from_backups(archive: Archive, point: RestorePoint | None) -> RestorePlan:
+def _plan_from_backups(archive: Archive, point: RestorePoint | None) -> RestorePlan:
     location = archive.location
     if not archive.backups:
         raise BadBackup(f"there is no backup of cluster {archive.cluster_id} at {location.url}")
     newest = archive.backups[-1]
     if point is None:
-        with naming_alternative(archive, newest):
+        with suggest_alternative(archive, newest):
             return BackupOnly(location, load(location, newest.name))
     backup, later = backups_around(location, archive.cluster_id, point)
     if later is not None:
@@ -97,8 +97,8 @@ def plan_replay(
     if point is None:
         return ArchiveReplay(archive, archive.backups[-1], progress)
     if point.stream is None:
-        return _to_time(archive, point.timestamp, progress)
-    return _to_offset(archive, point, point.stream, progress)
+        return _plan_to_time(archive, point.timestamp, progress)
+    return _plan_to_offset(archive, point, point.stream, progress)
 
 
 def plan_replay_to_index(archive: Archive, index: int, progress: Progress) -> ArchiveReplay:
@@ -106,11 +106,11 @@ def plan_replay_to_index(archive: Archive, index: int, progress: Progress) -> Ar
     earlier = [each for each in archive.backups if each.raft_index <= index]
     if not earlier:
         raise BadBackup(f"{archive.location.url} has no backup from before index {index}")
-    reached = archive.range_from(earlier[-1])
+    reached = archive.restorable_range(earlier[-1])
     if index <= reached.last_index:
         return ArchiveReplay(archive, earlier[-1], progress, last_index=index)
     if later := archive.backups[len(earlier) :]:
-        raise _in_gap(archive, f"index {index}", earlier[-1], later[0])
+        raise _gap_error(archive, f"index {index}", earlier[-1], later[0])
     raise BadBackup(f"index {index} is not archived: the last restorable moment is {reached.end}")
 
 
@@ -131,67 +131,65 @@ def plan_replay_to_deletion(archive: Archive, streams: str, progress: Progress) 
         first = run[-1]
         if first.deletion is None:
             later = next(each for each in history.backups if each > first.base)
-            raise _in_gap(history, f"the deletion of {first.name}", first.base, later)
+            raise _gap_error(history, f"the deletion of {first.name}", first.base, later)
         if names := [each.name for each in run if each.appended_index > first.raft_index]:
             warnings.append(
-                f"{listed(names)} got records after {first.name} was deleted, which are not"
+                f"{names_text(names)} got records after {first.name} was deleted, which are not"
                 " restored; `cute backup restore-stream` restores each stream up to its deletion"
             )
         with suppress(BadBackup):  # the restore does not need older files
-            warnings += _about_earlier_deletions(history, run, progress)
+            warnings += _earlier_deletion_hint(history, run, progress)
             if is_pattern(streams) and (earlier := next(runs, None)):
-                warnings.append(_left_out(earlier))
+                warnings.append(_describe_omitted(earlier))
         replay = ArchiveReplay(history, first.base, progress, last_index=first.raft_index)
         replay.deleted_at = first.timestamp
         replay.warnings += warnings
         return replay
-    end = histories[0].range_from(histories[0].backups[-1]).end
+    end = histories[0].restorable_range(histories[0].backups[-1]).end
     raise BadBackup(f"the archive has no deletion of {streams} up to its end at {end}")
 
 
 def _deletions(
     archive: Archive, streams: str, progress: Progress, warnings: list[str]
-) -> Iterator[LastMoment]:
+) -> Iterator[LastState]:
     """Yield the deletions, also those in a gap, newest first."""
-    end = archive.range_from(archive.backups[-1]).last_index
-    moments = last_moments(archive, matcher(streams), progress, warnings)
+    end = archive.restorable_range(archive.backups[-1]).last_index
+    moments = last_states(archive, matcher(streams), progress, warnings)
     return (each for each in moments if each.raft_index < end)
 
 
-def _about_earlier_deletions(
-    archive: Archive, run: list[LastMoment], progress: Progress
-) -> list[str]:
+def _earlier_deletion_hint(archive: Archive, run: list[LastState], progress: Progress) -> list[str]:
     """Return a warning if the command that made `run` seems to have deleted others before."""
     first = run[-1]
-    moments = last_moments(
+    moments = last_states(
         archive, matcher("*"), progress, [], first.raft_index, first.timestamp - _RUN_MS_MAX
     )
     whole = next(deletion_runs(chain(run, (each for each in moments if each.deletion))), [])
     earlier = [each for each in whole if each.raft_index < first.raft_index]
-    return [_left_out(earlier)] if earlier and first in whole else []
+    return [_describe_omitted(earlier)] if earlier and first in whole else []
 
 
-def _left_out(run: list[LastMoment]) -> str:
+def _describe_omitted(run: list[LastState]) -> str:
     return (
-        f"not restored, since deleted earlier: {listed([each.name for each in run])}."
+        f"not restored, since deleted earlier: {names_text([each.name for each in run])}."
         f" --until-index {run[-1].raft_index} restores the state before that, at"
         f" {time_text(run[-1].timestamp)}"
     )
 
 
-def _to_time(archive: Archive, until_ms: int, progress: Progress) -> ArchiveReplay | None:
+def _plan_to_time(archive: Archive, until_ms: int, progress: Progress) -> ArchiveReplay | None:
     earlier = [each for each in archive.backups if each.timestamp <= until_ms]
     if not earlier:
         return None
     base = earlier[-1]
     later = next((each for each in archive.backups if each > base), None)
-    if later is not None and until_ms > archive.range_from(base).last_timestamp:
+    if later is not None and until_ms > archive.restorable_range(base).last_timestamp:
         if _has_gap_after(archive, base):
-            raise _in_gap(archive, time_text(until_ms), base, later, _APPROXIMATE)
+            raise _gap_error(archive, time_text(until_ms), base, later, _APPROXIMATE)
         return None
     # A backup may contain changes from shortly after its time, such as the deletion to undo.
     for previous in reversed(earlier[:-1]):
-        is_connected = archive.range_from(previous).last_index >= base.raft_index
+        is_connected = archive.restorable_range(previous).last_index >= base.raft_index
         if not (is_connected and (time_at(archive, base.raft_index) or 0) > until_ms):
             break
         base = previous
@@ -201,22 +199,24 @@ def _to_time(archive: Archive, until_ms: int, progress: Progress) -> ArchiveRepl
     return replay
 
 
-def _to_offset(
+def _plan_to_offset(
     archive: Archive, point: RestorePoint, stream: str, progress: Progress
 ) -> ArchiveReplay | None:
     """Stop before the entry that wrote the record, in the newest stream of that name with one."""
     later: BackupFile | None = None
     wanted: int | None = None  # the id of the stream that has the record in `later`
     warnings = list[str]()
-    for base, machine in sound_states(archive, warnings):
-        holder = _holder(machine, stream, point.offset)
+    for base, machine in readable_states(archive, warnings):
+        holder = _stream_id_past(machine, stream, point.offset)
         if wanted is None or holder != wanted:
-            end = archive.range_from(base).last_index
+            end = archive.restorable_range(base).last_index
             end = end if later is None else min(end, later.raft_index)
             pieces = archive.chain(base.raft_index)
             progress.restart("searching", sum(each.size for each in pieces if each.first <= end))
             entries = replay_in_memory(archive, machine, end, progress)
-            holders = ((each.index, _holder(machine, stream, point.offset)) for each in entries)
+            holders = (
+                (each.index, _stream_id_past(machine, stream, point.offset)) for each in entries
+            )
             if wanted is None:
                 written_at = _last_change(holders, holder)
             else:
@@ -227,7 +227,7 @@ def _to_offset(
                 return replay
             if later is not None and wanted is not None:
                 if _has_gap_after(archive, base):
-                    raise _in_gap(archive, str(point), base, later, _APPROXIMATE)
+                    raise _gap_error(archive, str(point), base, later, _APPROXIMATE)
                 return None
         later, wanted = base, holder
     if wanted is not None:
@@ -235,7 +235,7 @@ def _to_offset(
     raise BadBackup(f"no backup or archive at {archive.location.url} has the record {point}")
 
 
-def _holder(machine: StateMachine, name: str, offset: int) -> int | None:
+def _stream_id_past(machine: StateMachine, name: str, offset: int) -> int | None:
     """Return the id of the stream `name` if it has reached past `offset`, else None."""
     stream = machine.streams.get(name)
     return stream.id if stream is not None and stream.next_offset > offset else None
@@ -260,10 +260,10 @@ def _has_gap_after(archive: Archive, base: BackupFile) -> bool:
     return has_earlier and any(each.last > base.raft_index for each in archive.pieces)
 
 
-def _in_gap(
+def _gap_error(
     archive: Archive, point: str, base: BackupFile, later: BackupFile, hint: str = ""
 ) -> BadBackup:
-    before, after = archive.range_from(base).end, archive.range_from(later).start
+    before, after = archive.restorable_range(base).end, archive.restorable_range(later).start
     return BadBackup(
         f"{point} is in a gap of the archive: the nearest restorable moments are {before} and"
         f" {after}{hint}"

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from cute_logger.replication.engine.recovery import Recovered
-from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.roll_forward import RollForward
 from cute_logger.storage.batches.batch import Batch
@@ -27,14 +27,14 @@ from .catalog import (
     Backup,
     BackupFile,
     BadBackup,
-    Piece,
+    SegmentPiece,
     load,
+    load_state,
     read_checked,
-    state_of,
     time_text,
     with_links_resolved,
 )
-from .fallback import naming_alternative, newest_first
+from .fallback import newest_first, suggest_alternative
 from .location import BackupLocation
 from .restore_plan import RestorePlan
 
@@ -55,7 +55,7 @@ class RestorePoint(NamedTuple):
         """Return whether everything in the backup lies before this point. Raises BadBackup."""
         if self.stream is None:
             return file.timestamp <= self.timestamp
-        stream = state_of(location, load(location, file.name)).machine.streams.get(self.stream)
+        stream = load_state(location, load(location, file.name)).machine.streams.get(self.stream)
         return stream is None or stream.next_offset <= self.offset
 
     def history_in(self, archive: Archive) -> Archive:
@@ -82,7 +82,7 @@ def backups_around(
     archive = point.history_in(Archive(location, cluster_id))
     later: BackupFile | None = None
     for file in reversed(archive.backups):
-        with naming_alternative(archive, file):
+        with suggest_alternative(archive, file):
             if not point.is_behind(location, file):
                 # One with a wrong date has the next one's time, but may end before the point.
                 is_tied = later is not None and later.timestamp == file.timestamp
@@ -94,8 +94,8 @@ def backups_around(
         if later is None:
             return backup, None
         is_needed = point != RestorePoint(file.timestamp)
-        with naming_alternative(archive, later) if is_needed else suppress(BadBackup):
-            state_of(location, following := load(location, later.name))
+        with suggest_alternative(archive, later) if is_needed else suppress(BadBackup):
+            load_state(location, following := load(location, later.name))
             return backup, following
         return backup, None
     if later is None and point.stream is not None:
@@ -172,10 +172,10 @@ class BackupRollForward(RestorePlan):
         self._state_ms = backup.timestamp
         self._later = later
         self._point = point
-        self._then = state_of(location, later).machine
+        self._then = load_state(location, later).machine
         self._names = {stream.id: name for name, stream in self._then.streams.items()}
         new = set(later.pieces) - set(backup.pieces)
-        parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
+        parsed = [(piece, name) for name in new if (piece := SegmentPiece.parse(name)) is not None]
         self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
 
     def state_time_ms(self, machine: StateMachine) -> int:
@@ -184,7 +184,7 @@ class BackupRollForward(RestorePlan):
     def shared_index(self) -> int | None:
         return self.backup.index if self.lacking or self.differences.incomplete_streams else None
 
-    def _has_appends(self, piece: Piece) -> bool:
+    def _has_appends(self, piece: SegmentPiece) -> bool:
         """Return whether the piece is not staged and its segment lacks no record."""
         if piece.stream not in self._names:
             return False
@@ -211,7 +211,7 @@ class BackupRollForward(RestorePlan):
                     for batch in with_links_resolved(self.location, self._later, [stored]):
                         yield piece.stream, batch, is_settled or is_reference(stored)
 
-    def _end(self) -> int | None:
+    def _end_index(self) -> int | None:
         """Return the Raft index of the first excluded entry; None if all are included."""
         return min(
             (
@@ -228,8 +228,8 @@ class BackupRollForward(RestorePlan):
         self._state_ms = super().state_time_ms(machine)
         if self._point == RestorePoint(self.backup.timestamp):
             return  # the earlier backup alone: not even the appends that were in flight
-        with self._reading(self._later):
-            end = self._end()
+        with self._suggest_alternative(self._later):
+            end = self._end_index()
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
         rolling = RollForward(machine, self._then)
@@ -263,21 +263,21 @@ class BackupRollForward(RestorePlan):
             or (new.name not in self.backup.streams and new.first_config not in (None, new.config))
         }
         return Differences(
-            _of_users(extended),
-            _of_users(incomplete),
+            _user_stream_names(extended),
+            _user_stream_names(incomplete),
             sorted({key[0] for key in before | after if before.get(key) != after.get(key)}),
-            _of_users(theirs.keys() - ours.keys() - incomplete),
+            _user_stream_names(theirs.keys() - ours.keys() - incomplete),
             sorted(
                 f"{name}/{index}"
                 for name, stream in theirs.items()
                 for index, definition in stream.indexes.items()
                 if name not in ours or ours[name].indexes.get(index) != definition
             ),
-            _of_users(map(whole_of, altered)),
+            _user_stream_names(map(base_stream_name, altered)),
         )
 
 
-def _of_users(streams: Iterable[str]) -> list[str]:
+def _user_stream_names(streams: Iterable[str]) -> list[str]:
     """Return the sorted names, without system streams: they take part in no transaction."""
     return sorted({name for name in streams if not name.startswith("_")})
 

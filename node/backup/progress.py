@@ -19,8 +19,8 @@ class Progress(Protocol):
         return
 
 
-class _Ignored(Progress):
+class _NullProgress(Progress):
     pass
 
 
-NO_PROGRESS: Final[Progress] = _Ignored()
+NO_PROGRESS: Final[Progress] = _NullProgress()

@@ -29,8 +29,8 @@ from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
 from .archive import Archive
-from .catalog import BackupFile, BadBackup, load, state_of, time_text
-from .fallback import substitute
+from .catalog import BackupFile, BadBackup, load, load_state, time_text
+from .fallback import substitute_backup
 from .progress import Progress
 from .restore_plan import RestorePlan
 
@@ -51,11 +51,11 @@ class ArchiveReplay(RestorePlan):
         until_ms: int | None = None,
     ) -> None:
         warnings = list[str]()
-        self.range = archive.range_from(base)
+        self.range = archive.restorable_range(base)
         try:
             backup = load(archive.location, base.name)
         except BadBackup as damage:
-            base, backup = substitute(archive, base, damage, warnings)
+            base, backup = substitute_backup(archive, base, damage, warnings)
         super().__init__(archive.location, backup)
         self.warnings += warnings
         self._base = base
@@ -76,7 +76,9 @@ class ArchiveReplay(RestorePlan):
         """Wall time of the deletion that the replay stops before, if it was planned so."""
 
     def replace_backup(self, damage: BadBackup) -> None:
-        self._base, self.backup = substitute(self._archive, self._base, damage, self.warnings)
+        self._base, self.backup = substitute_backup(
+            self._archive, self._base, damage, self.warnings
+        )
         self.timestamp = self._base.timestamp
 
     def state_time_ms(self, machine: StateMachine) -> int:
@@ -95,7 +97,7 @@ class ArchiveReplay(RestorePlan):
     def end_index(self) -> int:
         """Return the Raft index of the last entry that `apply` applies. Raises BadBackup."""
         try:
-            term = state_of(self.location, self.backup).machine.applied_term
+            term = load_state(self.location, self.backup).machine.applied_term
         except BadBackup as damage:
             self.replace_backup(damage)
             return self.end_index()
@@ -140,7 +142,7 @@ class ArchiveReplay(RestorePlan):
         later = None
         for file in chain[max(0, at - 1) : at + 2]:
             with suppress(BadBackup):  # the restore does not need this piece
-                for entry in self._archive.read(file).numbered():
+                for entry in self._archive.read(file).indexed_entries():
                     if entry.index > index and (wall_time(entry) or timestamp) <= limit_ms:
                         later = entry.index
         if later is not None:
@@ -158,7 +160,7 @@ def wall_time(entry: Entry) -> int | None:
     try:
         commands = decode_commands(memoryview(entry.payload)[1:])
     except BadEntry as error:
-        raise _unsupported(entry, error) from None
+        raise _unsupported_error(entry, error) from None
     return max((each.timestamp for each in commands if _has_wall_time(each)), default=None)
 
 
@@ -167,7 +169,7 @@ def time_at(archive: Archive, index: int) -> int | None:
     for file in reversed(archive.pieces):
         if file.first <= index:
             try:
-                entries = archive.read(file).numbered()[: index + 1 - file.first]
+                entries = archive.read(file).indexed_entries()[: index + 1 - file.first]
             except BadBackup:
                 return None  # a backup does not need this piece
             for entry in reversed(entries):
@@ -186,7 +188,7 @@ def _apply(machine: StateMachine, entry: Entry) -> None:
     try:
         replay(machine, entry)
     except BadEntry as error:
-        raise _unsupported(entry, error) from None
+        raise _unsupported_error(entry, error) from None
 
 
 def _update_files(recovered: Recovered) -> None:
@@ -196,7 +198,7 @@ def _update_files(recovered: Recovered) -> None:
         raise BadBackup(str(error)) from None
 
 
-def _unsupported(entry: Entry, error: BadEntry) -> BadBackup:
+def _unsupported_error(entry: Entry, error: BadEntry) -> BadBackup:
     return BadBackup(f"archived entry {entry.index} requires a newer version of cute: {error}")
 
 

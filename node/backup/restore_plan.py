@@ -10,7 +10,7 @@ from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.state.machine import StateMachine
 
 from .catalog import Backup, BadBackup
-from .fallback import locate, naming_alternative
+from .fallback import locate, suggest_alternative
 from .location import BackupLocation
 
 
@@ -28,18 +28,18 @@ class RestorePlan:
 
     def replace_backup(self, damage: BadBackup) -> None:
         """Switch to a backup that gives the same result, or raise BadBackup with what is left."""
-        with self._reading(self.backup):
+        with self._suggest_alternative(self.backup):
             raise damage
 
     @contextmanager
-    def _reading(self, backup: Backup) -> Iterator[None]:
+    def _suggest_alternative(self, backup: Backup) -> Iterator[None]:
         """Add the options that avoid `backup` to a BadBackup."""
         try:
             yield
         except BadBackup:
             if (found := locate(self.location, backup)) is None:
                 raise
-            with naming_alternative(*found):
+            with suggest_alternative(*found):
                 raise
 
     def state_time_ms(self, machine: StateMachine) -> int:

@@ -54,7 +54,7 @@ class RestoreError(StorageError):
     """The stream cannot be restored; the message says why."""
 
 
-class Occupied(RestoreError):
+class StreamOccupied(RestoreError):
     """The stream to fill has records that are not the backup's."""
 
 
@@ -81,7 +81,7 @@ class _NewOffsets:
         self._left = deque(sorted(set(wanted)))
         self._found: dict[int, int] = {}
 
-    def passes(self, old: float, new: int) -> None:
+    def record_mapping(self, old: float, new: int) -> None:
         while self._left and self._left[0] <= old:
             self._found[self._left.popleft()] = new
 
@@ -126,7 +126,7 @@ class StreamRestorer:
         for target in self._partitions:  # first: another stream gets no index
             there = await self._client.stream(target)
             if there.high_watermark and not await self._has_batch(target, 0):
-                raise Occupied(f"{target} already exists with other records")
+                raise StreamOccupied(f"{target} already exists with other records")
         for target, saved in self._partitions.items():
             for name, index in saved.stream.indexes.items():
                 await self._client.create_index(target, name, index.on, kind=index.kind)
@@ -148,7 +148,7 @@ class StreamRestorer:
                     if await self._client.committed_offset(each.group, target) is None
                 ]
         wanted = [(each.group, target) for target, groups in left.items() for each in groups]
-        async with self._held(wanted) as leases, self._resetting():
+        async with self._hold_leases(wanted) as leases, self._restoring_settings():
             found = []
             for target, saved in self._partitions.items():
                 count, moved = counts[target], list[GroupProgress]()
@@ -156,7 +156,7 @@ class StreamRestorer:
                     count, moved = await self._copy(target, left[target])
                 for progress in moved:
                     async with self._renewing:
-                        await self._set(leases.pop((progress.group, target)), progress)
+                        await self._commit_progress(leases.pop((progress.group, target)), progress)
                 kept = [each.group for each in saved.groups if each not in left[target]]
                 was_there = counts[target] is not None
                 found.append(RestoredPartition(target, count, moved, kept, was_there))
@@ -169,7 +169,7 @@ class StreamRestorer:
             return 0 if saved.end <= saved.start else None
 
         def size_of_noted(batch: Sequence[StoredRecord]) -> int:
-            self._note_needs(
+            self._track_needed_settings(
                 saved.stream, batch
             )  # an interrupted run may have left settings relaxed
             return len(batch)
@@ -177,7 +177,7 @@ class StreamRestorer:
         sizes = await asyncio.to_thread(list, map(size_of_noted, batches(saved.records())))
         return sum(sizes) if await self._has_batch(target, sum(sizes[:-1])) else None
 
-    def _note_needs(self, stream: Stream, batch: Sequence[StoredRecord]) -> bool:
+    def _track_needed_settings(self, stream: Stream, batch: Sequence[StoredRecord]) -> bool:
         """Note the settings that `batch` needs; return whether the backup's would refuse it.
 
         The settings may have changed since it was appended, and a limit on the size of a compressed
@@ -196,7 +196,7 @@ class StreamRestorer:
         return is_large or lacks_key
 
     @asynccontextmanager
-    async def _resetting(self) -> AsyncIterator[None]:
+    async def _restoring_settings(self) -> AsyncIterator[None]:
         """Set the relaxed settings back after the block, unless it fails."""
         yield
         if self._relaxed:
@@ -209,19 +209,19 @@ class StreamRestorer:
 
     async def _has_batch(self, target: str, offset: int) -> bool:
         try:
-            await self._client.idempotency_receipt(target, self._key(target, offset))
+            await self._client.idempotency_receipt(target, self._idempotency_key(target, offset))
         except UnknownIdempotencyKey:
             return False
         return True
 
-    def _key(self, target: str, offset: int) -> str:
+    def _idempotency_key(self, target: str, offset: int) -> str:
         """Return the key under which the records from a new offset on are appended."""
         saved = self._partitions[target]
         said = f"{self._label} {saved.stream.name} {saved.below} {offset}"
         return f"returned-{digest(said.encode())}"
 
     @asynccontextmanager
-    async def _held(
+    async def _hold_leases(
         self, wanted: Iterable[tuple[str, str]]
     ) -> AsyncIterator[dict[tuple[str, str], Lease]]:
         """Hold the leases of these (group, stream) pairs; the caller releases any that it pops."""
@@ -261,16 +261,16 @@ class StreamRestorer:
         applied: dict[str, int | str] = {}
         while batch := await asyncio.to_thread(next, left, None):
             for number, record in enumerate(batch, at):
-                offsets.passes(record.offset, number)
-            if self._note_needs(saved.stream, batch) and applied != self._relaxed:
+                offsets.record_mapping(record.offset, number)
+            if self._track_needed_settings(saved.stream, batch) and applied != self._relaxed:
                 applied = dict(self._relaxed)
                 await self._client.alter_stream(self._target, applied)
             try:
                 await self._client.produce(
                     target,
-                    [_sent(record) for record in batch],
+                    [_to_client_record(record) for record in batch],
                     if_offset=at,
-                    idempotency_key=self._key(target, at),
+                    idempotency_key=self._idempotency_key(target, at),
                 )
             except ConditionFailed as error:
                 reason = (
@@ -278,10 +278,10 @@ class StreamRestorer:
                 )
                 raise RestoreError(reason) from error
             at += len(batch)
-        offsets.passes(float("inf"), at)
+        offsets.record_mapping(float("inf"), at)
         return at, [offsets.of(each) for each in groups]
 
-    async def _set(self, lease: Lease, progress: GroupProgress) -> None:
+    async def _commit_progress(self, lease: Lease, progress: GroupProgress) -> None:
         """Commit the group's progress, unless it has advanced since, and release the lease."""
         with suppress(ConditionFailed):
             if progress.open:
@@ -306,6 +306,6 @@ def batches(records: Iterable[StoredRecord]) -> Iterator[list[StoredRecord]]:
         yield batch
 
 
-def _sent(record: StoredRecord) -> Record:
+def _to_client_record(record: StoredRecord) -> Record:
     headers = from_stored(record.headers)
     return Record(record.value, record.key, headers, record.timestamp, record.offset)

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from tempfile import TemporaryDirectory, gettempdir
 
-from cute_logger.common.units import about_size
+from cute_logger.common.units import approx_size
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import NoSpace, Recovery, rebootstrap
 from cute_logger.replication.engine.recovery import Recovered, open_folder
@@ -25,7 +25,7 @@ from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.storage.segments.store import Store
 from cute_logger.storage.wal.wal import Wal
 
-from .catalog import Backup, BadBackup, state_of
+from .catalog import Backup, BadBackup, load_state
 from .contents import contents
 from .expiry import imminent_removals
 from .location import BackupLocation
@@ -112,7 +112,7 @@ def _check_space(files: FileSystem, path: str, needed: int, advice: str) -> None
     if (free := files.free_bytes(path)) < needed:
         raise NoSpace(
             f"not enough disk space in {path}: the restore needs"
-            f" {about_size(needed)}, and {about_size(free)} is free; {advice}"
+            f" {approx_size(needed)}, and {approx_size(free)} is free; {advice}"
         )
 
 
@@ -140,7 +140,7 @@ def _unpack(
 ) -> Recovered:
     """Write the backup as a data folder, and open that."""
     with DataFolder.open(path, node, files) as folder:
-        state = state_of(location, backup)
+        state = load_state(location, backup)
         for stream, segment, data in contents(location, backup, state, progress, {}):
             _append(files, folder.stream_folder(stream), segment, data)
         Wal.open(folder.wal_folder, files=files).close()

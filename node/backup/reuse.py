@@ -13,7 +13,15 @@ from zlib import crc32
 
 from cute_logger.storage.segments.names import SegmentName
 
-from .catalog import UNUSED_S, BadBackup, Piece, has_digest, is_complete, load, mark_of
+from .catalog import (
+    UNUSED_S,
+    BadBackup,
+    SegmentPiece,
+    damage_marker_name,
+    has_digest,
+    is_complete,
+    load,
+)
 from .location import BackupLocation, UnreadableFile, read_ahead
 
 SMALL_BYTES = 1 << 20
@@ -52,17 +60,17 @@ class StoredPieces:
             for name, stored in self.files.items()
             if is_complete(name) and (stored.written_ms or now_ms) > now_ms - UNUSED_S * 500
         )
-        self._by_start: dict[tuple[int, SegmentName, int], tuple[Piece, str]] = {}
-        self.pieces = {n: p for n in {*self.of_previous, *recent} if (p := Piece.parse(n))}
+        self._by_start: dict[tuple[int, SegmentName, int], tuple[SegmentPiece, str]] = {}
+        self.pieces = {n: p for n in {*self.of_previous, *recent} if (p := SegmentPiece.parse(n))}
         for name in sorted(self.pieces, key=self._preference):
             self._by_start[self.pieces[name][:3]] = self.pieces[name], name
 
     def _preference(self, name: str) -> tuple[bool, int, str]:
         return name in self.of_previous, self.pieces[name].end, name
 
-    def plan(self, segment: Piece) -> list[tuple[Piece, str]]:
+    def plan(self, segment: SegmentPiece) -> list[tuple[SegmentPiece, str]]:
         """Return the consecutive pieces to reuse for the start of a segment, with their names."""
-        kept, start = list[tuple[Piece, str]](), 0
+        kept, start = list[tuple[SegmentPiece, str]](), 0
         while (found := self._by_start.get((*segment[:2], start))) is not None:
             if not start < found[0].end <= segment.end:
                 break
@@ -74,10 +82,10 @@ class StoredPieces:
             start = kept.pop()[0].start
         return kept
 
-    def marked(self) -> dict[str, Piece]:
+    def marked_damaged(self) -> dict[str, SegmentPiece]:
         """Return the pieces that a reader found damaged, although they may be repaired by now."""
-        names = (name for name in self.files if mark_of(name) in self.files)
-        return {name: piece for name in names if (piece := Piece.parse(name))}
+        names = (name for name in self.files if damage_marker_name(name) in self.files)
+        return {name: piece for name in names if (piece := SegmentPiece.parse(name))}
 
     def find_damaged(self, reused: Collection[str], number: int, *, is_suspect: bool) -> set[str]:
         """Read back the share of backup `number`, and the marked pieces; return the damaged ones.
@@ -93,7 +101,8 @@ class StoredPieces:
         due = {
             name
             for name in reused
-            if (crc32(name.encode()) - number) % rotation == 0 or mark_of(name) in self.files
+            if (crc32(name.encode()) - number) % rotation == 0
+            or damage_marker_name(name) in self.files
         }
         damaged |= self._read_back(due - damaged, sizes)
         if damaged or is_suspect:
@@ -106,11 +115,11 @@ class StoredPieces:
 
     def _read_back(self, names: set[str], sizes: dict[str, int]) -> set[str]:
         ordered = sorted(names)
-        results = read_ahead(partial(is_sound, self._location), ordered, sizes.__getitem__)
+        results = read_ahead(partial(is_intact, self._location), ordered, sizes.__getitem__)
         return {name for name, is_good in zip(ordered, results, strict=True) if not is_good}
 
 
-def is_sound(location: BackupLocation, name: str) -> bool:
+def is_intact(location: BackupLocation, name: str) -> bool:
     """Return whether the location returns the bytes that were written as `name`."""
     try:
         return has_digest(name, location.read(name))

@@ -17,21 +17,21 @@ from functools import cache, partial
 from itertools import groupby, islice
 
 from cute_logger.client import AsyncClient, CuteError, StreamInfo
-from cute_logger.replication.model.partitions import partitions_of, whole_of
+from cute_logger.replication.model.partitions import base_stream_name, partitions_of
 
 from .archive import Archive
-from .catalog import Backup, BackupFile, BadBackup, State, load, state_of, time_text
+from .catalog import Backup, BackupFile, BackupState, BadBackup, load, load_state, time_text
 from .deletion_search import (
-    Existing,
-    LastMoment,
+    ExistingStream,
+    LastState,
     deletion_runs,
     find_trims,
     is_pattern,
-    last_moments,
+    last_states,
     matcher,
 )
-from .expiry import listed
-from .fallback import DISCARDED_HISTORY, naming_alternative, newest_first
+from .expiry import names_text
+from .fallback import DISCARDED_HISTORY, newest_first, suggest_alternative
 from .location import BackupLocation
 from .owners import InvalidChoice, owners_with
 from .planning import plan_replay
@@ -83,7 +83,7 @@ async def plan_stream_restore(
     found = [
         each
         for each in await client.streams()
-        if each.name == streams or is_wanted(whole_of(each.name))
+        if each.name == streams or is_wanted(base_stream_name(each.name))
     ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
     planner = _Planner(client, streams, until, found, plan, progress)
@@ -124,12 +124,12 @@ class _Planner:
         self._names = {each.name for each in found}
         self._plan = plan
         self._progress = progress
-        self._trimmed: Existing | None = None
+        self._trimmed: ExistingStream | None = None
         """The existing stream, if its trimmed records are what the user may want."""
         starts = {each.name: each.log_start_offset for each in found}
         if until is None and not is_pattern(streams) and any(starts.values()):
             first = next(each for each in found if each.name == streams)
-            self._trimmed = Existing(streams, first.id or "", first.config, starts)
+            self._trimmed = ExistingStream(streams, first.id or "", first.config, starts)
         self._commit_index: int | None = None
         """The cluster's commit index, if the history is that of the running cluster."""
 
@@ -139,12 +139,12 @@ class _Planner:
         self._commit_index = await _commit_index(self._client) if is_own else None
         self._trimmed = self._trimmed if is_own else None
         if self._commit_index is not None and archive.backups:
-            is_ahead = archive.range_from(archive.backups[-1]).last_index > self._commit_index
+            is_ahead = archive.restorable_range(archive.backups[-1]).last_index > self._commit_index
             self._plan.warnings += [DISCARDED_HISTORY] if is_ahead else []
         if use_archive and archive.pieces and archive.backups:
-            await self._in_archive(archive)
+            await self._search_archive(archive)
         if not self._plan.sources:
-            await self._in_backups(archive)
+            await self._search_backups(archive)
 
     async def _has_changed(self, index: int, *, by_appends: bool) -> bool:
         """Return False if the streams are known to have lost no record that followed `index`.
@@ -161,18 +161,18 @@ class _Planner:
 
     # ---- from the archive
 
-    async def _in_archive(self, archive: Archive) -> None:
+    async def _search_archive(self, archive: Archive) -> None:
         """Search the archive; again after a wait, if it has yet to get the last changes."""
         plan, until = self._plan, self._until
         for may_wait in (self._commit_index is not None, False):
-            known, reached = len(plan.warnings), archive.range_from(archive.backups[-1])
+            known, reached = len(plan.warnings), archive.restorable_range(archive.backups[-1])
             if until is None:
                 moments = self._lost_in_archive(archive)
                 is_behind = self._commit_index is not None and await self._has_changed(
                     reached.last_index, by_appends=False
                 )
             else:
-                moments, is_at_end = self._earlier_in_archive(archive, until)
+                moments, is_at_end = self._search_earlier(archive, until)
                 is_behind = is_at_end and await self._has_changed(
                     reached.last_index, by_appends=True
                 )
@@ -183,20 +183,20 @@ class _Planner:
                 del plan.warnings[known:], plan.sources[:]
                 continue
             if is_behind and all(each.is_exact for each in moments):
-                plan.warnings.append(_not_reached(self._streams, reached.last_timestamp))
-            self._add_moments(archive, moments)
+                plan.warnings.append(_not_archived_message(self._streams, reached.last_timestamp))
+            self._add_last_states(archive, moments)
             return
 
-    def _earlier_in_archive(
+    def _search_earlier(
         self, archive: Archive, until: RestorePoint
-    ) -> tuple[list[LastMoment], bool]:
+    ) -> tuple[list[LastState], bool]:
         """Return the streams at `until`, and whether the archive may end before that."""
         replay = plan_replay(archive, until, self._progress)
         if replay is None:
             return [], False
         index, warnings = replay.end_index(), self._plan.warnings
         warnings += replay.warnings
-        search = partial(last_moments, archive, self._is_wanted, self._progress, warnings, index)
+        search = partial(last_states, archive, self._is_wanted, self._progress, warnings, index)
         if is_pattern(self._streams):
             present = (each for each in search(since_ms=sys.maxsize) if each.deletion is None)
             chosen = [each for each in present if self._is_restorable(each.name, each.identity)]
@@ -216,21 +216,25 @@ class _Planner:
                     )
         return chosen, replay.is_at_end
 
-    def _lost_in_archive(self, archive: Archive) -> list[LastMoment]:
+    def _lost_in_archive(self, archive: Archive) -> list[LastState]:
         plan = self._plan
-        moments = last_moments(archive, self._is_wanted, self._progress, plan.warnings)
+        moments = last_states(archive, self._is_wanted, self._progress, plan.warnings)
         lost = (each for each in moments if each.identity not in plan.existing)
-        return self._last_run(lost) if is_pattern(self._streams) else self._only_one(archive, lost)
+        return (
+            self._last_run(lost)
+            if is_pattern(self._streams)
+            else self._single_deletion(archive, lost)
+        )
 
-    def _last_run(self, lost: Iterator[LastMoment]) -> list[LastMoment]:
+    def _last_run(self, lost: Iterator[LastState]) -> list[LastState]:
         runs = deletion_runs(lost)
         run = next(runs, [])
         with suppress(BadBackup):  # the restore does not need older files
             if earlier := next(runs, None):
-                self._note_left_out([each.name for each in earlier], earlier[-1].timestamp - 1)
+                self._warn_of_omitted([each.name for each in earlier], earlier[-1].timestamp - 1)
         return run
 
-    def _only_one(self, archive: Archive, lost: Iterator[LastMoment]) -> list[LastMoment]:
+    def _single_deletion(self, archive: Archive, lost: Iterator[LastState]) -> list[LastState]:
         """Return the stream's one deletion, or else add its trims. Raises InvalidChoice."""
         plan, existing = self._plan, self._trimmed
         trims = existing and find_trims(archive, existing, self._progress, plan.warnings)
@@ -246,18 +250,20 @@ class _Planner:
             )
         return found
 
-    def _add_moments(self, archive: Archive, moments: Sequence[LastMoment]) -> None:
+    def _add_last_states(self, archive: Archive, moments: Sequence[LastState]) -> None:
         warnings = self._plan.warnings
         if inexact := [each for each in moments if not each.is_exact]:
-            names = listed([each.name for each in inexact])
-            warnings.append(_not_reached(names, min(each.timestamp for each in inexact)))
+            names = names_text([each.name for each in inexact])
+            warnings.append(_not_archived_message(names, min(each.timestamp for each in inexact)))
         for each in moments:
             if each.emptied_ms is not None and self._until is None:
                 warnings.append(
                     f"trims had emptied {each.name} before it was deleted: to get its records, use"
                     f" --until {time_text(each.emptied_ms)}, or an earlier time"
                 )
-        ends = {base: archive.range_from(base).last_index for base in {m.base for m in moments}}
+        ends = {
+            base: archive.restorable_range(base).last_index for base in {m.base for m in moments}
+        }
         for _, group in groupby(moments, lambda each: ends[each.base]):
             self._plan.sources.append(
                 partial(from_moments, archive, [*group], self._progress, warnings)
@@ -265,17 +271,17 @@ class _Planner:
 
     # ---- from the backups alone
 
-    async def _in_backups(self, archive: Archive) -> None:
+    async def _search_backups(self, archive: Archive) -> None:
         """Add the newest backup before `until` that has something to restore."""
         location, until, plan = archive.location, self._until, self._plan
         is_newest = True
         for at, file in reversed([*enumerate(archive.backups)]):
-            with naming_alternative(archive, file):
+            with suggest_alternative(archive, file):
                 if until is not None and not until.is_behind(location, file):
                     continue
                 backup = load(location, file.name)
                 names = [*filter(self._is_wanted, backup.streams)]
-                state = state_of(location, backup) if names else None
+                state = load_state(location, backup) if names else None
             if state is None or not (names := [n for n in names if self._is_lost(state, n)]):
                 is_newest = False
                 continue
@@ -302,14 +308,14 @@ class _Planner:
             )
             return
 
-    def _is_lost(self, state: State, name: str) -> bool:
+    def _is_lost(self, state: BackupState, name: str) -> bool:
         """Return whether the backup's stream is one to restore."""
         identity = state.machine.streams[name].identity
         if self._until is not None:
             return not is_pattern(self._streams) or self._is_restorable(name, identity)
         return identity not in self._plan.existing or self._is_trimmed(state)
 
-    def _is_trimmed(self, state: State) -> bool:
+    def _is_trimmed(self, state: BackupState) -> bool:
         """Return whether the backup has the existing stream, with records that it has lost."""
         existing, streams = self._trimmed, state.machine.streams
         if existing is None or not existing.is_in(state.machine):
@@ -317,7 +323,7 @@ class _Planner:
         known = (name for name in existing.starts if name in streams)
         return any(streams[name].oldest_offset < existing.starts[name] for name in known)
 
-    def _check_trims(self, archive: Archive, at: int, state: State) -> None:
+    def _check_trims(self, archive: Archive, at: int, state: BackupState) -> None:
         """Warn if the previous backup has more trimmed records than backup number `at`."""
         if (
             self._trimmed is None
@@ -338,7 +344,7 @@ class _Planner:
             with suppress(BadBackup):
                 names = {*filter(self._is_wanted, load(archive.location, file.name).streams)}
                 if names := names - backup.streams.keys() - self._names:
-                    self._note_left_out([*names], file.timestamp)
+                    self._warn_of_omitted([*names], file.timestamp)
 
     # ---- both
 
@@ -353,10 +359,10 @@ class _Planner:
                 what = ": use --as NAME to restore its earlier state"
             raise InvalidChoice(f"{self._streams} exists{what} as a new stream")
 
-    def _note_left_out(self, names: Sequence[str], timestamp: int) -> None:
+    def _warn_of_omitted(self, names: Sequence[str], timestamp: int) -> None:
         self._plan.warnings.append(
-            f"not restored, since deleted earlier: {listed(names)}. --until {time_text(timestamp)}"
-            " restores the streams as they were before that"
+            f"not restored, since deleted earlier: {names_text(names)}. --until"
+            f" {time_text(timestamp)} restores the streams as they were before that"
         )
 
 
@@ -368,7 +374,7 @@ async def _commit_index(client: AsyncClient) -> int:
         return (await client.cluster()).commit_index
 
 
-def _not_reached(names: str, timestamp: int) -> str:
+def _not_archived_message(names: str, timestamp: int) -> str:
     return (
         f"the archive does not reach the last change of {names}: changes after"
         f" {time_text(timestamp)} may be missing"
@@ -389,7 +395,7 @@ async def _await_archive(client: AsyncClient, archive: Archive) -> bool:
 
 
 def _check_only_one(
-    archive: Archive, file: BackupFile, backup: Backup, state: State, name: str
+    archive: Archive, file: BackupFile, backup: Backup, state: BackupState, name: str
 ) -> None:
     """Raise InvalidChoice if older backups have records of another stream of that name."""
     older = _of_older_streams(archive, file, name, state.machine.streams[name].id)
@@ -427,7 +433,7 @@ def _of_older_streams(
         with suppress(BadBackup):  # a damaged old backup must not stop the restore of a sound one
             found = load(location, file)
             if name in found.streams:
-                return state_of(location, found).machine.streams[name].id
+                return load_state(location, found).machine.streams[name].id
         return 0
 
     def last_until(at: int) -> tuple[int, str]:

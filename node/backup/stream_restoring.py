@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
 from cute_logger.client import AsyncClient, LeaseLost, StreamExists
-from cute_logger.replication.model.patterns import is_order, patterns_of
+from cute_logger.replication.model.patterns import is_global_order, patterns_of
 from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.state import settings as policy
 
 from .catalog import BadBackup, time_text
-from .expiry import COPY_MS, SOON_MS, exceeded_limits, short_limits
-from .restore_stream import Occupied, RestoredPartition, RestoreError, StreamRestorer
+from .expiry import COPY_MS, SOON_MS, exceeded_limits, imminent_limits
+from .restore_stream import RestoredPartition, RestoreError, StreamOccupied, StreamRestorer
 from .stream_planning import StreamPlan
 from .stream_source import SavedStream
 
@@ -48,7 +48,7 @@ async def restore_streams(
         (group.name, each.stream)
         for group in await client.groups()
         for each in group.streams
-        if is_order(each.stream)
+        if is_global_order(each.stream)
     ]
     for source in plan.sources:
         warn_once(*plan.warnings)
@@ -91,7 +91,7 @@ async def _restore(
     except LeaseLost as error:
         reason = f"{error}: stop the consumers of {target}, then rerun this command"
         raise RestoreError(reason) from error
-    except (Occupied, StreamExists) as error:
+    except (StreamOccupied, StreamExists) as error:
         raise RestoreError(
             f"{error}\n--as NAME restores the backup's records as another stream. Or save the new"
             f" ones with `cute export`, delete {target}, and restore with --until {when}"
@@ -119,9 +119,9 @@ def _settings(
                 " --until TIME restores all that it had then"
             )
     elif target != stream.name:
-        lifted = short_limits(stream, COPY_MS) + exceeded_limits(streams)
+        lifted = imminent_limits(stream, COPY_MS) + exceeded_limits(streams)
     else:
-        lifted = short_limits(stream, SOON_MS)
+        lifted = imminent_limits(stream, SOON_MS)
         for key in exceeded_limits(streams):
             warn(
                 f"{target} exceeds its {key}={stream.config[key]}, so retention may remove its"

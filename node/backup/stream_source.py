@@ -23,10 +23,10 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
-from .catalog import Backup, BackupFile, BadBackup, Piece, State, with_links_resolved
+from .catalog import Backup, BackupFile, BackupState, BadBackup, SegmentPiece, with_links_resolved
 from .contents import contents
-from .deletion_search import Existing, LastMoment, Trims
-from .fallback import naming_alternative
+from .deletion_search import ExistingStream, LastState, Trims
+from .fallback import suggest_alternative
 from .progress import Progress
 from .replaying import ArchiveReplay
 from .restoring import unpacked
@@ -76,7 +76,7 @@ class SavedStream(NamedTuple):
         return self.partitions[0].stream
 
 
-def _saved(
+def _saved_partitions(
     machine: StateMachine,
     name: str,
     batches: Callable[[Stream], Iterable[Batch]],
@@ -110,7 +110,7 @@ def from_backup(
     archive: Archive,
     file: BackupFile,
     backup: Backup,
-    state: State,
+    state: BackupState,
     names: Sequence[str],
     below: Mapping[str, int],
     progress: Progress,
@@ -118,18 +118,20 @@ def from_backup(
     """Provide the streams `names`; of a partition in `below`, the records before that offset."""
     pieces = defaultdict[int, list[str]](list)
     for name in backup.pieces:
-        if (piece := Piece.parse(name)) is not None:
+        if (piece := SegmentPiece.parse(name)) is not None:
             pieces[piece.stream].append(name)
 
     def batches(stream: Stream) -> Iterator[Batch]:
         own = replace(backup, pieces=pieces[stream.id])
-        with naming_alternative(archive, file):
+        with suggest_alternative(archive, file):
             for _, _, data in contents(archive.location, own, state, progress, {}, stream):
                 kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
                 yield from with_links_resolved(archive.location, backup, kept)
 
     yield [
-        SavedStream(_saved(state.machine, name, batches, below), backup.label, file.timestamp)
+        SavedStream(
+            _saved_partitions(state.machine, name, batches, below), backup.label, file.timestamp
+        )
         for name in names
     ]
 
@@ -137,7 +139,7 @@ def from_backup(
 # ---- from a replay of the archive, in a temporary folder
 
 
-class _Replayed(Exception):
+class _ReplayFinished(Exception):
     """The replay has reached the last deletion, and ends before it."""
 
 
@@ -187,7 +189,7 @@ class _Spool:
 
 @contextmanager
 def from_moments(
-    archive: Archive, moments: Sequence[LastMoment], progress: Progress, warnings: list[str]
+    archive: Archive, moments: Sequence[LastState], progress: Progress, warnings: list[str]
 ) -> Iterator[list[SavedStream]]:
     """Provide each stream as of its moment, by one replay. The moments are of one range."""
     left = {each.stream_id: each for each in moments}
@@ -198,11 +200,11 @@ def from_moments(
     with unpacked(replay, size, progress) as recovered, TemporaryFile() as file:
         machine, spool = recovered.machine, _Spool(file, recovered, progress)
 
-        def add(moment: LastMoment, batches: Callable[[Stream], Iterable[Batch]]) -> None:
+        def add(moment: LastState, batches: Callable[[Stream], Iterable[Batch]]) -> None:
             label = replace(
                 replay.backup, index=moment.raft_index, timestamp=moment.timestamp
             ).label
-            partitions = _saved(machine, moment.name, batches, {})
+            partitions = _saved_partitions(machine, moment.name, batches, {})
             found.append(SavedStream(partitions, label, moment.timestamp))
 
         def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
@@ -211,13 +213,13 @@ def from_moments(
             if isinstance(command, DeleteStream) and ids:
                 update_files(recovered)
                 if len(left) == 1:
-                    raise _Replayed
+                    raise _ReplayFinished
                 add(left.pop(min(ids)), spool.saved)
                 for each in found[-1].partitions:
                     spool.save(each.stream, each.end)
 
         machine.before_removal = before_removal
-        with suppress(_Replayed):
+        with suppress(_ReplayFinished):
             replay.apply(recovered)
         for moment in left.values():
             add(moment, spool.remaining)
@@ -229,7 +231,11 @@ def from_moments(
 
 @contextmanager
 def from_trims(
-    archive: Archive, trims: Trims, existing: Existing, progress: Progress, warnings: list[str]
+    archive: Archive,
+    trims: Trims,
+    existing: ExistingStream,
+    progress: Progress,
+    warnings: list[str],
 ) -> Iterator[list[SavedStream]]:
     """Provide the records that the trims removed, with each group where they overtook it."""
     replay = ArchiveReplay(archive, trims.base, progress, last_index=trims.last_index)
@@ -254,7 +260,7 @@ def from_trims(
         machine.before_removal = before_removal
         replay.apply(recovered)
         partitions = []
-        for each in _saved(machine, existing.name, batches, existing.starts):
+        for each in _saved_partitions(machine, existing.name, batches, existing.starts):
             name = each.stream.name
             groups = {one.group: one for one in each.groups} | overtaken[name]
             start = starts.get(name, each.start)

@@ -12,8 +12,8 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import Snapshot, decode_section
 
 from .archive import Archive, archives_in
-from .catalog import BackupFile, BadBackup, State, backups_in, load, owner_of, state_of
-from .chain import Link
+from .catalog import BackupFile, BackupState, BadBackup, backups_in, load, load_state, owner_of
+from .chain import ChainLink
 from .contents import check
 from .history import compare, last_recorded
 from .location import BackupLocation
@@ -27,7 +27,7 @@ class Damage(NamedTuple):
     reason: str
 
 
-class Replayed(NamedTuple):
+class ArchiveCheck(NamedTuple):
     """The result of checking one history's archive."""
 
     cluster_id: str
@@ -41,7 +41,7 @@ class Verification(NamedTuple):
     sound: int
     """The number of those that can be restored."""
     failed: int
-    archives: list[Replayed]
+    archives: list[ArchiveCheck]
     damages: list[Damage]
 
 
@@ -55,8 +55,8 @@ def verify(
 
     Blocks; raises what the location raises.
     """
-    backups, known = backups_in(location, *cluster_ids), dict[str, tuple[Link, Link]]()
-    archives, damages = list[Replayed](), list[Damage]()
+    backups, known = backups_in(location, *cluster_ids), dict[str, tuple[ChainLink, ChainLink]]()
+    archives, damages = list[ArchiveCheck](), list[Damage]()
 
     def note(damage: Damage) -> None:
         # Else it was pruned meanwhile. Only a listing tells that from a refusal to read it.
@@ -84,7 +84,7 @@ def verify(
                     count, found = check_archive(again, progress)
         for damage in found:
             note(damage)
-        archives.append(Replayed(archive.cluster_id, count, len(damages) == before))
+        archives.append(ArchiveCheck(archive.cluster_id, count, len(damages) == before))
     return Verification(backups, sound, failed, archives, damages)
 
 
@@ -133,14 +133,14 @@ def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damag
         try:
             count += _check_replay(archive, base, later, progress)
         except BadBackup as error:
-            damages.append(_in_archive(archive, base, str(error)))
+            damages.append(_archive_damage(archive, base, str(error)))
     for first, last in archive.holes():
         base = max(each for each in archive.backups if each.raft_index < first)
-        damages.append(_in_archive(archive, base, archive.describe_hole(first, last)))
+        damages.append(_archive_damage(archive, base, archive.describe_hole(first, last)))
     return count, damages
 
 
-def _in_archive(archive: Archive, base: BackupFile, reason: str) -> Damage:
+def _archive_damage(archive: Archive, base: BackupFile, reason: str) -> Damage:
     """Return the damage of the entries after `base`, with a way out if a later backup exists."""
     later = next((each for each in archive.backups if each.raft_index > base.raft_index), None)
     if later is not None and f"{archive.location.url}/archive/" in reason:
@@ -154,13 +154,13 @@ def _in_archive(archive: Archive, base: BackupFile, reason: str) -> Damage:
 def _check_replay(
     archive: Archive, base: BackupFile, later: BackupFile | None, progress: Progress
 ) -> int:
-    location, end = archive.location, archive.range_from(base).last_index
+    location, end = archive.location, archive.restorable_range(base).last_index
     if end == base.raft_index:
         return 0
-    machine = state_of(location, load(location, base.name)).machine
+    machine = load_state(location, load(location, base.name)).machine
     if later is None or later.raft_index > end:
         return sum(1 for _ in replay_in_memory(archive, machine, end, progress))
-    expected = state_of(location, load(location, later.name))
+    expected = load_state(location, load(location, later.name))
     pending = expected.machine.backlog.compactions
     count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, progress, pending))
     match_background_work(machine, expected.machine)
@@ -169,7 +169,7 @@ def _check_replay(
     return count
 
 
-def _difference(machine: StateMachine, expected: State) -> str | None:
+def _difference(machine: StateMachine, expected: BackupState) -> str | None:
     """Return what differs. A stream's chain digest covers every batch that it ever had."""
     ours, theirs = (
         {

@@ -9,12 +9,12 @@ import click
 
 from ...common.units import parse_duration_ms
 from .bench.case import BATCH_BYTES, Case, Kind
+from .bench.results import Outcome
 from .bench.runner import WorkerFailed, measure
-from .bench.share import Outcome
 from .bench.target import CuteTarget
-from .connect import connected, json_option, on_loop, server_option, urls_of
+from .connect import connected_client, json_option, on_loop, server_option, urls_of
+from .option_types import Amount, seconds_type, size_type
 from .output import print_json, print_table
-from .positions import Amount, seconds_type, size_type
 
 COLUMNS = (
     "case", "records/s", "MB/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms", "client µs", "errors",
@@ -115,7 +115,7 @@ async def bench(
     failed.
     """
     cases = [_case(Kind(kind), size, settings) for kind in kinds or Kind for size in sizes]
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         nodes = (await client.cluster()).nodes
     # Members first, to spread the load; their advertised URLs may be unreachable from here.
     servers = [*dict.fromkeys([node.http for node in nodes if node.http] + urls_of(server))]

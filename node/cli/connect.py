@@ -138,7 +138,7 @@ def client_of(kind: type[C], server: str | None) -> C:
 
 
 @asynccontextmanager
-async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
+async def responding_client(kind: type[C], server: str | None) -> AsyncIterator[C]:
     """Yield a client of class `kind` once a node has responded to it.
 
     Raises ClusterUnreachable if none responds within 5 s, click.UsageError for an invalid URL.
@@ -151,14 +151,14 @@ async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
         try:
             yield client
         except (TypeError, ValueError) as error:
-            raise click.UsageError(_instead_of_pattern(error) or str(error)) from error
+            raise click.UsageError(_pattern_hint(error) or str(error)) from error
         except OffsetTrimmed as error:
             if "skip_gaps" in click.get_current_context().params:
                 error.add_note(SKIP_GAPS_HINT)
             raise
 
 
-def _instead_of_pattern(error: Exception) -> str | None:
+def _pattern_hint(error: Exception) -> str | None:
     """Return a hint if `error` rejects a pattern given where a stream name is expected."""
     context = click.get_current_context()
     given = context.params.get("stream") or context.params.get("name") or ""
@@ -182,9 +182,9 @@ def is_pattern(name: str) -> bool:
 
 
 @asynccontextmanager
-async def connected(server: str | None) -> AsyncIterator[AsyncClient]:
-    """Yield a full `AsyncClient` once a node has responded to it; see `reaching`."""
+async def connected_client(server: str | None) -> AsyncIterator[AsyncClient]:
+    """Yield a full `AsyncClient` once a node has responded to it; see `responding_client`."""
     from ...client.async_client import AsyncClient
 
-    async with reaching(AsyncClient, server) as client:
+    async with responding_client(AsyncClient, server) as client:
         yield client

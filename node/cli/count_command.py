@@ -18,21 +18,28 @@ from ...client import Count
 from ...common.log_levels import LEVELS, normalized_level
 from ...common.moments import moment_text
 from ...common.units import parse_span_ms
-from ...common.where import spelled
-from .connect import connected, is_pattern, json_option, on_loop, server_option, stream_argument
+from ...common.where import parse_literal
+from .connect import (
+    connected_client,
+    is_pattern,
+    json_option,
+    on_loop,
+    server_option,
+    stream_argument,
+)
 from .filters import (
     filter_options,
     filters_of,
-    groups_of,
-    note_scanned,
-    note_unmatched_types,
+    parse_terms,
     terms_argument,
     time_of,
+    warn_of_scanned,
+    warn_of_unmatched_types,
 )
-from .global_order.log import note_unmatched
-from .line_format import LEVEL_COLORS, typed_text
-from .output import DIM, Paint, Painted, escaped, painter, print_json
-from .positions import Position, PositionType
+from .global_order.log import warn_of_unmatched
+from .line_format import LEVEL_COLORS, filter_literal
+from .option_types import Position, PositionType
+from .output import DIM, ColoredText, Paint, colorizer, escaped, print_json
 from .read_command import consistency_option
 
 _MISSING: Final = "-"
@@ -108,40 +115,44 @@ async def count(
     with bars. A pipe gets time, value and count, separated by tabs; the value is - for records
     without the field.
     """
-    groups = groups_of(terms, is_text=is_text)
+    groups = parse_terms(terms, is_text=is_text)
     options: dict[str, Any] = {
         "from_time": time_of("--from", start),
         "to_time": time_of("--to", stop),
         **filters_of(groups, level, contains, ignore_case=ignore_case),
     }
-    by = None if by is None else spelled(by).text
-    async with connected(server) as client:
-        note_scanned(groups)
+    by = None if by is None else parse_literal(by).text
+    async with connected_client(server) as client:
+        warn_of_scanned(groups)
         if is_pattern(stream):
-            await note_unmatched(client, stream)
+            await warn_of_unmatched(client, stream)
         counts = await client.count(stream, step=step_ms, by=by, consistency=consistency, **options)
     if as_json:
-        print_json([_in_json(each, has_value=by is not None) for each in counts.entries])
+        print_json([_entry_json(each, has_value=by is not None) for each in counts.entries])
     elif step_ms is None and by is None:
         print(counts.total)
     elif not counts.entries:
         click.echo("cute: no record matches", err=True)
     elif sys.stdout.isatty():
         entries = counts.entries
-        table = _by_value(entries, by) if step_ms is None else _over_time(entries, step_ms, by)
-        sys.stdout.buffer.write(Painted("".join(_drawn(table, painter())).encode()))
+        table = (
+            _table_by_value(entries, by)
+            if step_ms is None
+            else _table_over_time(entries, step_ms, by)
+        )
+        sys.stdout.buffer.write(ColoredText("".join(_render_table(table, colorizer())).encode()))
         sys.stdout.buffer.flush()
     else:
         for each in counts.entries:
-            time = [] if each.time is None else [_time_word(each.time)]
+            time = [] if each.time is None else [_time_argument(each.time)]
             print(*time, *([] if by is None else [_label(each)]), each.records, sep="\t")
     if not counts.entries:
-        note_unmatched_types(groups)
+        warn_of_unmatched_types(groups)
     elif by is not None and all(each.is_missing for each in counts.entries):
         click.echo(escaped(f"cute: none of these records has the field {by}"), err=True)
 
 
-def _in_json(entry: Count, *, has_value: bool) -> dict[str, object]:
+def _entry_json(entry: Count, *, has_value: bool) -> dict[str, object]:
     fields: dict[str, object] = {} if entry.time is None else {"time": entry.time}
     if isinstance(entry.value, bytes):
         fields["value_b64"] = b64encode(entry.value).decode()
@@ -157,7 +168,9 @@ def _label(entry: Count) -> str:
         return _MISSING
     if isinstance(value, bytes):
         value = value.decode(errors="backslashreplace")
-    if isinstance(value, str) and not (typed_text(value).is_text or value in (_MISSING, _OTHER)):
+    if isinstance(value, str) and not (
+        filter_literal(value).is_text or value in (_MISSING, _OTHER)
+    ):
         return escaped(json.dumps(value, ensure_ascii=False) if value[0] == '"' else value)
     return escaped(json.dumps(value, ensure_ascii=False))
 
@@ -181,7 +194,7 @@ def _level_color(label: str, by: str | None) -> str | None:
     return LEVEL_COLORS.get(normalized_level(label) or "") if by == "level" else None
 
 
-def _by_value(entries: list[Count], by: str | None) -> Table:
+def _table_by_value(entries: list[Count], by: str | None) -> Table:
     labels = [*map(_label, entries)]
     rows = [
         Row(label, [each.records], [(each.records, _level_color(label, by))])
@@ -190,7 +203,7 @@ def _by_value(entries: list[Count], by: str | None) -> Table:
     return Table(by or "", [("count", None)], rows)
 
 
-def _over_time(entries: list[Count], step_ms: int, by: str | None) -> Table:
+def _table_over_time(entries: list[Count], step_ms: int, by: str | None) -> Table:
     """Return a row for each bucket, with a column for each of the most frequent values."""
     colors = _columns(entries, by) if by is not None else {}
     rows, expected = [], entries[0].time or 0
@@ -232,19 +245,19 @@ def _time_text(ms: int) -> str:
     return text if text.endswith(" ms") else text[: 23 if ms % 1000 else 19]
 
 
-def _time_word(ms: int) -> str:
+def _time_argument(ms: int) -> str:
     return moment_text(ms, exact=True).replace(" ms", "ms").replace(" ", "T")
 
 
-def _cut(text: str, width: int) -> str:
+def _truncate(text: str, width: int) -> str:
     return text if len(text) <= width else text[: width - 1] + "…"
 
 
-def _drawn(table: Table, paint: Paint) -> Iterator[str]:
+def _render_table(table: Table, paint: Paint) -> Iterator[str]:
     """Yield the lines of a table, with bars that fill the rest of the terminal's width."""
     title, columns, rows = table
     most = max(row.numbers[0] for row in rows if row.numbers)
-    names = [_cut(name, _HEADING_CHARS) for name, _ in columns]
+    names = [_truncate(name, _HEADING_CHARS) for name, _ in columns]
     widths = [max(len(name), len(f"{most:,}")) for name in names]
     left = min(_LABEL_CHARS, max(len(each) for each in (title, *[row.label for row in rows])))
     room = max(10, shutil.get_terminal_size().columns - left - sum(widths) - 2 * len(widths) - 3)
@@ -252,7 +265,7 @@ def _drawn(table: Table, paint: Paint) -> Iterator[str]:
         paint(name.rjust(width), color or "1")
         for name, width, (_, color) in zip(names, widths, columns, strict=True)
     ]
-    yield "  ".join([paint(_cut(title, left).ljust(left), "1"), *headings]) + "\n"
+    yield "  ".join([paint(_truncate(title, left).ljust(left), "1"), *headings]) + "\n"
     for label, numbers, parts in rows:
         cells = [f"{number:{width},}" for number, width in zip(numbers, widths, strict=False)]
         # Rounded up, so that a single error, which comes first, is visible.
@@ -261,4 +274,4 @@ def _drawn(table: Table, paint: Paint) -> Iterator[str]:
             paint("█" * (end - start), color)
             for (start, end), (_, color) in zip(pairwise(ends), parts, strict=True)
         ]
-        yield "  ".join([_cut(label, left).ljust(left), *cells, "".join(bar)]).rstrip() + "\n"
+        yield "  ".join([_truncate(label, left).ljust(left), *cells, "".join(bar)]).rstrip() + "\n"

@@ -38,22 +38,24 @@ async def fail_back(
     for node, (host, port) in nodes.items():
         if node not in members or members[node].raft != f"{host}:{port}":
             role = None if node in members else "learner"
-            await client.add_member(node, _text(host, port), role, timeout=timeout_s)
+            await client.add_member(node, _address_text(host, port), role, timeout=timeout_s)
     click.echo(f"waiting for {', '.join(nodes)} to catch up", err=True)
-    await _caught_up(client, nodes, timeout_s)
+    await _wait_caught_up(client, nodes, timeout_s)
     for node, (host, port) in nodes.items():
-        await client.add_member(node, _text(host, port), "voter", timeout=timeout_s)
+        await client.add_member(node, _address_text(host, port), "voter", timeout=timeout_s)
     info = await _leaders_view(client, timeout_s)
     if info.leader not in nodes:
         await client.transfer_leadership(successor, timeout=timeout_s)
     for other in info.nodes:
         if other.role == "voter" and other.id not in nodes and other.raft is not None:
             host, _, number = other.raft.rpartition(":")
-            await client.add_member(other.id, _text(host, number), "learner", timeout=timeout_s)
+            await client.add_member(
+                other.id, _address_text(host, number), "learner", timeout=timeout_s
+            )
     return await _leaders_view(client, timeout_s)
 
 
-def _text(host: str, port: int | str) -> str:
+def _address_text(host: str, port: int | str) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -69,7 +71,7 @@ async def _leaders_view(client: ClusterCalls, timeout_s: float) -> ClusterInfo:
     return info if info.leader == info.node else await client.cluster()
 
 
-async def _caught_up(client: ClusterCalls, nodes: Collection[str], timeout_s: float) -> None:
+async def _wait_caught_up(client: ClusterCalls, nodes: Collection[str], timeout_s: float) -> None:
     """Wait until all `nodes` have replicated the log up to the current commit index.
 
     `timeout_s` limits how long a node may be disconnected, not how long it takes to catch up.

@@ -10,9 +10,9 @@ import click
 
 from ...common.log_levels import normalized_level
 from ...common.where import Groups, level_term, names_of, parse_where, parse_words, where_text
-from .line_format import typed_text
+from .line_format import filter_literal
+from .option_types import Position
 from .output import escaped
-from .positions import Position
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -56,7 +56,7 @@ def filter_options(command: F) -> F:
     return command
 
 
-def groups_of(words: Sequence[str], *, is_text: bool) -> Groups | None:
+def parse_terms(words: Sequence[str], *, is_text: bool) -> Groups | None:
     """Parse the terms of a command; None if it has none. Raises UsageError."""
     if not words:
         return None
@@ -90,7 +90,7 @@ def filters_of(
     return given | ({} if contains is None else {"ignore_case": ignore_case})
 
 
-def note_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
+def warn_of_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
     """Name on stderr the fields that are scanned for: a misspelt one would just match nothing."""
     names = [name for name in names_of(groups or ()) if name not in indexed]
     if names:
@@ -100,7 +100,7 @@ def note_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
         )
 
 
-def note_unmatched_types(groups: Groups | None) -> None:
+def warn_of_unmatched_types(groups: Groups | None) -> None:
     """After no record matched, name on stderr a value that may not mean what it seems to."""
     for term in (term for group in groups or () for term in group if term.name == "level"):
         if len(term.values) == 1 and normalized_level(text := term.values[0].text):
@@ -108,7 +108,7 @@ def note_unmatched_types(groups: Groups | None) -> None:
             click.echo(escaped(f"cute: level={text} matches only that spelling; {hint}"), err=True)
     values = [value for group in groups or () for term in group for value in term.values]
     for text, is_text in values:
-        if text and not is_text and typed_text(text).is_text:
+        if text and not is_text and filter_literal(text).is_text:
             click.echo(
                 f"cute: in JSON, {text} is not text; to match the text, use --text", err=True
             )

@@ -14,12 +14,19 @@ import click
 from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
-from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
+from .connect import (
+    connected_client,
+    json_option,
+    on_loop,
+    responding_client,
+    server_option,
+    stream_argument,
+)
 from .deletions import delete_all
 from .global_order.log import index_at
 from .health.findings import group_gaps
-from .output import can_ask, in_words, print_json, print_result, print_table
-from .positions import Position, PositionType, span_ms
+from .option_types import Position, PositionType, span_ms
+from .output import can_prompt, human_readable, print_json, print_result, print_table
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts, JobInfo
@@ -36,7 +43,7 @@ def group() -> None:
 @on_loop
 async def ls(server: str | None, as_json: bool) -> None:
     """List all groups with their position in each stream."""
-    async with reaching(JobCalls, server) as client:
+    async with responding_client(JobCalls, server) as client:
         groups = await client.groups()
     if as_json:
         print_json({"groups": [asdict(each) for each in groups]})
@@ -51,7 +58,7 @@ async def ls(server: str | None, as_json: bool) -> None:
 @on_loop
 async def info(name: str, server: str | None, as_json: bool) -> None:
     """Show the group NAME: offset, lag and lease in each of its streams."""
-    async with reaching(JobCalls, server) as client:
+    async with responding_client(JobCalls, server) as client:
         found = await client.group(name)
     if as_json:
         print_json(asdict(found))
@@ -68,7 +75,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 @on_loop
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
     """Show the group NAME: its unfinished jobs, and on stderr its positions and members."""
-    async with reaching(JobCalls, server) as client:
+    async with responding_client(JobCalls, server) as client:
         described = await client.group(name)
         shared = [each.stream for each in described.streams if each.jobs is not None]
         partitions.told.update(shared)  # the group has a position for each partition that it uses
@@ -85,7 +92,7 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     if shared:
         print_table(("STREAM", "OFFSET", "STATE", "ATTEMPTS", "MEMBER", "FREE IN MS"), rows)
     for each in described.streams:
-        print(in_words(f"{each.stream}: {_progress_text(each)}"), file=sys.stderr)
+        print(human_readable(f"{each.stream}: {_progress_text(each)}"), file=sys.stderr)
     _print_members(described)
     _print_gaps([described])
 
@@ -102,7 +109,7 @@ async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_j
     Each record is appended to the stream it came from. The dead letters remain; one that was
     already resent is not sent twice.
     """
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         if not offsets:
             records = client.read_iter(stream)
             found = [each.offset async for each in records if "cute-stream" in each.headers]
@@ -120,7 +127,7 @@ async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_j
         print(f"{stream} has no dead letters", file=sys.stderr)
 
 
-class PositionLast(click.Command):
+class NegativeArgumentCommand(click.Command):
     """A command whose last argument can start with a minus, as in `-10m`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -131,7 +138,7 @@ class PositionLast(click.Command):
 
 
 @group.command(
-    cls=PositionLast,
+    cls=NegativeArgumentCommand,
     epilog="Examples: cute group commit billing orders 17        "
     "cute group commit billing orders earliest",
 )
@@ -155,7 +162,7 @@ async def commit(
     The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
     or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
     """
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         offset = await _offset_of(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
     told = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
@@ -186,7 +193,7 @@ async def rm(
 
     NAME can be a quoted pattern: 'console-*' matches all groups with that prefix.
     """
-    async with reaching(JobCalls, server) as client:
+    async with responding_client(JobCalls, server) as client:
         if idle_ms is not None or any(each in name for each in "*?["):
             return await _remove(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
         await client.delete_group(name)
@@ -200,7 +207,7 @@ async def _remove(
     """Remove the matching groups and print the count; groups with consumers are kept."""
     found = [each for each in await client.groups() if fnmatchcase(each.name, pattern)]
     names = [each.name for each in found if idle_ms is None or _is_idle(each, idle_ms)]
-    if names and not is_sure and can_ask():
+    if names and not is_sure and can_prompt():
         some = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
         click.confirm(f"Remove {len(names):,} groups ({some})?", abort=True, err=True)
     deleted, _, kept = await delete_all(
@@ -251,7 +258,10 @@ def _progress_text(position: GroupPosition) -> str:
 
 def _print_members(group: GroupInfo) -> None:
     for each in group.members:
-        print(in_words(f"member {each.id}: client {each.client} at {each.host}"), file=sys.stderr)
+        print(
+            human_readable(f"member {each.id}: client {each.client} at {each.host}"),
+            file=sys.stderr,
+        )
 
 
 def _print_gaps(groups: list[GroupInfo]) -> None:

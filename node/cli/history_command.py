@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cute_logger.common.patterns import Patterns
-from cute_logger.common.units import about_size, counted
+from cute_logger.common.units import approx_size, count_text
 
 from ..backup.location import location_at
 from ..history.catalog import COMMITS, HistoryError, catalogs_in
-from .backup.options import told
-from .connect import connected, json_option, on_loop, server_option
+from .backup.options import report_errors
+from .connect import connected_client, json_option, on_loop, server_option
+from .option_types import span_ms
 from .output import Counter, Size, Timestamp, print_json, print_table, progress
-from .positions import span_ms
 
 if TYPE_CHECKING:
     from ..history.source import Source
@@ -85,10 +85,10 @@ async def copy(
     from ..history.copying import group_of, sources_of
 
     results = []
-    with told():
+    with report_errors():
         target = location_at(location)
         group = group or group_of(target)
-        async with connected(server) as client:
+        async with connected_client(server) as client:
             sources = await sources_of(client, pattern, target, group)
             with progress("copied") as count_more:
                 for source in sources:
@@ -113,7 +113,7 @@ async def _copy_one(
 
     from ..history import copying, trimming
 
-    done, errors, trim, failed = copying.Copied(source.name), [], {}, "not copied"
+    done, errors, trim, failed = copying.CopyResult(source.name), [], {}, "not copied"
     try:
         head = await copying.copy(source, done, count_more, may_diverge=may_diverge)
         if age_ms is not None:
@@ -136,14 +136,14 @@ def _gap_text(gap: tuple[int, int]) -> str:
 
 
 def _copy_text(result: dict[str, Any]) -> str:
-    parts = [f"copied {counted(result['records'], 'record')}"]
+    parts = [f"copied {count_text(result['records'], 'record')}"]
     if result["files"]:
-        parts[0] += f" to {counted(result['files'], 'file')} of {about_size(result['bytes'])}"
+        parts[0] += f" to {count_text(result['files'], 'file')} of {approx_size(result['bytes'])}"
     if result["generation"] > 1:
         parts[0] += f" in generation {result['generation']}"
     parts += map(_gap_text, result["gaps"])
     if "trimmed" in result:
-        parts.append(f"trimmed {counted(result['trimmed'], 'record')}")
+        parts.append(f"trimmed {count_text(result['trimmed'], 'record')}")
     if kept := result.get("kept"):
         parts.append(f"kept those from offset {kept['offset']}: {kept['reason']}")
     return f"{result['stream']}: {'; '.join(parts)}"
@@ -194,7 +194,7 @@ def _survey(
 
     expired_before = 0 if expiry_ms is None else int(time.time() * 1000) - expiry_ms
     found, problems, patterns = [], [], Patterns(pattern)
-    with told():
+    with report_errors():
         location = location_at(url)
         catalogs = [each for each in catalogs_in(location, COMMITS) if patterns.match(each.name)]
         if not catalogs:

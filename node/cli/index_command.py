@@ -13,7 +13,7 @@ from ...client.api.indexes import IndexCalls
 from ...client.api.streams import StreamCalls
 from ...client.errors import UnknownIndex
 from ...client.partitions import told
-from .connect import json_option, on_loop, reaching, server_option, stream_argument
+from .connect import json_option, on_loop, responding_client, server_option, stream_argument
 from .output import print_json, print_result, print_table
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ async def create(
 
     'header:tags[]' and 'value:/tags/*' index every element of a JSON array.
     """
-    async with reaching(_Calls, server) as client:
+    async with responding_client(_Calls, server) as client:
         made = [
             await client.create_index(each, name, on, kind=kind, replace=replace)
             for each in await _streams(client, stream, all_partitions=all_partitions)
@@ -77,7 +77,7 @@ async def create(
 @on_loop
 async def ls(stream: str, server: str | None, as_json: bool) -> None:
     """List the indexes of STREAM and their coverage on the node that is queried."""
-    async with reaching(IndexCalls, server) as client:
+    async with responding_client(IndexCalls, server) as client:
         found = await client.indexes(stream)
     if as_json:
         print_json({"indexes": [asdict(each) for each in found]})
@@ -96,7 +96,7 @@ async def rm(
     stream: str, name: str, all_partitions: bool, server: str | None, as_json: bool
 ) -> None:
     """Remove the index NAME of STREAM."""
-    async with reaching(_Calls, server) as client:
+    async with responding_client(_Calls, server) as client:
         first, *others = await _streams(client, stream, all_partitions=all_partitions)
         for each in others:
             with suppress(UnknownIndex):

@@ -19,8 +19,8 @@ import msgspec
 
 from ...client import Record
 from ...common.log_levels import normalized_level
-from ...common.where import FieldTerm, Spelled
-from .output import DIM, Paint, Painted, escaped, painter
+from ...common.where import FieldTerm, TermLiteral
+from .output import DIM, ColoredText, Paint, colorizer, escaped
 
 LEVEL_COLORS: Final = {
     "TRACE": DIM,
@@ -44,17 +44,17 @@ _string = msgspec.json.Decoder(str).decode
 
 def as_lines(records: Iterable[Record], stream: str | None = None) -> bytes:
     """Format records as log lines. Those of a pattern show their stream; partitions do not."""
-    paint = painter()
-    lines = [_line(record, paint, None if stream else record.stream) for record in records]
-    return Painted("".join(lines).encode(errors="backslashreplace"))
+    paint = colorizer()
+    lines = [_format_line(record, paint, None if stream else record.stream) for record in records]
+    return ColoredText("".join(lines).encode(errors="backslashreplace"))
 
 
-def typed_text(text: str) -> Spelled:
+def filter_literal(text: str) -> TermLiteral:
     """Return a text as a filter's value: quoted if it could be mistaken for a number."""
-    return Spelled(text, _LOOKS_TYPED.fullmatch(text) is not None)
+    return TermLiteral(text, _LOOKS_TYPED.fullmatch(text) is not None)
 
 
-def _line(record: Record, paint: Paint, stream: str | None) -> str:
+def _format_line(record: Record, paint: Paint, stream: str | None) -> str:
     head = [paint(_time_text(record.timestamp or 0), DIM)]
     if stream is not None:
         head.append(paint(f"[{stream}]", DIM))
@@ -81,7 +81,7 @@ def _line(record: Record, paint: Paint, stream: str | None) -> str:
         if is_text and "\n" in text.rstrip():
             below += [f"{name}:", *[f"  {each}" for each in _lines_of(text)]]
             continue
-        shown = str(typed_text(text)) if is_text else text
+        shown = str(filter_literal(text)) if is_text else text
         rest.append(paint(str(FieldTerm(name, ())), DIM) + escaped(shown))
     if traceback is not None and traceback.text:
         below += _lines_of(traceback.text)
@@ -93,29 +93,33 @@ def _lines_of(text: str) -> list[str]:
     return _LINE_BREAK.split(text.rstrip("\r\n"))
 
 
-def _fields_of(value: bytes | None) -> dict[str, Spelled] | None:
+def _fields_of(value: bytes | None) -> dict[str, TermLiteral] | None:
     """Return a JSON object's members: strings decoded, and others as they are stored."""
     data = (value or b"").removeprefix(b"\xef\xbb\xbf").lstrip()
     if not data.startswith(b"{"):
         return None
     with suppress(ValueError, msgspec.DecodeError, RecursionError):
-        return {name: _spelled(bytes(raw)) for name, raw in _members(data).items()} or None
+        return {name: _to_literal(bytes(raw)) for name, raw in _members(data).items()} or None
     with suppress(ValueError, RecursionError):  # NaN, lone surrogates, bytes that are not UTF-8
         members = json.loads(data.decode(errors="surrogateescape"), strict=False)
         return {
-            name: Spelled(each, True)
+            name: TermLiteral(each, True)
             if isinstance(each, str)
-            else Spelled(json.dumps(each, ensure_ascii=False), False)
+            else TermLiteral(json.dumps(each, ensure_ascii=False), False)
             for name, each in members.items()
         }
     return None
 
 
-def _spelled(raw: bytes) -> Spelled:
-    return Spelled(_string(raw), True) if raw.startswith(b'"') else Spelled(raw.decode(), False)
+def _to_literal(raw: bytes) -> TermLiteral:
+    return (
+        TermLiteral(_string(raw), True)
+        if raw.startswith(b'"')
+        else TermLiteral(raw.decode(), False)
+    )
 
 
-def _is_time(field: Spelled, ms: int) -> bool:
+def _is_time(field: TermLiteral, ms: int) -> bool:
     """Return whether a field only repeats the record's time."""
     try:
         if field.is_text:

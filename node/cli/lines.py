@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 
 import click
 
-from ...client.transport.endpoints import masked
+from ...client.transport.endpoints import mask_passwords
 from ...common.plain_text import NoPlainText, plain
 
 CHUNK_BYTES = 256 * 1024
@@ -25,7 +25,7 @@ PAUSE_S = 0.1
 
 
 @contextmanager
-def opened(file: str) -> Iterator[int]:
+def open_input(file: str) -> Iterator[int]:
     """Open a file; "-" is stdin.
 
     Input that is not plain text fails the command, with a hint on how to convert it.
@@ -34,7 +34,9 @@ def opened(file: str) -> Iterator[int]:
     try:
         yield descriptor
     except NoPlainText as error:
-        instead = f". To read it:\n  {retyped(file, [error.program])}" if error.program else ""
+        instead = (
+            f". To read it:\n  {suggested_command(file, [error.program])}" if error.program else ""
+        )
         name = "the input" if file == "-" else file
         raise click.ClickException(f"{name} cannot be read: {error}{instead}") from error
     finally:
@@ -118,7 +120,9 @@ async def _chunks_of(
         yield chunk
 
 
-def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", "")) -> str:
+def suggested_command(
+    file: str, programs: Sequence[str], command: tuple[str, str] = ("", "")
+) -> str:
     """Return the user's command line, rewritten to pipe `file` through the filters `programs`.
 
     `command` is a pair (old, new): the subcommand `old` is replaced by `new`. Passwords in
@@ -127,9 +131,9 @@ def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", 
     words = sys.argv[1:]
     for at, word in enumerate(words):
         if at and words[at - 1] == "--server":
-            words[at] = masked(word)
+            words[at] = mask_passwords(word)
         elif word.startswith("--server="):
-            words[at] = f"--server={masked(word.partition('=')[2])}"
+            words[at] = f"--server={mask_passwords(word.partition('=')[2])}"
     if programs and file in words:
         del words[len(words) - 1 - words[::-1].index(file)]
     if command[0] in words:

@@ -28,7 +28,7 @@ _STUCK = {_ENDED, _NO_MEMBER, _REFUSED, "founding"}
 
 
 @dataclass(frozen=True, slots=True)
-class NodePlace:
+class NodeLayout:
     """The ports and the folder of one node."""
 
     id: str
@@ -56,7 +56,7 @@ class NodePlace:
 
 @dataclass(slots=True)
 class NodeProcess:
-    place: NodePlace
+    place: NodeLayout
     process: asyncio.subprocess.Process
 
     @property
@@ -67,14 +67,14 @@ class NodeProcess:
         with contextlib.suppress(ProcessLookupError):
             self.process.send_signal(number)
 
-    async def ended(self) -> str:
+    async def wait_for_exit(self) -> str:
         """Wait for the process to exit, and return a description of how it exited."""
         code = await self.process.wait()
         how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         return f"{self.place.id} (pid {self.process.pid}) {how}"
 
 
-def check_ports(places: Sequence[NodePlace]) -> None:
+def check_ports(places: Sequence[NodeLayout]) -> None:
     """Raise click.ClickException that names the first port in use and its option."""
     if shared := {each.http_port for each in places} & {each.raft_port for each in places}:
         raise click.ClickException(
@@ -95,7 +95,7 @@ def check_ports(places: Sequence[NodePlace]) -> None:
                     ) from error
 
 
-async def start_node(place: NodePlace, places: Sequence[NodePlace]) -> NodeProcess:
+async def start_node(place: NodeLayout, places: Sequence[NodeLayout]) -> NodeProcess:
     """Start one node; what it prints goes to its log file."""
     with open_log(place) as log:
         process = await asyncio.create_subprocess_exec(
@@ -109,14 +109,14 @@ async def start_node(place: NodePlace, places: Sequence[NodePlace]) -> NodeProce
     return NodeProcess(place, process)
 
 
-def node_command(module: str, place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
+def node_command(module: str, place: NodeLayout, places: Sequence[NodeLayout]) -> list[str]:
     """Return the command line that runs the node with `python -m module`, where `module` is the
     `cute` CLI or a substitute for it.
     """
     return [sys.executable, "-P", "-m", module, *node_arguments(place, places)]
 
 
-def node_arguments(place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
+def node_arguments(place: NodeLayout, places: Sequence[NodeLayout]) -> list[str]:
     """Return the arguments of `cute` that run the node."""
     options = {
         "--id": place.id,
@@ -128,17 +128,17 @@ def node_arguments(place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
     return ["node", *(part for option in options.items() for part in option)]
 
 
-def open_log(place: NodePlace) -> BinaryIO:
-    from ...storage.filesystem import OS_FILES, make_folders, share_owner  # slow to import
+def open_log(place: NodeLayout) -> BinaryIO:
+    from ...storage.filesystem import OS_FILES, inherit_owner, make_folders  # slow to import
 
     make_folders(place.folder, 0o777)
     OS_FILES.sync_folder(os.path.dirname(os.path.abspath(place.folder)))
     log = open(place.log_path, "ab")  # noqa: SIM115  # passed to the node
-    share_owner(place.log_path)
+    inherit_owner(place.log_path)
     return log
 
 
-def last_line(place: NodePlace) -> str:
+def last_line(place: NodeLayout) -> str:
     """Return the last line of the node's log."""
     with open(place.log_path, "rb") as log:
         log.seek(max(0, os.path.getsize(place.log_path) - 2000))
@@ -157,7 +157,7 @@ class Readiness:
     """True if the nodes that are not ready cannot become ready without intervention."""
 
 
-async def leader_of(nodes: Sequence[NodeProcess]) -> str:
+async def wait_for_leader(nodes: Sequence[NodeProcess]) -> str:
     """Wait until all living nodes are ready and agree on a leader, and return its id."""
     while True:
         found = await readiness_of([node for node in nodes if node.is_alive])
@@ -167,7 +167,9 @@ async def leader_of(nodes: Sequence[NodeProcess]) -> str:
 
 
 async def readiness_of(nodes: Sequence[NodeProcess]) -> Readiness:
-    answers = await asyncio.gather(*(asyncio.to_thread(ask, node.place) for node in nodes))
+    answers = await asyncio.gather(
+        *(asyncio.to_thread(query_readiness, node.place) for node in nodes)
+    )
     leaders: set[str] = set()
     waiting: dict[str, str] = {}
     reasons: set[object] = set()
@@ -190,7 +192,7 @@ async def readiness_of(nodes: Sequence[NodeProcess]) -> Readiness:
     return Readiness(leader or None, waiting, reasons <= _STUCK)
 
 
-def ask(place: NodePlace) -> tuple[int, str, dict[str, object]]:
+def query_readiness(place: NodeLayout) -> tuple[int, str, dict[str, object]]:
     """Query a node's readiness; return the HTTP status, the leader and the response body.
 
     Uses the standard library: importing the client takes as long as starting a node, and would

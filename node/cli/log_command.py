@@ -23,8 +23,8 @@ from ...storage.inspection.findings import Finding
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .connect import json_option
 from .lines import report_file
+from .option_types import LocalPath
 from .output import byte_progress, print_json
-from .positions import LocalPath
 from .read_command import FORMATS
 
 FINDINGS_LISTED = 100
@@ -77,14 +77,14 @@ def dump(
     if selection.is_range and wal == bool(streams):
         raise click.UsageError("--from and --to require either --wal or --stream")
     is_damaged = False
-    with _opened(path) as folder:
+    with _open_folder(path) as folder:
         try:
             rows = Dump(folder, selection).rows()
         except UnknownName as error:
             raise click.ClickException(str(error)) from error
         for row in rows:
             is_damaged = is_damaged or row["kind"] == "damage"
-            print(json.dumps(row, ensure_ascii=False) if as_json else _line(row))
+            print(json.dumps(row, ensure_ascii=False) if as_json else _format_row(row))
     if is_damaged:
         sys.exit(1)
 
@@ -101,7 +101,7 @@ def export(path: str, stream: str, unshared: bool) -> None:
     `cute import` accepts the output. It includes the last records, which may exist on no other
     node.
     """
-    with _opened(path) as folder:
+    with _open_folder(path) as folder:
         exported = 0
         fence = fence_of(folder) if unshared else None
         try:
@@ -132,7 +132,7 @@ def verify(path: str, as_json: bool) -> None:
     started = time.monotonic()
     damages: list[Finding] = []
     remarks: list[Finding] = []
-    with _opened(path) as folder, byte_progress("verifying") as bar:
+    with _open_folder(path) as folder, byte_progress("verifying") as bar:
         verification = Verification(folder, bar.advance)
         bar.begin(verification.bytes_total)
         for finding in verification.run():
@@ -146,7 +146,7 @@ def verify(path: str, as_json: bool) -> None:
 
 
 @contextmanager
-def _opened(path: str) -> Iterator[StoppedFolder]:
+def _open_folder(path: str) -> Iterator[StoppedFolder]:
     try:
         with StoppedFolder.open(path) as folder:
             yield folder
@@ -156,7 +156,7 @@ def _opened(path: str) -> Iterator[StoppedFolder]:
         raise click.ClickException(str(error)) from error
 
 
-def _line(row: Row) -> str:
+def _format_row(row: Row) -> str:
     """Format a row as one line: file, position and kind, then the other fields."""
     rest = {name: value for name, value in row.items() if name not in ("file", "position", "kind")}
     words = [f"{name}={_compact(value)}" for name, value in rest.items() if value is not None]

@@ -20,7 +20,7 @@ from typing import NamedTuple, NoReturn
 import click
 
 from .connect import SKIP_GAPS_HINT, ca_option, token_option
-from .output import escaping_terminals
+from .output import escape_terminal_output
 
 FAILED, WRONG_USAGE, OUTCOME_UNKNOWN, UNREACHABLE, INTERRUPTED = 1, 2, 3, 4, 130
 
@@ -228,11 +228,11 @@ def run(arguments: Sequence[str] | None = None) -> int:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed by the parent process
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115  # kept open
-    with escaping_terminals():
-        return _run(arguments)
+    with escape_terminal_output():
+        return _run_command(arguments)
 
 
-def _run(arguments: Sequence[str] | None) -> int:
+def _run_command(arguments: Sequence[str] | None) -> int:
     try:
         result = cute.main(arguments, prog_name="cute", standalone_mode=False)
         sys.stdout.flush()
@@ -253,7 +253,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         if code is None:
             raise
         click.echo(f"cute: {_error_text(error)}", err=True)
-        if step := _next_step(error):
+        if step := _error_hint(error):
             click.echo(f"  {step}", err=True)
         return code
 
@@ -265,7 +265,7 @@ def _error_text(error: Exception) -> str:
     return str(error)
 
 
-def _next_step(error: Exception) -> str | None:
+def _error_hint(error: Exception) -> str | None:
     """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
     from ...client.api.record_filter import NEEDS_NEWER_NODES
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream

@@ -93,10 +93,10 @@ def _reload(running: int, config: NodeConfig) -> None:
     process id `running`. Raises ConfigError.
     """
     from ..requests.admission.access import root_tokens
-    from ..requests.admission.certificates import certificates_of
+    from ..requests.admission.certificates import load_certificates
 
     root_tokens(config)
-    certificates = certificates_of(config)
+    certificates = load_certificates(config)
     if certificates is not None and certificates.current.fault:
         raise ConfigError(certificates.current.fault)
     try:
@@ -110,7 +110,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     import asyncio
 
     with quick_imports():
-        from ...replication.runtime import collector
+        from ...replication.runtime import gc_tuning
         from ..event_loop import new_event_loop
         from ..logs import configure_logging
         from ..node import run_node
@@ -119,7 +119,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     # A log write completes on a thread, which needs the GIL three times, and would wait for
     # 5 ms each time while the event loop is busy.
     sys.setswitchinterval(0.001)
-    collector.take_over()
+    gc_tuning.tune_collector()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(run_node(config, read))
 
@@ -129,8 +129,8 @@ def quick_imports() -> Iterator[None]:
     """Speed up imports by skipping three costs that dominate startup and are not needed.
 
     These are garbage collection (imported objects are permanent, and are frozen); the system's CA
-    certificates, which aiohttp reads twice on import (`trust_for` reads them when needed); and
-    pysyncobj's encryption, which also uses 6 MiB of memory.
+    certificates, which aiohttp reads twice on import (`tls_context_for` reads them when needed);
+    and pysyncobj's encryption, which also uses 6 MiB of memory.
     """
     kept = {name: os.environ.get(name) for name in ("SSL_CERT_FILE", "SSL_CERT_DIR")}
     os.environ.update(dict.fromkeys(kept, os.devnull))

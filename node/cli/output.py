@@ -1,7 +1,7 @@
 """Output formatting: tables and colour on a terminal, plain lines otherwise.
 
 Names, keys, values and errors come from clients and must not be able to control a terminal, so all
-terminal output passes through `escaping_terminals`. Values written to a pipe are unchanged.
+terminal output passes through `escape_terminal_output`. Values written to a pipe are unchanged.
 
 rich is imported only for a terminal.
 """
@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias
 
 from ...common.moments import moment_text
-from ...common.units import about_duration, about_size
+from ...common.units import approx_duration, approx_size
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -33,7 +33,7 @@ def escaped(text: str, *, kept: str = "") -> str:
     return _CONTROLS.sub(lambda it: it[0] if it[0] in kept else json.dumps(it[0])[1:-1], text)
 
 
-class Painted(bytes):
+class ColoredText(bytes):
     """Text in UTF-8 that is escaped already, and whose colors must reach the terminal."""
 
 
@@ -42,7 +42,7 @@ Paint: TypeAlias = Callable[[str, str | None], str]
 DIM = "2"
 
 
-def painter() -> Paint:
+def colorizer() -> Paint:
     """Return the function that paints text for stdout: without colors, unless it is a terminal."""
     if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return lambda text, _: escaped(text)
@@ -51,7 +51,7 @@ def painter() -> Paint:
     )
 
 
-class _Escaping(io.BufferedIOBase):
+class _EscapingStream(io.BufferedIOBase):
     """A terminal's byte stream that escapes all control characters but newline and tab."""
 
     def __init__(self, terminal: TextIO) -> None:
@@ -59,7 +59,7 @@ class _Escaping(io.BufferedIOBase):
 
     def write(self, data: Any) -> int:
         encoding = self.terminal.encoding
-        if isinstance(data, Painted):
+        if isinstance(data, ColoredText):
             self.terminal.write(data.decode().encode(encoding, "replace").decode(encoding))
         else:
             self.terminal.write(escaped(str(data, encoding, "backslashreplace"), kept="\n\t"))
@@ -79,20 +79,20 @@ class _Escaping(io.BufferedIOBase):
 
 
 @contextmanager
-def escaping_terminals() -> Iterator[None]:
+def escape_terminal_output() -> Iterator[None]:
     """Escape control characters on stdout and stderr if they are terminals."""
     before = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = map(_escaping, before)
+    sys.stdout, sys.stderr = map(_escaping_stream, before)
     try:
         yield
     finally:
         sys.stdout, sys.stderr = before
 
 
-def _escaping(stream: TextIO) -> TextIO:
+def _escaping_stream(stream: TextIO) -> TextIO:
     if not stream.isatty():
         return stream
-    bytes_of: Any = _Escaping(stream)
+    bytes_of: Any = _EscapingStream(stream)
     return io.TextIOWrapper(bytes_of, stream.encoding, "backslashreplace", write_through=True)
 
 
@@ -101,7 +101,7 @@ def _console(stream: TextIO) -> Console:
     from rich.console import Console
 
     within = getattr(stream, "buffer", None)
-    return Console(file=within.terminal if isinstance(within, _Escaping) else stream)
+    return Console(file=within.terminal if isinstance(within, _EscapingStream) else stream)
 
 
 class Counter(Protocol):
@@ -121,7 +121,7 @@ class Timestamp(int):
     """A time in ms since the epoch, printed as a date on a terminal and as a number otherwise."""
 
 
-def can_ask() -> bool:
+def can_prompt() -> bool:
     """Return whether the user can be prompted: both stdin and stderr are terminals."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
@@ -138,7 +138,7 @@ def print_result(value: object, text: str, *, as_json: bool) -> None:
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table, or to a pipe one line per row with tabs and no heading."""
     is_read = sys.stdout.isatty()
-    texts = [[in_words(cell) if is_read else _text(cell) for cell in row] for row in rows]
+    texts = [[human_readable(cell) if is_read else _text(cell) for cell in row] for row in rows]
     if not is_read:
         for row in texts:
             print("\t".join(row))
@@ -154,7 +154,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
     _console(sys.stdout).print(table)
 
 
-def print_facts(facts: Mapping[str, object]) -> None:
+def print_fields(facts: Mapping[str, object]) -> None:
     """Print one name and value per line; tab-separated in a pipe."""
     if sys.stdout.isatty():
         print_table(("", ""), list(facts.items()))
@@ -163,12 +163,12 @@ def print_facts(facts: Mapping[str, object]) -> None:
         print(f"{name}\t{_text(value)}")
 
 
-def in_words(value: object) -> str:
+def human_readable(value: object) -> str:
     """Return a human-readable form of the value, with its unit if it has one."""
     if isinstance(value, Size):
-        return about_size(value)
+        return approx_size(value)
     if isinstance(value, Span):
-        return about_duration(value)
+        return approx_duration(value)
     if isinstance(value, Timestamp):
         return moment_text(value)
     return _text(value)

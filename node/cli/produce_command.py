@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown
-from .connect import connected, json_option, on_loop, server_option, stream_argument
-from .lines import lines_of, opened
+from .connect import connected_client, json_option, on_loop, server_option, stream_argument
+from .lines import lines_of, open_input
+from .option_types import LocalPath
 from .output import Counter, print_json, progress
-from .positions import LocalPath
 from .transfer.fields import Fields
 from .transfer.line_records import LineRecords, separator_of
 from .transfer.rows import rows_of, rows_option
@@ -36,7 +36,7 @@ _PATH = re.compile(r"\S*/\S*")
 
 
 @dataclass(slots=True)
-class Tally:
+class ProduceTotals:
     """Outcomes of the records, in the order they were sent."""
 
     stream: str
@@ -206,10 +206,10 @@ async def produce(
     texts = values if text is None else (text,)
     separator = None if key_sep is None else separator_of(key_sep)
     records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows or bool(values))
-    tally = Tally(stream)
-    async with connected(server) as client:
+    tally = ProduceTotals(stream)
+    async with connected_client(server) as client:
         with (
-            nullcontext(-1) if texts else opened(file) as descriptor,
+            nullcontext(-1) if texts else open_input(file) as descriptor,
             rows_of(descriptor, check)
             if is_rows and not texts
             else nullcontext(descriptor) as source,
@@ -217,13 +217,15 @@ async def produce(
         ):
             try:
                 found = (
-                    _given(texts) if texts else lines_of(source, is_raw=is_raw, forms=records.forms)
+                    _argument_lines(texts)
+                    if texts
+                    else lines_of(source, is_raw=is_raw, forms=records.forms)
                 )
                 async with aclosing(found) as lines:
                     if is_atomic:
                         receipt = await client.produce(
                             stream,
-                            records.of(await _all_of(lines)),
+                            records.of(await _collect_lines(lines)),
                             if_offset=if_offset,
                             idempotency_key=idempotency_key,
                             compression=compression,
@@ -279,13 +281,13 @@ def _is_json_document(text: str) -> bool:
         return False
 
 
-async def _given(texts: Sequence[str]) -> AsyncGenerator[list[bytes], None]:
+async def _argument_lines(texts: Sequence[str]) -> AsyncGenerator[list[bytes], None]:
     yield [*map(os.fsencode, texts)]
 
 
 async def _append_each(
     producer: BatchingProducer,
-    tally: Tally,
+    tally: ProduceTotals,
     lines: AsyncIterator[list[bytes]],
     records: LineRecords,
     count_more: Counter,
@@ -306,7 +308,7 @@ async def _append_each(
         tally.collect()
 
 
-async def _all_of(lines: AsyncIterator[list[bytes]]) -> list[bytes]:
+async def _collect_lines(lines: AsyncIterator[list[bytes]]) -> list[bytes]:
     collected: list[bytes] = []
     size = 0
     async for some in lines:

@@ -24,23 +24,23 @@ from ...client.protocol.wire import json_shape
 from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
-from .connect import connected, is_pattern, on_loop, server_option, stream_argument
+from .connect import connected_client, is_pattern, on_loop, server_option, stream_argument
 from .filters import (
     Filters,
     filter_options,
     filters_of,
-    groups_of,
-    note_scanned,
-    note_unmatched_types,
+    parse_terms,
     terms_argument,
+    warn_of_scanned,
+    warn_of_unmatched_types,
 )
-from .global_order.gaps import ReadPages, past_gaps, skip_gaps_option
-from .global_order.log import read_order, tail_order
-from .global_order.partitions import by_time
+from .global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
+from .global_order.log import read_global_order, tail_global_order
+from .global_order.partitions import merge_by_time
 from .line_format import as_lines
+from .option_types import Position, PositionType, warn_per_partition
 from .output import progress
-from .positions import Position, PositionType, note_per_partition
-from .surrounding import Around, Surroundings, around_of, surrounding_options
+from .surrounding import ContextCounts, ContextReader, context_counts, surrounding_options
 
 Format = Literal["value", "json", "line"]
 
@@ -167,13 +167,15 @@ async def read(
     start = start or Position()
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
-    groups = groups_of(terms, is_text=is_text)
+    groups = parse_terms(terms, is_text=is_text)
     filters = filters_of(groups, level, contains, ignore_case=ignore_case, key=key)
-    output = Output("json" if as_json else form, count_max, around_of(**surrounding), is_reverse)
-    async with connected(server) as client:
-        note_scanned(groups)
+    output = Output(
+        "json" if as_json else form, count_max, context_counts(**surrounding), is_reverse
+    )
+    async with connected_client(server) as client:
+        warn_of_scanned(groups)
         if is_pattern(stream):
-            some = read_order(
+            some = read_global_order(
                 client,
                 stream,
                 start,
@@ -186,14 +188,14 @@ async def read(
                 **filters,
             )
             if not await output.print(client, stream, some):
-                note_unmatched_types(groups)
+                warn_of_unmatched_types(groups)
             return
         end = stop or Position()
         ranges = {
             told_as: await _range_of(client, name, start, end, filters, consistency)
             for name, told_as in await partitions_of(client, stream)
         }
-        note_per_partition(len(ranges), start, stop)
+        warn_per_partition(len(ranges), start, stop)
         read: ReadPages = partial(client.read_pages, consistency=consistency, **filters)
         is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
         if start.timestamp is not None and is_to_the_end:
@@ -201,15 +203,15 @@ async def read(
         else:
             read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
         if end.timestamp is not None:
-            read = partial(_noting_long_search, client, read, end.timestamp)
-        read = partial(past_gaps, read) if skip_gaps else read
+            read = partial(_warn_of_long_search, client, read, end.timestamp)
+        read = partial(pages_skipping_gaps, read) if skip_gaps else read
         if last is not None:
             newest = await _newest(read, ranges, start.timestamp, last)
-            found = _found(read, newest, None, count_max)
+            found = _find_records(read, newest, None, count_max)
         else:
-            found = _found(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
+            found = _find_records(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
         if not await output.print(client, stream, found):
-            note_unmatched_types(groups)
+            warn_of_unmatched_types(groups)
 
 
 class Range(NamedTuple):
@@ -247,7 +249,7 @@ async def _without_older(
             yield later
 
 
-async def _noting_long_search(
+async def _warn_of_long_search(
     client: AsyncClient, read: ReadPages, until: int, stream: str, *args: Any, **options: Any
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages of `read`, with a note on stderr if many lie beyond the time `until`."""
@@ -264,7 +266,7 @@ async def _noting_long_search(
                 )
 
 
-def _found(
+def _find_records(
     read: ReadPages,
     ranges: Ranges,
     timestamp: int | None,
@@ -278,13 +280,13 @@ def _found(
         told_as: read(*each, timestamp=timestamp, page_records=size, order=order)
         for told_as, each in ranges.items()
     }
-    return by_time(partitions, is_reverse=is_reverse)
+    return merge_by_time(partitions, is_reverse=is_reverse)
 
 
 async def _newest(read: ReadPages, ranges: Ranges, timestamp: int | None, count: int) -> Ranges:
     """Return, per partition, the offset range that holds its part of the `count` newest records."""
     newest: dict[str | None, Range] = {}
-    async with aclosing(_found(read, ranges, timestamp, count, is_reverse=True)) as found:
+    async with aclosing(_find_records(read, ranges, timestamp, count, is_reverse=True)) as found:
         while count > 0 and (part := await anext(found, None)):
             told_as, records = part[0], part[1][:count]
             if not records:
@@ -304,7 +306,7 @@ async def newest_of_key(
     """
     ranges = {told_as: Range(name, None, None) for name, told_as in partitions}
     read = partial(client.read_pages, key=key, consistency=consistency)
-    async with aclosing(_found(read, ranges, None, 1, is_reverse=True)) as found:
+    async with aclosing(_find_records(read, ranges, None, 1, is_reverse=True)) as found:
         part = await anext(found, None)
     if part is None or part[1][0].value is None:
         raise UnknownKey("the key was deleted" if part else "no record has this key")
@@ -316,7 +318,7 @@ class Output(NamedTuple):
 
     form: Format
     count_max: int | None
-    around: Around | None
+    around: ContextCounts | None
     is_reverse: bool
 
     async def print(self, client: AsyncClient, stream: str, found: Found) -> int:
@@ -324,7 +326,7 @@ class Output(NamedTuple):
         render = FORMATS[self.form]
         if self.around is None:
             return await print_all(render, found, self.count_max)
-        surroundings, count = Surroundings(client, stream, self.around), 0
+        surroundings, count = ContextReader(client, stream, self.around), 0
         groups = surroundings.groups(found, self.count_max, is_reverse=self.is_reverse)
         async with aclosing(groups):
             async for label, records, is_apart in groups:
@@ -405,7 +407,7 @@ async def tail(
     later. A number in --from is then a Raft index.
     """
     render = FORMATS["json" if as_json else form]
-    groups = groups_of(terms, is_text=is_text)
+    groups = parse_terms(terms, is_text=is_text)
     filters = filters_of(groups, level, contains, ignore_case=ignore_case, key=key)
     on_gap: OnGap = "skip" if skip_gaps else "raise"
     since = None if last is not None else start.timestamp
@@ -413,7 +415,7 @@ async def tail(
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     async def follow(client: AsyncClient, told_as: str | None, part: Range) -> None:
-        async with aclosing(_following(client, part, since, filters, on_gap)) as pages:
+        async with aclosing(_tail_pages(client, part, since, filters, on_gap)) as pages:
             async for page in pages:
                 sys.stdout.buffer.write(render(page.records, told_as))
                 sys.stdout.buffer.flush()
@@ -423,10 +425,12 @@ async def tail(
     # An interrupt is the normal way to stop, so it is not a failure.
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
     try:
-        async with connected(server) as client:
-            note_scanned(groups)
+        async with connected_client(server) as client:
+            warn_of_scanned(groups)
             if is_pattern(stream):
-                async for _, records in tail_order(client, stream, start, last, filters, on_gap):
+                async for _, records in tail_global_order(
+                    client, stream, start, last, filters, on_gap
+                ):
                     sys.stdout.buffer.write(render(records))
                     sys.stdout.buffer.flush()
                     if last is not None and not follows:
@@ -434,7 +438,7 @@ async def tail(
                 return
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
-            note_per_partition(len(names), first)
+            warn_per_partition(len(names), first)
             ranges = {
                 told_as: await _range_from(client, name, first, filters, pages_max)
                 for name, told_as in names
@@ -444,7 +448,7 @@ async def tail(
                 read = partial(client.read_pages, **filters)
                 newest = await _newest(read, whole, None, last)
                 if not follows:
-                    await print_all(render, _found(read, newest, None, None))
+                    await print_all(render, _find_records(read, newest, None, None))
                     return
                 ranges |= newest
             try:
@@ -460,7 +464,7 @@ async def tail(
         return
 
 
-async def _following(
+async def _tail_pages(
     client: AsyncClient, part: Range, since: int | None, filters: Filters, on_gap: OnGap
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages from the start of `part` on; `since` leaves out its older records.

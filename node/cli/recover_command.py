@@ -12,8 +12,8 @@ from pathlib import Path
 
 import click
 
-from ...common.units import about_duration, about_size, counted
-from ...replication.engine.fenced_folder import fence_in, overrule, rejoin
+from ...common.units import approx_duration, approx_size, count_text
+from ...replication.engine.fenced_folder import overrule, read_fence, rejoin
 from ...replication.engine.forced_recovery import EVENTS, Recovery, force
 from ...replication.streams.inspection.survey import StreamExtent, Survey, survey
 from ...storage.errors import FolderLocked, StorageError
@@ -21,8 +21,8 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from ..addresses import Address
 from ..setting_values import parse_cluster
 from .connect import json_option, server_option
+from .option_types import LocalPath
 from .output import print_json, print_result, print_table
-from .positions import LocalPath
 
 cluster_option = click.option(
     "--cluster",
@@ -50,7 +50,7 @@ def inspect(paths: tuple[str, ...], as_json: bool) -> None:
     its newest record.
     """
     found = [_survey(path) for path in paths]
-    ahead = _ahead(found)
+    ahead = _most_advanced(found)
     if as_json:
         print_json({"folders": [asdict(each) for each in found], "ahead": ahead})
     else:
@@ -94,10 +94,10 @@ def force_(
     (it only warns if --cluster has no old member's address). Voters that use TLS are asked through
     --server; if that fails, it is enough that they accept connections.
     """
-    addresses = cluster_of(cluster, node)
+    addresses = parse_cluster_option(cluster, node)
     if confirm is None:
         found = _survey(path)
-        newest = f"the newest record in {path}: {_newest(found) or 'none'}"
+        newest = f"the newest record in {path}: {_newest_text(found) or 'none'}"
         raise click.UsageError(f"{newest}\nconfirm the lost cluster: --confirm {found.cluster_id}")
 
     def check(found: Survey) -> None:
@@ -158,9 +158,10 @@ def rejoin_(path: str, discard: bool, target: str | None, as_json: bool) -> None
     except (StorageError, OSError) as error:
         raise click.ClickException(_error_text(path, error)) from error
     text = "".join(
-        f"saved {counted(count, 'record')} in {file}\n" for file, count in saved.items()
+        f"saved {count_text(count, 'record')} in {file}\n" for file, count in saved.items()
     ) + (
-        f"{done.node} belongs to cluster {done.cluster_id}, and keeps {about_size(done.kept_bytes)}"
+        f"{done.node} belongs to cluster {done.cluster_id}, and keeps"
+        f" {approx_size(done.kept_bytes)}"
         ": start it, then run `cute cluster failback` or `cute cluster add` unless it is a member"
     )
     print_result(asdict(done) | {"saved": saved}, text, as_json=as_json)
@@ -178,7 +179,7 @@ def unfence(path: str, confirm: str | None, as_json: bool) -> None:
     """
     try:
         if confirm is None:
-            given_up = fence_in(path).new_cluster_id
+            given_up = read_fence(path).new_cluster_id
             raise click.UsageError(f"confirm the cluster to abandon: --confirm {given_up}")
         node = overrule(path, confirm)
     except (StorageError, OSError) as error:
@@ -187,7 +188,7 @@ def unfence(path: str, confirm: str | None, as_json: bool) -> None:
     print_result({"node": node, "overruled": confirm}, text, as_json=as_json)
 
 
-def cluster_of(text: str, node: str) -> dict[str, Address]:
+def parse_cluster_option(text: str, node: str) -> dict[str, Address]:
     """Parse the addresses in `--cluster`, which must include `node`."""
     try:
         addresses = parse_cluster(text)
@@ -212,7 +213,7 @@ def _error_text(path: str, error: Exception) -> str:
     )
 
 
-def _ahead(found: Sequence[Survey]) -> list[str]:
+def _most_advanced(found: Sequence[Survey]) -> list[str]:
     """Return the paths of the data folders that have the most advanced log of their cluster."""
     reach: dict[str | None, tuple[int, int]] = {}
     for each in found:
@@ -227,9 +228,9 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
         "cluster": [each.cluster_id for each in found],
         "last term": [each.last_term for each in found],
         "last index": [each.last_index for each in found],
-        "newest record": [_newest(each) for each in found],
+        "newest record": [_newest_text(each) for each in found],
     }
-    facts |= {name: [_extent(each.streams.get(name)) for each in found] for name in names}
+    facts |= {name: [_extent_text(each.streams.get(name)) for each in found] for name in names}
     if any(each.damage for each in found):
         facts["damage"] = [each.damage for each in found]
     facts["ahead"] = ["yes" if each.path in ahead else "no" for each in found]
@@ -239,12 +240,12 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
         print("they are of different clusters")
 
 
-def _extent(stream: StreamExtent | None) -> str | None:
+def _extent_text(stream: StreamExtent | None) -> str | None:
     if stream is None:
         return None
     if not stream.records:
         return f"0 records, next offset {stream.next_offset}"
-    records = counted(stream.records, "record")
+    records = count_text(stream.records, "record")
     return f"{records}, {stream.log_start_offset} to {stream.next_offset - 1}"
 
 
@@ -252,7 +253,7 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
     """Print the new cluster's contents and the next steps."""
     print(f"{done.node} is the new cluster {done.new_cluster_id}")
     for name, stream in done.streams.items():
-        print(f"kept {name}: {_extent(stream)}{_until(stream)}")
+        print(f"kept {name}: {_extent_text(stream)}{_until_text(stream)}")
     print("changes acknowledged after that point are lost")
     print(f"this recovery is recorded in the stream {EVENTS}")
     print("tokens revoked after that point are valid: check `cute token ls`, and revoke again")
@@ -264,15 +265,15 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
         )
 
 
-def _until(stream: StreamExtent) -> str:
+def _until_text(stream: StreamExtent) -> str:
     return "" if stream.last_timestamp is None else f", until {_utc(stream.last_timestamp)}"
 
 
-def _newest(found: Survey) -> str | None:
+def _newest_text(found: Survey) -> str | None:
     if found.newest_record_at is None:
         return None
     age_ms = max(0, time.time_ns() // 1_000_000 - found.newest_record_at)
-    return f"{_utc(found.newest_record_at)}, {about_duration(age_ms)} ago"
+    return f"{_utc(found.newest_record_at)}, {approx_duration(age_ms)} ago"
 
 
 def _utc(timestamp: int) -> str:

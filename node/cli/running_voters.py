@@ -9,10 +9,10 @@ from collections.abc import Collection, Mapping
 import click
 
 from ...replication.streams.inspection.survey import Survey
-from ...replication.transport.probe import Probed, probe
+from ...replication.transport.probe import ProbeResult, probe
 from ..addresses import Address
 from .connect import urls_of
-from .health.views import views_at
+from .health.views import fetch_views
 
 
 async def refuse_if_running(old: Survey, new: Mapping[str, Address], server: str | None) -> None:
@@ -24,10 +24,10 @@ async def refuse_if_running(old: Survey, new: Mapping[str, Address], server: str
     cluster_id, voters = old.cluster_id or "", {node: old.members[node] for node in old.voters}
     probes = (probe(node, address, cluster_id) for node, address in voters.items())
     states = dict(zip(voters, await asyncio.gather(*probes), strict=True))
-    if Probed.UNKNOWN in states.values():
-        states |= await _ask_over_http(cluster_id, voters, server)
-    led = [node for node, state in states.items() if state is Probed.HAS_LEADER]
-    unknown = [node for node, state in states.items() if state is Probed.UNKNOWN]
+    if ProbeResult.UNKNOWN in states.values():
+        states |= await _query_over_http(cluster_id, voters, server)
+    led = [node for node, state in states.items() if state is ProbeResult.HAS_LEADER]
+    unknown = [node for node, state in states.items() if state is ProbeResult.UNKNOWN]
     if 2 * len(led + unknown) > len(voters):
         reason = f"cluster {cluster_id} is running: its voters {', '.join(led)} have a leader"
         if 2 * len(led) <= len(voters):
@@ -35,7 +35,7 @@ async def refuse_if_running(old: Survey, new: Mapping[str, Address], server: str
                 f"cluster {cluster_id} may be running: its voters {', '.join(led + unknown)} "
                 "accept connections, and --server does not show that they have no leader"
             )
-        if _overlap(old.members.values(), new.values()):
+        if _addresses_overlap(old.members.values(), new.values()):
             raise click.ClickException(
                 f"{reason}. A forced recovery would stop it, and lose its newest records. Nothing "
                 "was changed. To practice, pass --rehearsal and use a copy of the folder. To "
@@ -46,11 +46,11 @@ async def refuse_if_running(old: Survey, new: Mapping[str, Address], server: str
             "the new one ever runs at a member's address",
             err=True,
         )
-    elif running := [node for node, state in states.items() if state is not Probed.ABSENT]:
+    elif running := [node for node, state in states.items() if state is not ProbeResult.ABSENT]:
         click.echo(f"warning: old voters are still running: {', '.join(running)}", err=True)
 
 
-def _overlap(old: Collection[Address], new: Collection[Address]) -> bool:
+def _addresses_overlap(old: Collection[Address], new: Collection[Address]) -> bool:
     """Return whether `old` and `new` share an address after resolving host names. Blocks on DNS."""
 
     def names_of(host: str) -> set[object]:
@@ -66,17 +66,19 @@ def _overlap(old: Collection[Address], new: Collection[Address]) -> bool:
     )
 
 
-async def _ask_over_http(
+async def _query_over_http(
     cluster_id: str, voters: Mapping[str, Address], server: str | None
-) -> dict[str, Probed]:
+) -> dict[str, ProbeResult]:
     """Query the `--server` URLs over HTTP, and return the state of each old voter that responds."""
     addresses = {(node, f"{host}:{port}") for node, (host, port) in voters.items()}
     states = {}
-    for view in (await views_at(urls_of(server))).values():
+    for view in (await fetch_views(urls_of(server))).values():
         # The id alone proves nothing: unrelated clusters also have a node n1.
         if any(each.id == view.node and (each.id, each.raft) in addresses for each in view.nodes):
             if view.cluster_id not in (None, cluster_id) or view.fenced_by is not None:
-                states[view.node] = Probed.ABSENT
+                states[view.node] = ProbeResult.ABSENT
             else:
-                states[view.node] = Probed.HAS_LEADER if view.leader else Probed.LEADERLESS
+                states[view.node] = (
+                    ProbeResult.HAS_LEADER if view.leader else ProbeResult.LEADERLESS
+                )
     return states

@@ -11,17 +11,17 @@ import click
 from ...client.api.streams import StreamCalls
 from ...client.arguments import checked_patterns
 from ...client.errors import Forbidden, UnknownStream
-from ...common.units import about_duration, counted
-from ...replication.model.partitions import whole_of
+from ...common.units import approx_duration, count_text
+from ...replication.model.partitions import base_stream_name
 from ...replication.model.patterns import Patterns
-from .connect import json_option, on_loop, reaching, server_option, stream_names
+from .connect import json_option, on_loop, responding_client, server_option, stream_names
 from .deletions import delete_all
 from .output import (
     Size,
     Span,
     Timestamp,
-    can_ask,
-    print_facts,
+    can_prompt,
+    print_fields,
     print_json,
     print_result,
     print_table,
@@ -58,8 +58,8 @@ async def create(
 
     Also succeeds if the stream exists and has these settings, or was created with them.
     """
-    config = dict(_setting(text) for text in settings)
-    async with reaching(StreamCalls, server) as client:
+    config = dict(_parse_setting(text) for text in settings)
+    async with responding_client(StreamCalls, server) as client:
         _show(await client.create_stream(name, config, partitions=partitions), as_json=as_json)
 
 
@@ -70,7 +70,7 @@ async def create(
 @on_loop
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
     """List all streams, or those that match PATTERN, such as 'orders-*,stock'."""
-    async with reaching(StreamCalls, server) as client:
+    async with responding_client(StreamCalls, server) as client:
         streams = await client.streams()
         if pattern is not None:
             wanted = Patterns(checked_patterns(pattern))
@@ -94,7 +94,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 
     With several partitions, offsets and size are those of the first; text output adds totals.
     """
-    async with reaching(StreamCalls, server) as client:
+    async with responding_client(StreamCalls, server) as client:
         found = await client.stream(name)
         has_totals = found.partitions and not as_json
         totals = _totals(await _partitions(client, found)) if has_totals else None
@@ -116,8 +116,8 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 @on_loop
 async def alter(name: str, settings: tuple[str, ...], server: str | None, as_json: bool) -> None:
     """Change settings of the stream NAME; other settings keep their values."""
-    config = dict(_setting(text) for text in settings)
-    async with reaching(StreamCalls, server) as client:
+    config = dict(_parse_setting(text) for text in settings)
+    async with responding_client(StreamCalls, server) as client:
         _show(await client.alter_stream(name, config), as_json=as_json)
 
 
@@ -139,7 +139,7 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
     They become unreadable immediately. Their bytes stay on disk, and in new backups, until all
     records of their segment are trimmed or expired.
     """
-    async with reaching(StreamCalls, server) as client:
+    async with responding_client(StreamCalls, server) as client:
         start = await client.trim(name, before)
     print_result(
         {"name": name, "log_start_offset": start},
@@ -167,11 +167,13 @@ async def rm(name: str, is_sure: bool, is_dry: bool, server: str | None, as_json
     NAME can be a quoted pattern or a list, such as 'chat-*,stock'. The matching streams are listed
     first; without a terminal, deleting them requires --yes. Exit status 1 if any was kept.
     """
-    async with reaching(StreamCalls, server) as client:
+    async with responding_client(StreamCalls, server) as client:
         if is_dry or "*" in name or "," in name:
             return await _remove_all(client, name, is_sure=is_sure, is_dry=is_dry, as_json=as_json)
-        if not is_sure and can_ask():
-            click.confirm(f"Permanently delete {await _whole(client, name)}?", abort=True, err=True)
+        if not is_sure and can_prompt():
+            click.confirm(
+                f"Permanently delete {await _describe_stream(client, name)}?", abort=True, err=True
+            )
         await client.delete_stream(name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
@@ -187,28 +189,29 @@ async def _remove_all(
     found: dict[str, list[StreamInfo]] = {}
     for each in await client.streams():
         if wanted.match(each.name) and not each.name.startswith("_"):
-            found.setdefault(whole_of(each.name), []).append(each)
+            found.setdefault(base_stream_name(each.name), []).append(each)
     sizes = {
         name: _offset_count(partitions)
         for name, partitions in found.items()
         if not partitions[0].config.get("immutable")
     }
     lines = [
-        f"{name}: {counted(sizes[name], 'record') if name in sizes else 'immutable, will be kept'}"
+        f"{name}:"
+        f" {count_text(sizes[name], 'record') if name in sizes else 'immutable, will be kept'}"
         for name in found
     ]
     if is_dry:
-        summary = f"{counted(len(sizes), 'stream')} would be deleted"
+        summary = f"{count_text(len(sizes), 'stream')} would be deleted"
         print_result({"matched": [*found]}, "\n".join([*lines, summary]), as_json=as_json)
         return 0
     if found:
         print("\n".join(lines), file=sys.stderr)
     recreated = set[str]()
     if found and not is_sure:
-        streams = counted(len(sizes), "stream")
-        if not can_ask():
+        streams = count_text(len(sizes), "stream")
+        if not can_prompt():
             raise click.UsageError(f"pass --yes to delete {streams}")
-        records = counted(sum(sizes.values()), "record")
+        records = count_text(sum(sizes.values()), "record")
         click.confirm(f"Permanently delete {streams} with {records}?", abort=True, err=True)
         # The answer may have taken long, and holds only for the streams that were listed.
         ids = {each.id for partitions in found.values() for each in partitions}
@@ -221,11 +224,11 @@ async def _remove_all(
     )
     deleted, kept = [*done.deleted, *done.missing], [*done.kept, *recreated]
     result = {"deleted": sorted(deleted), "kept": sorted(kept)}
-    print_result(result, f"{counted(len(deleted), 'stream')} deleted", as_json=as_json)
+    print_result(result, f"{count_text(len(deleted), 'stream')} deleted", as_json=as_json)
     return 1 if kept else 0
 
 
-async def _whole(client: StreamCalls, name: str) -> str:
+async def _describe_stream(client: StreamCalls, name: str) -> str:
     """Describe the stream with its partition and record counts, for the confirmation prompt."""
     found = await _partitions(client, await client.stream(name))
     parts = f"{len(found)} partitions and " if len(found) > 1 else ""
@@ -263,7 +266,7 @@ def _show(stream: StreamInfo, totals: dict[str, object] | None = None, *, as_jso
         facts["partitions"] = " ".join(stream.partitions)
     if stream.last_timestamp is not None:
         facts["last_timestamp"] = Timestamp(stream.last_timestamp)
-    print_facts(facts | (totals or {}) | config)
+    print_fields(facts | (totals or {}) | config)
 
 
 def _with_unit(name: str, value: object) -> object:
@@ -277,7 +280,7 @@ def _with_unit(name: str, value: object) -> object:
     )
 
 
-def _setting(text: str) -> tuple[str, int | str | bool]:
+def _parse_setting(text: str) -> tuple[str, int | str | bool]:
     """Parse `k=v` into a name and a value; integers, true and false are converted."""
     name, equals, value = text.partition("=")
     if not equals or not name:
@@ -287,5 +290,5 @@ def _setting(text: str) -> tuple[str, int | str | bool]:
     if not (value.removeprefix("-").isdecimal() and value.isascii()):
         return name, value
     if name.endswith(".ms") and 0 < int(value) < 60_000:
-        click.echo(f"{name}={value} is {about_duration(int(value))}", err=True)
+        click.echo(f"{name}={value} is {approx_duration(int(value))}", err=True)
     return name, int(value)

@@ -13,7 +13,7 @@ import msgspec
 
 from ...client import AsyncClient, Record
 from ...client.errors import OffsetTrimmed
-from ...common.where import FieldTerm, Spelled, parse_where, source_named
+from ...common.where import FieldTerm, TermLiteral, parse_where, source_named
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -36,13 +36,13 @@ _OPTIONS = (
 
 
 def surrounding_options(command: F) -> F:
-    """Add the options whose values `around_of` takes to a command."""
+    """Add the options whose values `context_counts` takes to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
 
 
-class Around(NamedTuple):
+class ContextCounts(NamedTuple):
     """The numbers of records to print before and after each match."""
 
     before: int
@@ -50,16 +50,16 @@ class Around(NamedTuple):
     same: str | None
 
 
-def around_of(
+def context_counts(
     after_context: int | None, before_context: int | None, context: int | None, same: str | None
-) -> Around | None:
+) -> ContextCounts | None:
     """Return None if no surrounding records are wanted. Raises UsageError."""
     if after_context is before_context is context is None:
         if same is not None:
             raise click.UsageError("--same requires -A, -B or -C")
         return None
     before, after = (context if each is None else each for each in (before_context, after_context))
-    return Around(before or 0, after or 0, same)
+    return ContextCounts(before or 0, after or 0, same)
 
 
 class Group(NamedTuple):
@@ -71,10 +71,10 @@ class Group(NamedTuple):
     """True if the records do not continue the previous group."""
 
 
-class Surroundings:
+class ContextReader:
     """The reader of the records around the matches of one command."""
 
-    def __init__(self, client: AsyncClient, stream: str, around: Around) -> None:
+    def __init__(self, client: AsyncClient, stream: str, around: ContextCounts) -> None:
         self._client, self._stream, self._around = client, stream, around
         self._sources: dict[str, str] = {}
         """The source of the field `same`, by partition."""
@@ -100,7 +100,7 @@ class Surroundings:
 
     async def _group(self, label: str | None, match: Record) -> Group:
         stream, (before, after, _) = label or match.stream or self._stream, self._around
-        where = await self._same_as(stream, match)
+        where = await self._same_field_filter(stream, match)
         # One more on each side shows whether the group touches the previous one.
         older, newer = await asyncio.gather(
             self._read(stream, match, where, "desc", before + 1),
@@ -138,7 +138,7 @@ class Surroundings:
             return []
         return [msgspec.structs.replace(each, stream=match.stream) for each in records]
 
-    async def _same_as(self, stream: str, match: Record) -> str | None:
+    async def _same_field_filter(self, stream: str, match: Record) -> str | None:
         """Return the filter for the match's value of the field `same`; None if it has none."""
         if (name := self._around.same) is None:
             return None
@@ -153,11 +153,13 @@ class Surroundings:
         values = []
         for rank, exact in source_of(self._sources[stream]).values(stored):
             if rank == TEXT:
-                values.append(Spelled(exact.decode(errors="surrogateescape"), True))
+                values.append(TermLiteral(exact.decode(errors="surrogateescape"), True))
             elif rank == NUMBER:
-                values.append(Spelled(str(exact), False))
+                values.append(TermLiteral(str(exact), False))
             elif rank in (NULL, FALSE, TRUE):
-                values.append(Spelled(json.dumps(None if rank == NULL else rank == TRUE), False))
+                values.append(
+                    TermLiteral(json.dumps(None if rank == NULL else rank == TRUE), False)
+                )
         why = f"has no field {name}"
         if values:
             try:

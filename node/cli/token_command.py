@@ -13,7 +13,14 @@ from ...client.api.tokens import TokenCalls
 from ...client.errors import CuteError
 from ...common.moments import moment_text
 from ...common.units import parse_period_ms, parse_size
-from .connect import FIRST_CONTACT_S, client_of, json_option, on_loop, reaching, server_option
+from .connect import (
+    FIRST_CONTACT_S,
+    client_of,
+    json_option,
+    on_loop,
+    responding_client,
+    server_option,
+)
 from .output import print_json, print_result, print_table
 
 
@@ -70,7 +77,7 @@ async def create(
         bytes_max = parse_size(bytes_per_s) if bytes_per_s else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    async with reaching(TokenCalls, server) as client:
+    async with responding_client(TokenCalls, server) as client:
         secret = await client.create_token(
             name,
             role,
@@ -114,7 +121,7 @@ async def _is_open(server: str | None) -> bool:
 @on_loop
 async def ls(server: str | None, as_json: bool) -> None:
     """List all tokens, without their secrets."""
-    async with reaching(TokenCalls, server) as client:
+    async with responding_client(TokenCalls, server) as client:
         found = await client.tokens()
     if as_json:
         print_json({"tokens": [asdict(each) for each in found]})
@@ -139,6 +146,6 @@ async def ls(server: str | None, as_json: bool) -> None:
 @on_loop
 async def revoke(name: str, server: str | None, as_json: bool) -> None:
     """Revoke the token NAME. Takes effect on all nodes within a second."""
-    async with reaching(TokenCalls, server) as client:
+    async with responding_client(TokenCalls, server) as client:
         await client.revoke_token(name)
     print_result({"name": name, "revoked": True}, f"{name} revoked", as_json=as_json)

@@ -17,7 +17,7 @@ import click
 from .connect import on_loop
 from .local_cluster import (
     POLL_S,
-    NodePlace,
+    NodeLayout,
     NodeProcess,
     Readiness,
     check_ports,
@@ -26,8 +26,8 @@ from .local_cluster import (
     readiness_of,
     start_node,
 )
+from .option_types import LocalPath
 from .output import print_json
-from .positions import LocalPath
 
 PORT_MAX = 65_535
 HTTP_PORT, RAFT_PORT = 8100, 9100
@@ -101,7 +101,7 @@ async def up(
 
 def _find_layouts(
     node_count: int, data: str, http_port: int | None, raft_port: int | None
-) -> tuple[list[NodePlace], socket.socket]:
+) -> tuple[list[NodeLayout], socket.socket]:
     """Return the nodes' ports and folders; by default, the first free block of ports.
 
     The socket reserves the ports against another `cute up` until it is closed. Raises
@@ -109,15 +109,15 @@ def _find_layouts(
     """
     if http_port is not None or raft_port is not None:
         places = _layouts(node_count, data, http_port or HTTP_PORT, raft_port or RAFT_PORT)
-        return places, _claim(places)
+        return places, _reserve_ports(places)
     for shift in range(0, BLOCK * BLOCKS_MAX, BLOCK):
         places = _layouts(node_count, data, HTTP_PORT + shift, RAFT_PORT + shift)
         with contextlib.suppress(click.ClickException):
-            return places, _claim(places)
+            return places, _reserve_ports(places)
     raise click.ClickException("no free ports; choose some with --http-port and --raft-port")
 
 
-def _claim(places: Sequence[NodePlace]) -> socket.socket:
+def _reserve_ports(places: Sequence[NodeLayout]) -> socket.socket:
     """Check that the ports are free, and reserve them against another `cute up`."""
     claim = socket.socket(socket.AF_UNIX)
     port = places[0].http_port
@@ -136,10 +136,10 @@ def _claim(places: Sequence[NodePlace]) -> socket.socket:
     return claim
 
 
-def _layouts(node_count: int, data: str, http_port: int, raft_port: int) -> list[NodePlace]:
+def _layouts(node_count: int, data: str, http_port: int, raft_port: int) -> list[NodeLayout]:
     folder = os.path.abspath(data)
     return [
-        NodePlace(f"n{i}", http_port + i, raft_port + i, os.path.join(folder, f"n{i}"))
+        NodeLayout(f"n{i}", http_port + i, raft_port + i, os.path.join(folder, f"n{i}"))
         for i in range(1, node_count + 1)
     ]
 
@@ -185,10 +185,10 @@ async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_js
 
 
 async def _report_exit(
-    node: NodeProcess, places: Sequence[NodePlace], stopping: asyncio.Event
+    node: NodeProcess, places: Sequence[NodeLayout], stopping: asyncio.Event
 ) -> bool:
     """Wait for the node to exit; return whether it stopped cleanly, and report it if not."""
-    told = await node.ended()
+    told = await node.wait_for_exit()
     if stopping.is_set() and node.process.returncode == 0:
         return True
     click.echo(f"cute: {told}; see {node.place.log_path}", err=True)

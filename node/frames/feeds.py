@@ -28,7 +28,7 @@ from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX, ReadQuery
-from ..requests.reads.freshness import reach_index, started, with_stream
+from ..requests.reads.freshness import wait_for_index, wait_started, with_stream
 from ..requests.reads.pages import Page, first_offset, read_page
 from . import codec
 from .responses import page_payload, problem_frame
@@ -51,7 +51,7 @@ _PAUSE_S_MIN: Final = 0.001
 _EVERYTHING: Final = ReadQuery(limit=INTEGER_MAX, max_bytes=INTEGER_MAX)
 
 
-class Outlet(Protocol):
+class SubscriberConnection(Protocol):
     """The part of a connection that a subscriber needs."""
 
     @property
@@ -78,7 +78,7 @@ class Feeds:
         return len(self._subscribers)
 
     def follow(
-        self, outlet: Outlet, request_id: int, head: FollowHead, caller: Caller
+        self, outlet: SubscriberConnection, request_id: int, head: FollowHead, caller: Caller
     ) -> Subscriber:
         """Start a subscriber. Raises Problem `throttled` if too many reads are open."""
         self.context.check_stopping()
@@ -103,14 +103,14 @@ class Feeds:
         if feed is not None and feed.leave(subscriber):
             del self._feeds[subscriber.stream_id]
 
-    def ended(self, feed: _Feed) -> None:
+    def remove_feed(self, feed: _Feed) -> None:
         if self._feeds.get(feed.stream.id) is feed:
             del self._feeds[feed.stream.id]
 
     def check_tokens(self) -> None:
         """End the subscribers whose tokens were revoked or have expired. Called periodically."""
         for subscriber in list(self._subscribers):
-            end = self.context.end_of(subscriber.caller)
+            end = self.context.read_end_error(subscriber.caller)
             if end is not None:
                 subscriber.fail(end)
 
@@ -128,7 +128,12 @@ class Subscriber:
     """
 
     def __init__(
-        self, feeds: Feeds, outlet: Outlet, request_id: int, head: FollowHead, caller: Caller
+        self,
+        feeds: Feeds,
+        outlet: SubscriberConnection,
+        request_id: int,
+        head: FollowHead,
+        caller: Caller,
     ) -> None:
         self.caller = caller
         self.stream: StreamInfo
@@ -150,7 +155,7 @@ class Subscriber:
     def has_room(self) -> bool:
         return self._credit > 0 and not self._outlet.is_congested and not self.caller.wait_s()
 
-    def allow(self, credit: int) -> None:
+    def add_credit(self, credit: int) -> None:
         self._credit = min(self._credit + credit, frames.CREDIT_MAX)
         self.check_room()
 
@@ -168,7 +173,7 @@ class Subscriber:
 
     def fall_behind(self) -> None:
         """Catch up in a separate task, after the shared feed has dropped this subscriber."""
-        self._task = asyncio.get_running_loop().create_task(self._guarded_catching_up())
+        self._task = asyncio.get_running_loop().create_task(self._catch_up_or_fail())
 
     def fail(self, error: Exception) -> None:
         """Send the error as a problem and end, unless the subscriber has ended already."""
@@ -194,24 +199,24 @@ class Subscriber:
         try:
             context, head = self._feeds.context, self._head
             if not context.has_caught_up:
-                await started(context)
+                await wait_started(context)
             if head.after is not UNSET:
-                await reach_index(context, head.after)
+                await wait_for_index(context, head.after)
             self.stream = await with_stream(context, head.stream, head.stream_id)
             self.stream_id = self.stream.id
             self.offset = await first_offset(context, ReadQuery(offset=head.offset), self.stream)
-            await self._greet()
+            await self._send_first_page()
             await self._catch_up()
         except Exception as error:
             self.fail(error)
 
-    async def _guarded_catching_up(self) -> None:
+    async def _catch_up_or_fail(self) -> None:
         try:
             await self._catch_up()
         except Exception as error:
             self.fail(error)
 
-    async def _greet(self) -> None:
+    async def _send_first_page(self) -> None:
         """Send the first page, which may be empty: it reports where the read starts."""
         page = await self._read()
         self._feeds.context.traffic.count_response(ROUTE, 200)
@@ -299,14 +304,14 @@ class _Feed:
     async def _run(self) -> None:
         try:
             while self._subscribers:
-                await self._round()
+                await self._poll_once()
         except Exception as error:
             for subscriber in list(self._subscribers):
                 subscriber.fail(error)
         finally:
-            self._feeds.ended(self)
+            self._feeds.remove_feed(self)
 
-    async def _round(self) -> None:
+    async def _poll_once(self) -> None:
         context = self._context
         page = await read_page(
             context,

@@ -31,7 +31,7 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
 
 def receipt_frames(context: Context, receipts: Iterable[tuple[int, Receipt]]) -> list[bytes]:
     """Return a RECEIPT for each request id and receipt."""
-    node, leader, term, index = _seen(context)
+    node, leader, term, index = _node_progress(context)
     stream, partitions, made = None, 1, []
     for request_id, receipt in receipts:
         if receipt.stream != stream:
@@ -55,7 +55,7 @@ def problem_frame(
     if problem.status in (429, 503):
         retry_after_s = int(problem.headers.get("Retry-After", RETRY_AFTER_S))
     is_known = request_id and problem.code != "unauthenticated"
-    seen = _seen(context) if is_known else (context.config.id, None, 0, 0)
+    seen = _node_progress(context) if is_known else (context.config.id, None, 0, 0)
     response = frames.ProblemResponse(described, retry_after_s, *seen)
     return frames.frame(frames.PROBLEM, request_id, response)
 
@@ -69,14 +69,14 @@ def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes
         result.log_start_offset,
         result.high_watermark,
         result.lag_ms,
-        *_seen(context),
+        *_node_progress(context),
         result.id,
         _partitions(context, stream),
     )
     return codec.page_of(head, (batch.data for batch in page.batches))
 
 
-def _seen(context: Context) -> tuple[str, str | None, int, int]:
+def _node_progress(context: Context) -> tuple[str, str | None, int, int]:
     """Return this node's id, the leader, the term and the applied Raft index."""
     replica = context.replica
     if replica is None:

@@ -38,7 +38,7 @@ class Diverged(HistoryError):
 
 
 @dataclass
-class Copied:
+class CopyResult:
     """The result of one run for one partition."""
 
     stream: str
@@ -76,7 +76,11 @@ def is_compacted(info: StreamInfo) -> bool:
 
 
 async def copy(
-    source: Source, done: Copied, progress: Callable[[int, int], None], *, may_diverge: bool = False
+    source: Source,
+    done: CopyResult,
+    progress: Callable[[int, int], None],
+    *,
+    may_diverge: bool = False,
 ) -> Commit | None:
     """Copy the records that the partition has now, count them in `done`, and return the head.
 

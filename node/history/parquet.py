@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from cute_logger.client import Record
-from cute_logger.common.headers import ShownHeaders
+from cute_logger.common.headers import HeadersView
 
 from .catalog import Catalog, DataFile, HistoryError, checksum_of
 
@@ -82,7 +82,7 @@ def _table_of(records: Sequence[Record], partition: int, generation: int) -> Any
     key, key_bytes = _text_and_bytes([each.key for each in records])
     value, value_bytes = _text_and_bytes([each.value for each in records])
     lists = [
-        each.pairs if isinstance(each, ShownHeaders) else each.items()
+        each.pairs if isinstance(each, HeadersView) else each.items()
         for each in (record.headers for record in records)
     ]
     flat = [*chain.from_iterable(chain.from_iterable(lists))]

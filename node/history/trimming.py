@@ -22,13 +22,13 @@ class Limit(NamedTuple):
     reason: str
 
 
-class Trimmed(NamedTuple):
+class TrimResult(NamedTuple):
     records: int
     kept: Limit | None
     """None if the partition is empty now."""
 
 
-async def trim(source: Source, head: Commit | None, age_ms: int) -> Trimmed:
+async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
     """Trim the records that are older than `age_ms`, copied, and needed by no other group.
 
     Raises HistoryError, and trims nothing, if a copy is missing, damaged or different.
@@ -51,7 +51,9 @@ async def trim(source: Source, head: Commit | None, age_ms: int) -> Trimmed:
         except InvalidRequest as error:
             raise HistoryError(f"trimming requires nodes of 0.5.0 or later ({error})") from error
     end = max(start, limit.offset)
-    return Trimmed(end - start, Limit(end, limit.reason) if end < bounds.high_watermark else None)
+    return TrimResult(
+        end - start, Limit(end, limit.reason) if end < bounds.high_watermark else None
+    )
 
 
 def _offset(limit: Limit) -> int:

@@ -10,10 +10,10 @@ from typing import Final
 from aiohttp import web
 
 from ...replication.errors import NoLeader, NotLeader
-from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded, log
+from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import WriteQuery
-from .forward import FORWARDED, NotConnected, ResponseLost, on_leader
+from .forward import FORWARDED, NotConnected, ResponseLost, serve_on_leader
 from .origin import origin_of
 from .request import Request
 
@@ -38,20 +38,22 @@ async def audited(
     if request.context.access.is_open:
         return await handle()
     if noted_first:
-        await _note(request, body, BEGUN)
+        await _record_event(request, body, BEGUN)
     try:
         response = await handle()
     except (NotLeader, NoLeader):
         raise  # another node handles and records it
     except Exception as error:
-        await _note(request, body, problem_of(error, writes=True).code, has_begun=noted_first)
+        await _record_event(
+            request, body, problem_of(error, writes=True).code, has_begun=noted_first
+        )
         raise
     if response.status in audit_on:
-        await _note(request, body, DONE, has_begun=noted_first)
+        await _record_event(request, body, DONE, has_begun=noted_first)
     return response
 
 
-async def copied(
+async def audited_download(
     request: Request, handle: Callable[[], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
     """Serve a backup download with `handle`, once the leader has written an audit record.
@@ -61,9 +63,9 @@ async def copied(
     context, who = request.context, request.caller.name
     if context.access.is_open:
         return await handle()
-    if FORWARDED in request.headers or not context.audit.is_copying(who):
+    if FORWARDED in request.headers or not context.audit.is_downloading(who):
         try:
-            noted = await on_leader(request, WriteQuery(), _note_copy)
+            noted = await serve_on_leader(request, WriteQuery(), _audit_download)
         except Problem as problem:
             if problem.code != "outcome_unknown":
                 raise
@@ -72,16 +74,16 @@ async def copied(
             ) from problem
         if FORWARDED in request.headers or noted.status != _NOTED:
             return noted
-    context.audit.copies(who)
+    context.audit.record_download(who)
     return await handle()
 
 
-async def _note_copy(request: Request, _query: WriteQuery) -> web.StreamResponse:
-    await _note(request, None, BEGUN)
+async def _audit_download(request: Request, _query: WriteQuery) -> web.StreamResponse:
+    await _record_event(request, None, BEGUN)
     return web.Response(status=_NOTED)
 
 
-async def refused(request: Request, problem: Problem) -> web.StreamResponse:
+async def refuse_and_audit(request: Request, problem: Problem) -> web.StreamResponse:
     """Refuse an administrative request for lack of permission.
 
     Only the leader can record that, so a follower forwards such a request, at a limited rate.
@@ -91,11 +93,11 @@ async def refused(request: Request, problem: Problem) -> web.StreamResponse:
         raise problem
     status = context.live_replica().status
     if status.is_leader:
-        await _note(request, None, problem.code)
+        await _record_event(request, None, problem.code)
     elif (
         status.leader_http is not None
         and FORWARDED not in request.headers
-        and context.audit.is_unrecorded(request.caller.name, _kind(request, problem.code))
+        and context.audit.is_unrecorded(request.caller.name, _rate_limit_key(request, problem.code))
     ):
         with contextlib.suppress(NotConnected, ResponseLost):
             return await request.forwarder.send(
@@ -104,17 +106,19 @@ async def refused(request: Request, problem: Problem) -> web.StreamResponse:
     raise problem
 
 
-async def _note(request: Request, body: object, outcome: str, *, has_begun: bool = False) -> None:
+async def _record_event(
+    request: Request, body: object, outcome: str, *, has_begun: bool = False
+) -> None:
     context, who = request.context, request.caller.name
     is_refusal = outcome not in (BEGUN, DONE, "outcome_unknown")
-    if is_refusal and not context.audit.is_unrecorded(who, _kind(request, outcome)):
+    if is_refusal and not context.audit.is_unrecorded(who, _rate_limit_key(request, outcome)):
         return
     event = AuditEvent(
         time.time_ns() // 1_000_000,
         who,
         origin_of(request),
         f"{request.method} {request.path[:_PATH_MAX]}",
-        bounded(body),
+        bounded_body(body),
         outcome,
         request.id,
         context.config.id,
@@ -122,9 +126,9 @@ async def _note(request: Request, body: object, outcome: str, *, has_begun: bool
     log(event)
     replica = context.live_replica()
     if replica.status.is_leader or not has_begun:
-        await context.audit.note(replica, event)
+        await context.audit.record_event(replica, event)
 
 
-def _kind(request: Request, code: str) -> str:
+def _rate_limit_key(request: Request, code: str) -> str:
     """Return the key for rate-limiting audit records of refusals: method, route and error code."""
     return f"{request.method} {request.address} {code}"

@@ -47,7 +47,7 @@ class Source(Protocol):
     def heartbeat(self, position: int) -> bytes: ...
 
 
-class Seat:
+class FeedReader:
     """The state of one streaming read while a shared feed serves it."""
 
     def __init__(self, writer: StreamWriter, caller: Caller, position: int) -> None:
@@ -71,7 +71,9 @@ class Feeds:
         self._context = context
         self._feeds: dict[Hashable, _Feed] = {}
 
-    async def follow(self, key: Hashable, source: Source, seat: Seat, heartbeat_s: float) -> None:
+    async def follow(
+        self, key: Hashable, source: Source, seat: FeedReader, heartbeat_s: float
+    ) -> None:
         """Serve a reader from the shared feed for `key` until the reader must continue on its own.
 
         Returns immediately if the reader's position is behind the feed's.
@@ -98,19 +100,19 @@ class _Feed:
         self._source = source
         self._heartbeat_s = heartbeat_s
         self._share = Share()
-        self._seats: dict[Seat, None] = {}
-        self._ahead: dict[int, list[Seat]] = {}
+        self._seats: dict[FeedReader, None] = {}
+        self._ahead: dict[int, list[FeedReader]] = {}
         """Readers that are ahead of the feed, by the position at which the feed starts serving
         them.
         """
-        self._fed: list[Seat] = []
+        self._fed: list[FeedReader] = []
         self.task = asyncio.get_running_loop().create_task(self._run())
 
-    def join(self, seat: Seat) -> None:
+    def join(self, seat: FeedReader) -> None:
         self._seats[seat] = None
         self._ahead.setdefault(seat.position, []).append(seat)
 
-    def remove(self, seat: Seat) -> bool:
+    def remove(self, seat: FeedReader) -> bool:
         """Remove a reader from the feed; return whether it was the last one."""
         del self._seats[seat]
         return not self._seats
@@ -167,7 +169,7 @@ class _Feed:
             if not at % _AT_A_TIME:
                 await self._context.time_slices.take(self._share, _AT_A_TIME * _WRITE_US)
 
-    async def _write(self, seat: Seat, events: bytes, position: int) -> None:
+    async def _write(self, seat: FeedReader, events: bytes, position: int) -> None:
         """Write events to one reader without blocking; a slow reader is dropped from the feed."""
         transport, size, responses = seat.writer.transport, len(events), self._context.responses
         if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():

@@ -15,7 +15,7 @@ from .audited import audited
 from .request import Request
 
 
-async def append_creating(request: Request, batch: Append, timeout_s: float) -> Receipt:
+async def append_or_create(request: Request, batch: Append, timeout_s: float) -> Receipt:
     """Append; if the stream is missing, create it and append again, all within `timeout_s`."""
     writes, clock = request.context.live_replica().writes, asyncio.get_running_loop().time
     deadline = clock() + timeout_s

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from ...replication.model.measures import Durations, Vitals
+from ...replication.model.metrics import Durations, Vitals
 from ..requests.admission.context import Context
 
 PERIOD_S: Final = 2.0
@@ -31,7 +31,7 @@ class Sample(msgspec.Struct, frozen=True):
     """99th percentile of the time of log writes with their fsync, in ms."""
 
 
-class History:
+class MetricsHistory:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._samples: deque[Sample] = deque(maxlen=_COUNT)
@@ -44,10 +44,10 @@ class History:
 
     async def run(self) -> None:
         while True:
-            self._take()
+            self._take_sample()
             await asyncio.sleep(PERIOD_S)
 
-    def _take(self) -> None:
+    def _take_sample(self) -> None:
         if self._context.replica is None:
             return
         vitals, appends = self._context.vitals(), self._context.traffic.appends

@@ -86,7 +86,7 @@ def refusal_bytes(context: Context, problem: Problem, *, is_known: bool) -> byte
     request_id = context.request_id(None)
     response = problem_response(problem, request_id)
     headers, body = response.headers, cast("bytes", response.body)
-    _stamp(context, headers, request_id, is_known=is_known)
+    _add_node_headers(context, headers, request_id, is_known=is_known)
     headers.update({"Content-Length": str(len(body)), "Connection": "close"})
     return _serialize_headers(_status_line(0, response.status), headers) + body
 
@@ -96,7 +96,9 @@ def _status_line(minor: int, status: int) -> str:
     return f"HTTP/1.{minor} {status} {phrases.get(status, '')}"
 
 
-def _stamp(context: Context, headers: CIMultiDict[str], request_id: str, *, is_known: bool) -> None:
+def _add_node_headers(
+    context: Context, headers: CIMultiDict[str], request_id: str, *, is_known: bool
+) -> None:
     """Add the headers that identify the responding node and its progress.
 
     A forwarded response keeps its own. An unauthenticated client learns only the node's id.
@@ -120,7 +122,7 @@ def _stamp(context: Context, headers: CIMultiDict[str], request_id: str, *, is_k
 def _add_headers(request: Request, headers: CIMultiDict[str]) -> None:
     """Add the headers that all responses to requests have."""
     context, is_known = request.context, request.caller is not STRANGER
-    _stamp(context, headers, request.id, is_known=is_known)
+    _add_node_headers(context, headers, request.id, is_known=is_known)
     if context.replica is None:
         pass
     elif not is_known:
@@ -199,13 +201,13 @@ def _write(request: Request, head: bytes, body: bytes) -> None:
 
 
 @asynccontextmanager
-async def delivering(request: Request) -> AsyncIterator[None]:
+async def write_timeout(request: Request) -> AsyncIterator[None]:
     """Apply WRITE_TIMEOUT_S to the writes in the block.
 
     On timeout, abort the connection and raise ConnectionResetError.
     """
     slot = request.slot
-    slot.rest()
+    slot.mark_idle()
     try:
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             yield
@@ -213,25 +215,25 @@ async def delivering(request: Request) -> AsyncIterator[None]:
         if request.transport is not None:
             request.transport.abort()
         raise ConnectionResetError("the client is not reading the response") from error
-    slot.heard()
+    slot.mark_active()
 
 
-async def begin(request: Request, response: web.StreamResponse) -> None:
-    """Send the headers of a streamed response. Raises as `delivering` does."""
+async def begin_stream(request: Request, response: web.StreamResponse) -> None:
+    """Send the headers of a streamed response. Raises as `write_timeout` does."""
     _add_headers(request, response.headers)
     if request.version < HttpVersion11 and response.content_length is None:  # it has no chunks
         request.keeps_alive = False
     if not request.keeps_alive:
         response.force_close()
     request.response = response
-    async with delivering(request):
+    async with write_timeout(request):
         await response.prepare(request.full)
 
 
 async def deliver(request: Request, response: web.Response) -> None:
     """Send a whole response, free its body, and wait until the socket has taken most of it.
 
-    Raises as `delivering` does.
+    Raises as `write_timeout` does.
     """
     body = response.body
     if isinstance(body, bytes) and len(body) > _WHOLE_BYTES_MAX and request.method != "HEAD":
@@ -241,7 +243,7 @@ async def deliver(request: Request, response: web.Response) -> None:
     send(request, response)
     response.body = None
     if request.connection.writing_paused:
-        async with delivering(request):
+        async with write_timeout(request):
             await request.writer.drain()
 
 
@@ -249,7 +251,7 @@ async def deliver_parts(
     request: Request, response: web.Response, parts: Sequence[bytes | memoryview]
 ) -> None:
     """Deliver `response` with the concatenation of `parts` as its body, without copying a large
-    body first. Raises as `delivering` does.
+    body first. Raises as `write_timeout` does.
     """
     size = sum(map(len, parts))
     if size <= _JOINED_BYTES_MAX or request.method == "HEAD":
@@ -258,8 +260,8 @@ async def deliver_parts(
         return
     request.caller.charge(size)
     response.headers["Content-Length"] = str(size)
-    await begin(request, response)
-    async with delivering(request):
+    await begin_stream(request, response)
+    async with write_timeout(request):
         await response.write(b"")  # sends the headers, which aiohttp may have held back
         await write_in_slices(response, *_send_gathered(request.transport, parts))
         await response.write_eof()
@@ -353,7 +355,7 @@ def prefers_msgpack(request: Request) -> bool:
     accept = request.headers.get("Accept")
     if accept is None or MSGPACK not in accept:
         return False
-    weights = accepted(accept)
+    weights = accepted_types(accept)
     return 0 < weights.get(MSGPACK, 0) >= weights.get(JSON, 0)
 
 
@@ -362,13 +364,13 @@ def prefers_batches(request: Request) -> bool:
     accept = request.headers.get("Accept")
     if accept is None or BATCHES not in accept.lower():
         return False
-    weights = accepted(accept)
+    weights = accepted_types(accept)
     others = max(weights.get(JSON, 0), weights.get(MSGPACK, 0))
     return 0 < weights.get(BATCHES, 0) >= others
 
 
 @lru_cache(32)
-def accepted(accept: str) -> Mapping[str, float]:
+def accepted_types(accept: str) -> Mapping[str, float]:
     """Return the media types of an `Accept` header with their quality values, from 0 to 1."""
     weights = {}
     for part in accept.split(","):

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from ..nearest import is_near, nearest, unknown
 from ..requests.problems import Problem, invalid
 from ..requests.queries import OFFSET_HINTS
+from ..suggestions import closest_name, is_similar, unknown_name_message
 
 _MESSAGE = re.compile(r"(?P<text>.*?)(?: - at (?P<path>`\$[^`]*`))?", re.DOTALL)
 _STEP = re.compile(r"\.([^.\[\]`]+)|\[([0-9]+)\]|(\[\.\.\.\])")
@@ -44,7 +44,9 @@ _KINDS: Final = {
 }
 
 
-def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: str) -> Problem:
+def validation_problem(
+    error: msgspec.ValidationError, wanted: type, came: Any, *, what: str
+) -> Problem:
     """Convert a msgspec validation error into a Problem that names the invalid field.
 
     `wanted` is the expected type, and `came` is the input decoded without a type.
@@ -53,21 +55,21 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
     """
     message = _MESSAGE.fullmatch(str(error))
     assert message is not None
-    text, steps = message["text"], list(_steps(message["path"] or ""))
+    text, steps = message["text"], list(_path_steps(message["path"] or ""))
     if found := _UNKNOWN.fullmatch(text):
         known = _fields(wanted, steps)
-        if home := _home(wanted, steps, found["name"]):
+        if home := _parent_field(wanted, steps, found["name"]):
             return invalid(_name([*steps, found["name"]]), f"belongs in {home}", nearest=home)
-        name, near = _name([*steps, found["name"]]), nearest(found["name"], known)
-        detail = unknown(what, found["name"], known)
+        name, near = _name([*steps, found["name"]]), closest_name(found["name"], known)
+        detail = unknown_name_message(what, found["name"], known)
         if not steps and (instead := getattr(wanted, "INSTEAD", None)):  # where it may belong
-            if not (near and is_near(found["name"], near)):
+            if not (near and is_similar(found["name"], near)):
                 return invalid(name, f"unknown {what}. {instead}")
             detail += f". {instead}"
         return invalid(name, detail, nearest=near)
     if found := _MISSING.fullmatch(text):
         return invalid(_name([*steps, found["name"]]), f"missing required {what}")
-    steps = _named(came, steps, text)
+    steps = _with_dict_key(came, steps, text)
     value = _value_at(came, steps)
     detail = text.replace("`", "")
     if text.startswith("Invalid enum value"):
@@ -99,7 +101,7 @@ def _describe(detail: str, wanted: type, steps: list[str | int | None], value: o
     return expected
 
 
-def _named(came: Any, steps: list[str | int | None], text: str) -> list[str | int | None]:
+def _with_dict_key(came: Any, steps: list[str | int | None], text: str) -> list[str | int | None]:
     """Fill in the dict key that msgspec omits from the error path `steps`.
 
     The key chosen is the first one whose value has the type that the error reports.
@@ -115,7 +117,7 @@ def _named(came: Any, steps: list[str | int | None], text: str) -> list[str | in
     return [*steps[:at], names[0], *steps[at + 1 :]] if names else steps
 
 
-def fault_in_json(error: Exception, raw: bytes) -> str:
+def json_error(error: Exception, raw: bytes) -> str:
     """Describe the syntax error in the JSON `raw`, with line and column."""
     try:
         raw.decode()
@@ -135,7 +137,7 @@ def fault_in_json(error: Exception, raw: bytes) -> str:
     return f"{text}, at line {line}, column {column}"
 
 
-def _steps(path: str) -> Iterator[str | int | None]:
+def _path_steps(path: str) -> Iterator[str | int | None]:
     """Yield the field names and list indexes of a msgspec error path; None for a dict key."""
     for name, position, _ in _STEP.findall(path):
         yield name or (int(position) if position else None)
@@ -183,7 +185,7 @@ def _fields(wanted: type, steps: list[str | int | None], *, only_needed: bool = 
     return []
 
 
-def _home(wanted: type, steps: list[str | int | None], name: str) -> str | None:
+def _parent_field(wanted: type, steps: list[str | int | None], name: str) -> str | None:
     """Return the field of the struct at the path `steps` under which the unknown `name` belongs."""
     found = _struct_or_list(_type_at(wanted, steps))
     for field in found.fields if isinstance(found, inspect.StructType) else ():

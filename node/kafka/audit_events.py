@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ..requests.admission.audit import DONE, AuditEvent, bounded, log
+from ..requests.admission.audit import DONE, AuditEvent, bounded_body, log
 from .calls import Call, address_of
 from .protocol.fields import Values
 from .protocol.messages import Message
@@ -40,29 +40,29 @@ async def audit_request(call: Call, message: Message, response: Values) -> None:
     outcome = DONE if not all(errors) else f"Kafka's error {errors[0]}"
     who, request = call.caller.name, f"Kafka {message.name}"
     if outcome == DONE or context.audit.is_unrecorded(who, f"{request} {outcome}"):
-        await _note(call, request, call.fields, outcome)
+        await _record_event(call, request, call.fields, outcome)
 
 
-async def note_creation(call: Call, topics: list[str]) -> None:
+async def audit_creation(call: Call, topics: list[str]) -> None:
     """Record the topics that a Metadata request created automatically."""
     if topics and not call.broker.context.access.is_open:
-        await _note(call, "Kafka Metadata", {"created": topics}, DONE)
+        await _record_event(call, "Kafka Metadata", {"created": topics}, DONE)
 
 
-async def _note(call: Call, request: str, body: Values, outcome: str) -> None:
+async def _record_event(call: Call, request: str, body: Values, outcome: str) -> None:
     context = call.broker.context
     event = AuditEvent(
         time.time_ns() // 1_000_000,
         call.caller.name,
         address_of(call.transport),
         request,
-        bounded(body),
+        bounded_body(body),
         outcome,
         context.request_id(None),
         context.config.id,
     )
     log(event)
-    await context.audit.note(context.live_replica(), event)
+    await context.audit.record_event(context.live_replica(), event)
 
 
 def _errors(response: Any) -> Iterator[int]:

@@ -33,7 +33,7 @@ CUT_OFF_MS = 3_000
 _PARTITIONS_MAX: Final = 10_000
 
 
-class Redirected(NamedTuple):
+class RedirectCount(NamedTuple):
     """The last redirects of one connection in one partition."""
 
     offset: int
@@ -50,7 +50,7 @@ class RackConsumer:
         """Whether it has fetched from this node as from a follower."""
         self.was_released = False
         """Whether the last response sent it back to the leader without an error."""
-        self._redirects: dict[str, Redirected] = {}
+        self._redirects: dict[str, RedirectCount] = {}
         self._refused: dict[int, None] = {}
         """Hashes of the positions that were refused once; a request may have long topic names."""
 
@@ -74,9 +74,9 @@ class RackConsumer:
         if last is None and len(self._redirects) >= _PARTITIONS_MAX:
             del self._redirects[next(iter(self._redirects))]
         if times >= REDIRECTS_MAX:
-            self._redirects[stream] = Redirected(offset, 0, now + KEPT_S)
+            self._redirects[stream] = RedirectCount(offset, 0, now + KEPT_S)
             return None
-        self._redirects[stream] = Redirected(offset, times + 1, -math.inf)
+        self._redirects[stream] = RedirectCount(offset, times + 1, -math.inf)
         return times
 
 
@@ -95,7 +95,7 @@ class FollowerReads:
         is_cut_off = status.lag_ms >= CUT_OFF_MS or not status.is_member
         return status.leader_id or (self._confirmed_by if is_cut_off else None)
 
-    def is_meant(self, rack: str) -> bool:
+    def is_target(self, rack: str) -> bool:
         """Return whether this node, as a follower, is one for the consumers of `rack`."""
         status = self._context.live_replica().status
         return rack == status.rack and status.is_member and not status.is_drained

@@ -41,11 +41,11 @@ _UNRECORDED_MAX: Final = 10_000
 """Number of partitions with an unrecorded refusal beyond which a connection is closed."""
 
 
-class Overtaking(Refusal):
+class OutOfOrderBatch(Refusal):
     """The refusal of a batch whose predecessor has to be retried first."""
 
 
-class Unrecorded(NamedTuple):
+class UnrecordedBatch(NamedTuple):
     """The refusal of a batch that is missing from its transaction."""
 
     sequence: int
@@ -65,7 +65,7 @@ class Channel(Enum):
 
 
 @dataclass(slots=True)
-class Origin:
+class ConnectionAge:
     """The age of a Kafka connection, used to detect delayed requests."""
 
     number: int
@@ -77,12 +77,12 @@ class Origin:
     """
     is_refused: bool = False
     """Whether the connection is to be closed once its responses are sent."""
-    unrecorded: dict[int, Unrecorded] = field(default_factory=dict)
+    unrecorded: dict[int, UnrecordedBatch] = field(default_factory=dict)
     """Refusals that no transaction has recorded, by the hash of producer and stream name."""
 
 
 class _Producer:
-    """The connections that one transactional producer uses, identified by `Origin.number`."""
+    """The connections of one transactional producer, identified by `ConnectionAge.number`."""
 
     __slots__ = ("awaits_offsets", "current", "floors", "registered_in")
 
@@ -111,7 +111,7 @@ class _Producer:
         self.floors[channel] = max(self.floors[channel], number)
 
 
-class LateRequests:
+class LateRequestTracker:
     """A tracker of transactional producers' connections, which detects delayed requests."""
 
     def __init__(self, context: Context) -> None:
@@ -123,14 +123,14 @@ class LateRequests:
         self._forgotten = 0
         """The highest `floors` value of any evicted producer; the initial floor of new entries."""
 
-    def open(self) -> Origin:
-        """Assign the next sequence number to a new connection, and return its `Origin`."""
+    def open(self) -> ConnectionAge:
+        """Assign the next sequence number to a new connection, and return its `ConnectionAge`."""
         self._opened += 1
-        return Origin(self._opened, self._led_term())
+        return ConnectionAge(self._opened, self._leader_term())
 
     def note_registered(self, holder: Holder) -> None:
         """Record that this node gave the producer a new epoch, which has no earlier requests."""
-        self._producer(holder).registered_in = self._led_term()
+        self._producer(holder).registered_in = self._leader_term()
 
     def expect_offsets(self, holder: Holder, *, is_due: bool) -> None:
         """Record whether a TxnOffsetCommit is outstanding after the producer's AddOffsetsToTxn."""
@@ -146,19 +146,21 @@ class LateRequests:
             producer.awaits_offsets = False
             producer.current.pop(Channel.OFFSETS, None)
 
-    def note_unrecorded(self, holder: Holder, batch: tuple[str, int], origin: Origin) -> None:
+    def note_unrecorded(
+        self, holder: Holder, batch: tuple[str, int], origin: ConnectionAge
+    ) -> None:
         """Remember a refusal that could not be recorded; `batch` is the stream and sequence."""
         replica, (stream, sequence) = self._context.replica, batch
         if len(origin.unrecorded) >= _UNRECORDED_MAX:
             origin.is_refused = True
             return
         last_index = 0 if replica is None else replica.status.last_index
-        refused = Unrecorded(sequence, self._led_term(), last_index)
+        refused = UnrecordedBatch(sequence, self._leader_term(), last_index)
         origin.unrecorded[hash((holder, stream))] = refused
 
-    def check_order(self, holder: Holder, batch: tuple[str, int], origin: Origin) -> None:
-        """Raise Overtaking if the batch follows one that was refused before this leadership."""
-        if not origin.unrecorded or (term := self._led_term()) is None:
+    def check_order(self, holder: Holder, batch: tuple[str, int], origin: ConnectionAge) -> None:
+        """Raise OutOfOrderBatch if the batch follows one refused before this leadership."""
+        if not origin.unrecorded or (term := self._leader_term()) is None:
             return
         key, sequence = hash((holder, batch[0])), batch[1]
         refused = origin.unrecorded.pop(key, None)
@@ -166,13 +168,13 @@ class LateRequests:
             return
         if is_later(sequence, refused.sequence):
             origin.unrecorded[key] = refused._replace(sequence=sequence)
-            raise Overtaking(NOT_LEADER, "an earlier batch must be retried first")
+            raise OutOfOrderBatch(NOT_LEADER, "an earlier batch must be retried first")
         if not self._context.live_replica().producers.has_aborted(holder[0], refused.last_index):
             origin.term = term
 
-    def check(self, holder: Holder, channel: Channel, origin: Origin) -> None:
+    def check(self, holder: Holder, channel: Channel, origin: ConnectionAge) -> None:
         """Record the request's connection as in use. Raises Refusal if the request may be stale."""
-        term = self._led_term()
+        term = self._leader_term()
         if term is None:
             return  # a follower refuses the request anyway
         if origin.term == term - 1:
@@ -195,6 +197,6 @@ class LateRequests:
                 self._forgotten = max(self._forgotten, *evicted.floors.values())
         return self._producers[holder]
 
-    def _led_term(self) -> int | None:
+    def _leader_term(self) -> int | None:
         replica = self._context.replica
         return replica.status.term if replica is not None and replica.status.is_leader else None

@@ -17,7 +17,7 @@ from ...storage.batches.kafka import KAFKA_HEADER_SIZE
 from ...storage.filesystem import Buffer
 from .protocol.envelope import OTHERS_BYTES_MAX, SIZE, Request, encode_response, parse_produce_head
 from .protocol.fields import KINDS, MEMBERS_MAX, MalformedRequest, Reader, Values
-from .received import Received
+from .receive_buffer import ReceiveBuffer
 
 REQUEST_BYTES_MAX: Final = 100 * MiB
 """Maximum size of a Produce request: Kafka's default for `socket.request.max.bytes`."""
@@ -52,7 +52,7 @@ class LongProduce:
         self._responses: list[Values] = []
         self._names_left = NAMED_MAX
 
-    def next_size(self, received: Received) -> int | None:
+    def next_size(self, received: ReceiveBuffer) -> int | None:
         """Consume the fields before the next batch; return the bytes to pass to `request_of`.
 
         Returns None until the fields have arrived. Raises MalformedRequest.
@@ -91,13 +91,13 @@ class LongProduce:
             self._head = parse_produce_head(reader)
             self._topics_left = self._count(reader)
         else:
-            reader.speak(self._head.version, self._head.message.flexible)
-            reader.pass_tags()  # of the partition before
+            reader.set_version(self._head.version, self._head.message.flexible)
+            reader.skip_tags()  # of the partition before
         while not self._partitions_left:
             if self._topic is not None:
-                reader.pass_tags()
+                reader.skip_tags()
             if not self._topics_left:
-                reader.pass_tags()
+                reader.skip_tags()
                 return None
             self._topics_left -= 1
             self._topic = KINDS["text"].read(reader)

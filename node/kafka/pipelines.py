@@ -19,7 +19,7 @@ PIPELINES_MAX: Final = 100_000
 """Maximum number of (producer, stream) pairs tracked; the oldest is evicted first."""
 
 
-class Sent(NamedTuple):
+class SentBatch(NamedTuple):
     """An in-flight or refused batch of an idempotent producer."""
 
     pipeline: int
@@ -28,7 +28,7 @@ class Sent(NamedTuple):
     """Producer epoch and base sequence that the next batch is expected to have."""
     is_taken: asyncio.Future[bool]
 
-    async def wait_taken(self, timeout_s: float) -> None:
+    async def wait_accepted(self, timeout_s: float) -> None:
         """Wait for the batch's result. Raises Throttled if it is refused or the wait times out."""
         done, _ = await asyncio.wait([self.is_taken], timeout=timeout_s)
         if not (done and self.is_taken.result()):
@@ -37,9 +37,9 @@ class Sent(NamedTuple):
 
 class Pipelines:
     def __init__(self) -> None:
-        self._newest: dict[int, Sent] = {}
+        self._newest: dict[int, SentBatch] = {}
 
-    def enter(self, stream: str, batch: KafkaBatch) -> tuple[Sent, Sent | None]:
+    def track(self, stream: str, batch: KafkaBatch) -> tuple[SentBatch, SentBatch | None]:
         """Track a batch; return its entry, and the preceding batch's unless that was accepted.
 
         A retried batch has no predecessor: its client may have abandoned the previous one.
@@ -50,11 +50,11 @@ class Pipelines:
             del self._newest[next(iter(self._newest))]
         next_stamp = epoch, (batch.base_sequence + batch.count) % KAFKA_SEQUENCES
         is_taken = asyncio.get_running_loop().create_future()
-        sent = self._newest[pipeline] = Sent(pipeline, next_stamp, is_taken)
+        sent = self._newest[pipeline] = SentBatch(pipeline, next_stamp, is_taken)
         follows = before is not None and before.next_stamp == (epoch, batch.base_sequence)
         return sent, before if follows else None
 
-    def resolve(self, sent: Sent, *, is_taken: bool) -> None:
+    def resolve(self, sent: SentBatch, *, is_taken: bool) -> None:
         sent.is_taken.set_result(is_taken)
         if is_taken and self._newest.get(sent.pipeline) is sent:
             del self._newest[sent.pipeline]

@@ -32,7 +32,7 @@ from ...replication.model.group_metadata import Committer
 from ...replication.model.types import Append, OffsetCommit
 from ...replication.state.commands import WriteId
 from ...replication.state.kafka.open_transactions import REFUSED_MAX
-from ...replication.state.kafka.transaction import overtakes
+from ...replication.state.kafka.transaction import follows_refused
 from ...replication.state.producers import TransactionState
 from ..requests.admission.context import Context
 from ..requests.problems import Problem
@@ -74,7 +74,7 @@ class ReplicatedTransactions:
         self._term = 0
 
     @property
-    def _replicated(self) -> OpenTransactions:
+    def _open_transactions(self) -> OpenTransactions:
         return self._context.live_replica().open_transactions
 
     def _last_step(self, holder: Holder) -> object | None:
@@ -83,7 +83,7 @@ class ReplicatedTransactions:
             self._heard, self._unlogged, self._term = {}, {}, term
         return self._heard.get(holder)
 
-    def _note(self, holder: Holder, step: object) -> None:
+    def _record_step(self, holder: Holder, step: object) -> None:
         if self._last_step(holder) is None and len(self._heard) >= PRODUCERS_MAX:
             del self._heard[next(iter(self._heard))]
         self._heard[holder] = step
@@ -105,17 +105,17 @@ class ReplicatedTransactions:
             self._begins[holder] = later(
                 BEGIN_S, lambda: self._start(self._begin(holder, timeout_s))
             )
-        if self._replicated.is_lost(holder):
+        if self._open_transactions.is_lost(holder):
             # A client whose first AddPartitions is refused sends no abort, and just adds again; so
             # its next one on this connection counts as the abort. That is safe only if it had sent
             # no writes, or the remaining ones would be committed alone. After a restore that is
             # unknown: accept the request and refuse its writes, because then it does send the
             # abort.
-            had_writes = connection is None or self._replicated.had_writes(holder)
+            had_writes = connection is None or self._open_transactions.had_writes(holder)
             if had_writes is not None:
-                self._note(holder, _ENDED if had_writes else connection)
+                self._record_step(holder, _ENDED if had_writes else connection)
                 raise TransactionEnded("the transaction was lost: begin it again")
-        self._note(holder, _BEGUN)
+        self._record_step(holder, _BEGUN)
 
     async def _begin(self, holder: Holder, timeout_s: float) -> None:
         """Log the transaction's begin, unless a write, commit or abort has arrived meanwhile.
@@ -126,13 +126,13 @@ class ReplicatedTransactions:
         with suppress(Problem, ReplicationError):
             state = self._context.live_replica().producers.state(holder)
             if state is TransactionState.COMMITTED and self._last_step(holder) is _BEGUN:
-                await self._replicated.begin(holder, timeout_s=timeout_s)
+                await self._open_transactions.begin(holder, timeout_s=timeout_s)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
-        with self._writes_of(holder, [(append.stream, sequence)]):
-            if overtakes(self._unlogged.get(holder, ()), append.stream, sequence):
+        with self._guard_write(holder, [(append.stream, sequence)]):
+            if follows_refused(self._unlogged.get(holder, ()), append.stream, sequence):
                 raise OutOfOrderSequence("an earlier batch must be retried first")
-            await self._replicated.hold(holder, sequence, append, timeout_s=timeout_s)
+            await self._open_transactions.hold(holder, sequence, append, timeout_s=timeout_s)
 
     async def hold_offsets(
         self,
@@ -141,11 +141,13 @@ class ReplicatedTransactions:
         committer: Committer | None,
         timeout_s: float,
     ) -> None:
-        with self._writes_of(holder, [(each.group, each.stream) for each in commits]):
-            await self._replicated.hold_offsets(holder, commits, committer, timeout_s=timeout_s)
+        with self._guard_write(holder, [(each.group, each.stream) for each in commits]):
+            await self._open_transactions.hold_offsets(
+                holder, commits, committer, timeout_s=timeout_s
+            )
 
     @contextmanager
-    def _writes_of(self, holder: Holder, parts: list[WriteId]) -> Iterator[None]:
+    def _guard_write(self, holder: Holder, parts: list[WriteId]) -> Iterator[None]:
         """Guard a transactional write: raise ProducerExpired if the transaction has ended.
 
         If the transaction has failed, the write is refused with the original error.
@@ -161,7 +163,7 @@ class ReplicatedTransactions:
 
     def _keep_unlogged(self, holder: Holder, parts: list[WriteId]) -> None:
         if holder not in self._unlogged and len(self._unlogged) >= PRODUCERS_MAX:
-            knows = self._replicated.knows
+            knows = self._open_transactions.knows
             self._unlogged = {each: kept for each, kept in self._unlogged.items() if knows(each)}
         unlogged = self._unlogged.setdefault(holder, set())
         for part in parts:
@@ -190,29 +192,35 @@ class ReplicatedTransactions:
         if self._context.live_replica().status.is_leader:  # a follower never sees the retry
             self._keep_unlogged(holder, parts)
         error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
-        await self._replicated.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
+        await self._open_transactions.refuse(
+            holder, parts, error, is_final=is_final, timeout_s=timeout_s
+        )
         self._forget_unlogged(holder, parts)
         # This batch was in flight after one that was permanently refused. librdkafka would keep it
         # for a retry, and block in the commit until its timeout, a minute by default.
         if refusal.number == OUT_OF_ORDER_SEQUENCE and (
-            failure := self._replicated.failure(holder)
+            failure := self._open_transactions.failure(holder)
         ):
             raise Refusal(*failure)
 
     def give_up(self, holder: Holder, connection: object) -> None:
-        self._note(holder, connection)
+        self._record_step(holder, connection)
 
     async def commit(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) is _BEGUN
         if holder in self._unlogged:
             error = REQUEST_TIMED_OUT, "a write in the transaction was refused and not retried"
             parts = list(self._unlogged[holder])
-            await self._replicated.refuse(holder, parts, error, is_final=True, timeout_s=timeout_s)
+            await self._open_transactions.refuse(
+                holder, parts, error, is_final=True, timeout_s=timeout_s
+            )
         # Record this before awaiting: if the commit's response is lost, a later abort must not look
         # like that of an empty transaction.
-        self._note(holder, _ENDED)
+        self._record_step(holder, _ENDED)
         try:
-            await self._replicated.end(holder, commits=True, is_begun=is_begun, timeout_s=timeout_s)
+            await self._open_transactions.end(
+                holder, commits=True, is_begun=is_begun, timeout_s=timeout_s
+            )
         except Refused as error:
             if error.retriable or isinstance(error, ProducerFenced):
                 raise
@@ -223,7 +231,9 @@ class ReplicatedTransactions:
         is_begun = self._last_step(holder) not in (None, _ENDED)
         # Record this before awaiting: a write logged after the abort would begin the next
         # transaction.
-        self._note(holder, _ABORTING if is_begun else _ENDED)
-        await self._replicated.end(holder, commits=False, is_begun=is_begun, timeout_s=timeout_s)
-        self._note(holder, _ENDED)
+        self._record_step(holder, _ABORTING if is_begun else _ENDED)
+        await self._open_transactions.end(
+            holder, commits=False, is_begun=is_begun, timeout_s=timeout_s
+        )
+        self._record_step(holder, _ENDED)
         self._unlogged.pop(holder, None)

@@ -134,7 +134,7 @@ class Transactions:
             raise OutOfOrderSequence(
                 f"expected sequence {expected}, got {sequence}", expected=expected
             )
-        self._take(producer, len(append.body))
+        self._reserve_memory(producer, len(append.body))
         producer.appends.append(append)
         producer.sequences[append.stream] = (sequence + append.count) % KAFKA_SEQUENCES
         producer.refused.discard(part)
@@ -152,7 +152,9 @@ class Transactions:
         """
         producer = self._open(holder)
         for commit in commits:
-            self._take(producer, len(commit.group) + len(commit.stream) + len(commit.metadata))
+            self._reserve_memory(
+                producer, len(commit.group) + len(commit.stream) + len(commit.metadata)
+            )
             producer.commits[commit.group, commit.stream] = commit
             producer.refused.discard((commit.group, commit.stream))
 
@@ -196,7 +198,7 @@ class Transactions:
         self._check_term()
         return {key for producer in self._producers.values() for key in producer.commits}
 
-    def _take(self, producer: _Producer, size: int) -> None:
+    def _reserve_memory(self, producer: _Producer, size: int) -> None:
         """Reserve memory for a transaction's write. Raises Refusal, Problem `throttled`."""
         size += WRITE_BYTES
         if producer.size + size > (limit := self._context.append_bytes_max):

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from ...replication.model.patterns import is_order
+from ...replication.model.patterns import is_global_order
 from .problems import Problem, invalid
 
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
@@ -75,7 +75,7 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
     Raises Problem. The name is a stream name, or `@` followed by stream patterns for the global
     order.
     """
-    if not is_order(name):
+    if not is_global_order(name):
         return checked_name(field, name, writes=writes)
     if len(name) > ORDER_CHARS_MAX:
         raise invalid(field, f"patterns exceed {ORDER_CHARS_MAX:,} characters")

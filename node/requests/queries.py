@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ...common.contains import Contains, contains_of
+from ...common.contains import Contains, contains_filter
 from ...common.moments import is_time_not_offset
 from ...common.where import WHERE_CHARS_MAX, Groups, level_term, names_of, parse_where, source_named
 from ...storage.indexes.values import source_of
@@ -35,7 +35,7 @@ Timeout: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 def text_filter(contains: str | UnsetType, ignore_case: int) -> Contains | None:
     """Return the filter that these two parameters describe. Raises Problem `invalid_request`."""
     try:
-        return None if contains is UNSET else contains_of(contains, bool(ignore_case))
+        return None if contains is UNSET else contains_filter(contains, bool(ignore_case))
     except ValueError as error:
         raise invalid("contains", str(error)) from error
 

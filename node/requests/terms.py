@@ -11,7 +11,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ...replication.model.types import AskedItems, AskedTerm
+from ...replication.model.types import AskedItems, RequestedTerm
 from ...storage.indexes.values import TermType
 from .names import checked_index
 from .problems import invalid
@@ -58,7 +58,7 @@ Item: TypeAlias = Annotated[list[Term], Meta(max_length=TERMS_MAX)]
 Items: TypeAlias = Annotated[list[Item], Meta(min_length=1, max_length=ITEMS_MAX)]
 
 
-def items_of(items: Items, field: str) -> AskedItems:
+def parse_items(items: Items, field: str) -> AskedItems:
     """Validate the query in the body's `field`; convert it for the replica. Raises Problem."""
     check_size([items], field)
     return [
@@ -76,15 +76,15 @@ def check_size(queries: Iterable[Items], field: str) -> None:
             raise invalid(field, f"expected at most {VALUES_IN_ALL_MAX} values in total")
 
 
-def _term_of(term: Term, field: str) -> AskedTerm:
+def _term_of(term: Term, field: str) -> RequestedTerm:
     if (term.eq is UNSET) == (term.among is UNSET):
         raise invalid(f"{field}.eq", "specify exactly one of eq and in")
     given = [term.eq] if term.eq is not UNSET else term.among or []
     index = checked_index(f"{field}.index", term.index)
-    return AskedTerm(index, [_typed(each, term.type or "text", field) for each in given])
+    return RequestedTerm(index, [_encode_typed(each, term.type or "text", field) for each in given])
 
 
-def _typed(value: TermValue, strings: TermType, field: str) -> tuple[bytes, TermType]:
+def _encode_typed(value: TermValue, strings: TermType, field: str) -> tuple[bytes, TermType]:
     """Encode a term's value as bytes with its type; `strings` is the type to use for a string."""
     if isinstance(value, Base64):
         try:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from ..model.cluster_status import ClusterStatus, NodeStatus
 from ..runtime import clock
-from ..streams.compaction.materialization import NoRoom
+from ..streams.compaction.materialization import SpaceShortage
 
 logger = logging.getLogger("cute_logger.replication.calls.alarms")  # the released name
 
@@ -44,7 +44,7 @@ class Alarms:
     def __init__(self) -> None:
         self._active: dict[tuple[str, str | None], ActiveAlert] = {}
 
-    def check(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
+    def check(self, status: ClusterStatus, no_room: SpaceShortage | None = None) -> None:
         """Log the alarms that are due and those that have ended; called every `CHECK_S`."""
         now = clock.now()
         present = [*alerts(status), *_disk_alerts(status.node, no_room)]
@@ -96,7 +96,7 @@ def alerts(status: ClusterStatus) -> Iterator[Alert]:
         yield Alert(f"near or above a limit: {limit.name}", "limits", facts)
 
 
-def _disk_alerts(node: str, no_room: NoRoom | None) -> Iterator[Alert]:
+def _disk_alerts(node: str, no_room: SpaceShortage | None) -> Iterator[Alert]:
     if no_room is None:
         return
     facts: dict[str, object] = {

@@ -22,7 +22,7 @@ from ...storage.wal.wal import Entry
 from ..errors import NotReady, UnknownStream
 from ..model.raft_entries import RaftEntries, entry_digest
 from ..model.types import Receipt, StreamConfig
-from ..streams.snapshots.source import DamagedRead, Outdated
+from ..streams.snapshots.source import DamagedRead, OutdatedRead
 from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
 
@@ -54,13 +54,13 @@ class Backups(BatchReads):
         With `hold`, its segments are held under that id. Raises NotReady if none can be
         written in time.
         """
-        await self._covered(self._machine.applied_index, timeout_s)
+        await self._wait_for_checkpoint(self._machine.applied_index, timeout_s)
         if hold is None:
-            return self._pieces(await self.run(self._opened), None)
+            return self._pieces(await self.run(self._open_checkpoint), None)
         try:
             pinned = await self.run(partial(self._files.held.begin, hold))
         except Damaged as damage:
-            self._engine.background.persistence.renew()
+            self._engine.background.persistence.start_checkpoint()
             raise NotReady(f"the checkpoint is damaged: {damage}", reason="damaged") from None
         if pinned is None:
             raise NotReady("this node has no checkpoint yet")
@@ -73,16 +73,16 @@ class Backups(BatchReads):
     def release_hold(self, hold: str) -> None:
         self._files.held.release(hold)
 
-    async def _covered(self, index: int, timeout_s: float) -> None:
+    async def _wait_for_checkpoint(self, index: int, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
                 while (persistence := self._engine.background.persistence).covered_index < index:
-                    persistence.renew()
+                    persistence.start_checkpoint()
                     await asyncio.sleep(_RECHECK_S)
         except TimeoutError:
             raise NotReady("timed out writing a checkpoint") from None
 
-    def _opened(self) -> File:
+    def _open_checkpoint(self) -> File:
         return self._disk.open(checkpoint.path_in(self._engine.recovered.folder.path))
 
     async def _pieces(self, file: File, hold: str | None) -> AsyncGenerator[bytes, None]:
@@ -108,8 +108,8 @@ class Backups(BatchReads):
         while True:
             found = await self.run(partial(segments.read, stream_id, name, position, length))
             if not isinstance(found, DamagedRead):
-                return None if isinstance(found, Outdated) else found
-            if not await self._repaired(stream_id, found.damage, deadline):
+                return None if isinstance(found, OutdatedRead) else found
+            if not await self._await_repair(stream_id, found.damage, deadline):
                 raise NotReady(
                     f"the segment is damaged on this node: {found.damage}", reason="damaged"
                 )
@@ -155,14 +155,18 @@ class Backups(BatchReads):
     async def note_archive(self, text: bytes, *, is_gap: bool, timeout_s: float) -> Receipt:
         """Append a report of the archiver to its stream; on the leader."""
         if is_gap:
-            return await self._writes.note(ARCHIVE_GAPS, text, timeout_s=timeout_s)
+            return await self._writes.append_system_record(ARCHIVE_GAPS, text, timeout_s=timeout_s)
         config: StreamConfig = {"retention.ms": _REPORTS_KEPT_MS}
-        return await self._writes.note(ARCHIVE, text, config=config, timeout_s=timeout_s)
+        return await self._writes.append_system_record(
+            ARCHIVE, text, config=config, timeout_s=timeout_s
+        )
 
     async def note_verification(self, text: bytes, *, is_sound: bool, timeout_s: float) -> Receipt:
         """Append the result of a verification to its stream; on the leader."""
         stream = VERIFIED if is_sound else VERIFY_FAILURES
-        return await self._writes.note(stream, text, config=_VERIFICATIONS, timeout_s=timeout_s)
+        return await self._writes.append_system_record(
+            stream, text, config=_VERIFICATIONS, timeout_s=timeout_s
+        )
 
     async def forget_archive(self, *, timeout_s: float) -> None:
         """Delete the archiver's reports, so that its lag is no longer measured; on the leader."""
@@ -170,6 +174,6 @@ class Backups(BatchReads):
             with suppress(UnknownStream):
                 await self._writes.delete_stream(name, timeout_s=timeout_s)
 
-    async def note(self, text: bytes, *, timeout_s: float) -> Receipt:
+    async def record_backup(self, text: bytes, *, timeout_s: float) -> Receipt:
         """Append `text` to the stream `_backups`; on the leader."""
-        return await self._writes.note(BACKUPS, text, timeout_s=timeout_s)
+        return await self._writes.append_system_record(BACKUPS, text, timeout_s=timeout_s)

@@ -12,8 +12,8 @@ from ...storage.batches.batch import Batch
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
 from ..engine.engine import Engine
 from ..errors import Unreadable, check_range
+from ..runtime.job_batcher import JobBatcher
 from ..runtime.runtime import WorkerThread
-from ..runtime.together import Together
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 from ..streams.disk.stream_files import StreamFiles
@@ -35,14 +35,14 @@ class BatchReads:
         self._engine: Engine
         self._machine: StateMachine
         self._files: StreamFiles
-        self._together: Together
+        self._together: JobBatcher
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine's state and files from now on."""
         self._engine = engine
         self._machine = engine.machine
         self._files = engine.recovered.stream_files
-        self._together = Together(engine.runtime, WorkerThread.STREAMS)
+        self._together = JobBatcher(engine.runtime, WorkerThread.STREAMS)
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches, beginning with the batch that holds `offset`.
@@ -51,16 +51,22 @@ class BatchReads:
 
         Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """
-        found = await self._some(stream, offset, bytes_max)
+        found = await self._read_until_reference(stream, offset, bytes_max)
         while found and stream.has_reference_edge(found[-1].next_offset):
             room = bytes_max - sum(batch.size for batch in found)
-            more = await self._some(stream, found[-1].next_offset, room) if room > 0 else []
+            more = (
+                await self._read_until_reference(stream, found[-1].next_offset, room)
+                if room > 0
+                else []
+            )
             if not more or more[0].size > room:
                 break
             found = found + more
         return found
 
-    async def _some(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+    async def _read_until_reference(
+        self, stream: Stream, offset: int, bytes_max: int
+    ) -> list[Batch]:
         """Like `batches`, but stop where a reference to a staged segment begins or ends."""
         if offset >= stream.next_offset:
             return []
@@ -71,12 +77,14 @@ class BatchReads:
         found = await self.from_files(
             stream, offset, lambda: self._files.read(stream.id, offset, bytes_max)
         )
-        self._keep(stream, found, swaps)
-        return self._machine.cache.filled(stream.id, found, bytes_max) if found else found
+        self._cache_batches(stream, found, swaps)
+        return (
+            self._machine.cache.extend_with_newest(stream.id, found, bytes_max) if found else found
+        )
 
-    def _keep(self, stream: Stream, found: list[Batch], swaps: int) -> None:
+    def _cache_batches(self, stream: Stream, found: list[Batch], swaps: int) -> None:
         if self._machine.streams.get(stream.name) is stream:
-            self._machine.cache.keep(stream.id, found, swaps)
+            self._machine.cache.add_from_file(stream.id, found, swaps)
 
     async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         """Run the read `job`, retrying after each repair. Raises OffsetTrimmed, Unreadable."""
@@ -91,10 +99,10 @@ class BatchReads:
                 check_offset(stream, offset)
                 raise
             except DamagedBatch as damage:
-                if not await self._repaired(stream.id, damage, deadline):
-                    raise self._unreadable(stream, offset, damage) from damage
+                if not await self._await_repair(stream.id, damage, deadline):
+                    raise self._unreadable_error(stream, offset, damage) from damage
 
-    def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
+    def _unreadable_error(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
         copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)
         offset = offset if damage.side else damage.offset  # staging streams have own offsets
         found = ", ".join(f"{node} ({what})" for node, what in copies.items())
@@ -106,7 +114,7 @@ class BatchReads:
             offset=offset,
         )
 
-    async def _repaired(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
+    async def _await_repair(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
         """Report the damage, and return whether it was repaired by `deadline`."""
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._engine.background.repairs.report(stream_id, damage, partial(resolve, future))

@@ -15,13 +15,13 @@ from ..engine.engine import Engine
 from ..engine.guards import (
     AppendCondition,
     Guard,
+    StreamConditions,
     Verdict,
-    Watch,
     check_failed,
     condition_failed,
-    unproven,
+    undecidable_refusal,
 )
-from ..engine.matching import Excluded
+from ..engine.matching import ExcludedRecords
 from ..errors import (
     ConditionFailed,
     InvalidRequest,
@@ -29,8 +29,8 @@ from ..errors import (
     ReplicationError,
     unknown_stream,
 )
-from ..model.partitions import partition_name, partitions_of, whole_of
-from ..model.types import AskedItems, AskedTerm, NoRecord
+from ..model.partitions import base_stream_name, partition_name, partitions_of
+from ..model.types import AskedItems, NoRecord, RequestedTerm
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.index_definitions import BTREE
 from ..state.level_checks import check_level
@@ -48,7 +48,7 @@ _SHARED_BATCHES_MAX: Final = 1024
 """Maximum batches in a stream's unindexed tail for it to be left to the guards (`_is_shared`)."""
 
 
-async def guard_of(
+async def build_guard(
     machine: StateMachine,
     searches: Searches,
     command: AppendBatch | Transact,
@@ -61,9 +61,9 @@ async def guard_of(
     Raises ConditionFailed, UnknownStream, and the errors of a search; these are final unless the
     command is a duplicate.
     """
-    watches: dict[str, Watch] = {}
+    watches: dict[str, StreamConditions] = {}
     try:
-        checks = _watched(machine, searches, conditions, watches)
+        checks = _watch_conditions(machine, searches, conditions, watches)
         has_searched = False
         for number, (watch, query, excluded) in enumerate(checks, 1):
             if has_searched or number % _QUICK_CHECKS == 0:
@@ -84,7 +84,7 @@ async def guard_of(
     return Guard(command, [*watches.values()], machine, knows_all=knows_all)
 
 
-def guard_at_once(
+def build_guard_inline(
     machine: StateMachine,
     searches: Searches,
     command: AppendBatch,
@@ -92,17 +92,17 @@ def guard_at_once(
     *,
     knows_all: Callable[[], bool],
 ) -> Guard | None:
-    """Like `guard_of`, but return None if the check might have to wait or refuse."""
-    watches: dict[str, Watch] = {}
+    """Like `build_guard`, but return None if the check might have to wait or refuse."""
+    watches: dict[str, StreamConditions] = {}
     try:
-        for watch, query, excluded in _watched(machine, searches, conditions, watches):
+        for watch, query, excluded in _watch_conditions(machine, searches, conditions, watches):
             applied = range(excluded.start, watch.checked_to)
             if (
                 len(watches) > 1
                 or searches.skip_on_loop(watch.stream, query, applied) < applied.stop
             ):
                 return None
-    except Exception:  # `guard_of` hits the same error and reports it
+    except Exception:  # `build_guard` hits the same error and reports it
         return None
     return Guard(command, [*watches.values()], machine, knows_all=knows_all)
 
@@ -122,22 +122,22 @@ def _is_shared(machine: StateMachine, stream: Stream, start: int) -> bool:
     return False
 
 
-def _watched(
+def _watch_conditions(
     machine: StateMachine,
     searches: Searches,
     conditions: Sequence[AppendCondition],
-    watches: dict[str, Watch],
-) -> Iterator[tuple[Watch, Query, Excluded]]:
+    watches: dict[str, StreamConditions],
+) -> Iterator[tuple[StreamConditions, Query, ExcludedRecords]]:
     """Add each condition to its stream's entry in `watches`, and yield (watch, query, exclusion).
 
     The caller checks each yielded query against the records below the watch's `checked_to`.
     """
 
-    def watch_of(name: str) -> Watch:
+    def watch_of(name: str) -> StreamConditions:
         if name not in watches:
             if name not in machine.streams:
                 raise unknown_stream(name)
-            watches[name] = Watch(machine.streams[name])
+            watches[name] = StreamConditions(machine.streams[name])
         return watches[name]
 
     values_left = PARTITION_VALUES_MAX
@@ -145,17 +145,21 @@ def _watched(
         first = watch_of(name)
         if condition.is_query:
             check_query_level(machine)
-        if (refusal := _unreached(first.stream, condition, part_index)) is not None:
+        if (refusal := _unreached_refusal(first.stream, condition, part_index)) is not None:
             raise refusal
         if not condition.items:
             continue
         query = searches.query(
             first.stream, condition.items, start=condition.after + 1
         ).as_condition()
-        excluded = first.add(Excluded(query, condition.after + 1, part_index))
+        excluded = first.add(ExcludedRecords(query, condition.after + 1, part_index))
         yield first, query, excluded
         # An offset, an id and a name such as `orders@1` each belong to one partition.
-        if condition.after >= 0 or condition.stream_id is not None or name != whole_of(name):
+        if (
+            condition.after >= 0
+            or condition.stream_id is not None
+            or name != base_stream_name(name)
+        ):
             continue
         others = partitions_of(machine.streams, name)[1:]
         first.next_partition = first.next_partition or partition_name(name, len(others) + 1)
@@ -165,20 +169,22 @@ def _watched(
                 field="if",
             )
         for other in map(watch_of, others):
-            items = _renamed(condition.items, first, other.stream)
+            items = _with_index_names(condition.items, first, other.stream)
             same = (
-                _unindexed(query)
+                _as_scan_query(query)
                 if items is None
                 else searches.query(other.stream, items).as_condition()
             )
-            yield other, same, other.add(Excluded(same, 0, part_index))
+            yield other, same, other.add(ExcludedRecords(same, 0, part_index))
 
 
 def _value_count(condition: NoRecord) -> int:
     return sum(len(term.values) for item in condition.items for term in item) or 1
 
 
-def _renamed(items: AskedItems, first: Watch, partition: Stream) -> AskedItems | None:
+def _with_index_names(
+    items: AskedItems, first: StreamConditions, partition: Stream
+) -> AskedItems | None:
     """Rewrite a query to use another partition's index names; None if it lacks such an index."""
     btrees_last = sorted(partition.indexes.items(), key=lambda each: each[1].kind == BTREE)
     by_source = {index.on: name for name, index in btrees_last}
@@ -186,43 +192,47 @@ def _renamed(items: AskedItems, first: Watch, partition: Stream) -> AskedItems |
     names |= {name: by_source[it.on] for name, it in first.indexes.items() if it.on in by_source}
     if any(term.index not in names for item in items for term in item):
         return None
-    return [[AskedTerm(names[term.index], term.values) for term in item] for item in items]
+    return [[RequestedTerm(names[term.index], term.values) for term in item] for item in items]
 
 
-def _unindexed(query: Query) -> Query:
+def _as_scan_query(query: Query) -> Query:
     """Return a query for the same records that scans, and so works on any stream."""
     return Query([[Term(term.source, term.values) for term in item] for item in query.items])
 
 
-def unreached(machine: StateMachine, conditions: Sequence[AppendCondition]) -> Refused | None:
+def unreached_refusal(
+    machine: StateMachine, conditions: Sequence[AppendCondition]
+) -> Refused | None:
     """Return a refusal if a condition names an offset not reached yet, or the wrong stream id.
 
     It is final only once this node has applied all that is committed: a follower may be ahead.
     """
     for name, condition, part_index in conditions:
         stream = machine.streams.get(name)
-        if stream is not None and (refusal := _unreached(stream, condition, part_index)):
+        if stream is not None and (refusal := _unreached_refusal(stream, condition, part_index)):
             return refusal
     return None
 
 
-def _unreached(stream: Stream, condition: NoRecord, part_index: int | None) -> Refused | None:
+def _unreached_refusal(
+    stream: Stream, condition: NoRecord, part_index: int | None
+) -> Refused | None:
     if condition.stream_id not in (None, stream.identity):
         detail = (
             f"the condition expects stream id {condition.stream_id}, but {stream.name} has id"
             f" {stream.identity}: it was recreated or restored, or it is a different stream"
         )
-        return unproven(detail, part_index, id=stream.identity)
+        return undecidable_refusal(detail, part_index, id=stream.identity)
     if condition.after < stream.next_offset:
         return None
     detail = (
         f"the condition refers to offset {condition.after}, which stream {stream.name} has not"
         f" reached: its next offset is {stream.next_offset}"
     )
-    return unproven(detail, part_index, high_watermark=stream.next_offset)
+    return undecidable_refusal(detail, part_index, high_watermark=stream.next_offset)
 
 
-class Confirmed:
+class ConfirmedRefusal:
     """A refusal that needs no log entry, returned once a majority has confirmed this leader.
 
     Otherwise a deposed leader that has not noticed yet would refuse based on stale state, as would
@@ -246,7 +256,7 @@ class Confirmed:
     def _on_read_index(self, index: int | None) -> None:
         self._is_confirmed = index is not None
         self._index = index or 0
-        self._engine.pump()
+        self._engine.schedule_iteration()
 
     def check(self) -> Refused | Verdict:
         """Return the verdict on a command that is not a duplicate."""
@@ -256,23 +266,25 @@ class Confirmed:
         return refusal or self._otherwise
 
 
-def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
+def stale_offset_refusal(machine: StateMachine, command: Command) -> Refused | None:
     """Return the refusal that apply would give, if the stream is already past `if_offset`."""
     refusal: Refused | None = None
-    if isinstance(command, AppendBatch) and _is_passed(machine, command):
+    if isinstance(command, AppendBatch) and _is_offset_stale(machine, command):
         stream = machine.streams[command.stream]
         refusal = stream.refusal_of(command, stream.next_offset)
-    elif isinstance(command, Transact) and any(_is_passed(machine, a) for a in command.appends):
+    elif isinstance(command, Transact) and any(
+        _is_offset_stale(machine, a) for a in command.appends
+    ):
         refusal = machine.refusal_of_transaction(command, machine.applied_term)
         # An earlier part may depend on a command that is still in flight.
         at = refusal.facts.get("part_index") if refusal is not None else None
-        if not isinstance(at, int) or not _is_passed(machine, command.appends[at]):
+        if not isinstance(at, int) or not _is_offset_stale(machine, command.appends[at]):
             return None
     is_ruled_out = isinstance(refusal, ConditionFailed) and machine.duplicate_of(command) is None
     return refusal if is_ruled_out else None
 
 
-def _is_passed(machine: StateMachine, append: AppendBatch) -> bool:
+def _is_offset_stale(machine: StateMachine, append: AppendBatch) -> bool:
     if append.if_offset is None:
         return False
     stream = machine.streams.get(append.stream)

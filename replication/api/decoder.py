@@ -18,7 +18,7 @@ from ...common.headers import HEADER_LIST
 from ...common.units import KiB, MiB
 from ...storage.batches.batch import Batch
 from ...storage.batches.codec import CODEC_KAFKA, CODEC_NONE
-from ...storage.batches.kafka import decompressed_size, kept_kafka_batch
+from ...storage.batches.kafka import decompressed_size, stored_kafka_batch
 from ...storage.batches.record import Record, StoredRecord
 from ...storage.batches.text_scan import TextScan
 from ...storage.errors import UnpacksTooLarge
@@ -84,7 +84,7 @@ class Decoder:
         if batch.codec != CODEC_KAFKA:
             with suppress(UnpacksTooLarge):
                 return batch.unpacked(INLINE_WEIGHT)
-        elif not kept_kafka_batch(batch.body).compression:
+        elif not stored_kafka_batch(batch.body).compression:
             return await self.run(batch_weight(batch), batch.unpacked)
         return await self.run(HEAVY, batch.unpacked)
 
@@ -96,7 +96,7 @@ class Decoder:
         `pause` is awaited before each step. Raises CorruptBatch, Unreadable.
         """
         if wanted.contains is not None:
-            records, size = await self._containing(batch, wanted.contains)
+            records, size = await self._records_containing(batch, wanted.contains)
             return await self.filtered(records, wanted) if wanted.sieve else records, size
         assert wanted.sieve is not None
         body = await self.unpacked(batch)
@@ -112,7 +112,9 @@ class Decoder:
                 records += await self.run(HEAVY, sift)
         return records if wanted.sieve.is_exact else await self.filtered(records, wanted), len(body)
 
-    async def _containing(self, batch: Batch, contains: Contains) -> tuple[list[StoredRecord], int]:
+    async def _records_containing(
+        self, batch: Batch, contains: Contains
+    ) -> tuple[list[StoredRecord], int]:
         try:
             scan = TextScan(batch, contains, INLINE_WEIGHT if batch.count <= _LOCATED_MAX else 1)
         except UnpacksTooLarge:
@@ -132,7 +134,7 @@ class Decoder:
             weight += (
                 _PARSE_WEIGHT * fields * sum([_CANDIDATE_WEIGHT + size_of(r) for r in records])
             )
-        return await self.run(weight, partial(wanted.kept, records))
+        return await self.run(weight, partial(wanted.matching_records, records))
 
 
 def batch_weight(batch: Batch) -> int:

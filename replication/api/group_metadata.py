@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from .. import levels
 from ..engine.engine import Engine
 from ..model.group_metadata import GroupMetadata
-from ..model.partitions import partitions_of, whole_of
+from ..model.partitions import base_stream_name, partitions_of
 from ..state.commands import PutGroup
 from ..state.level_checks import absent_member
 from ..state.machine import StateMachine
@@ -28,7 +28,7 @@ class GroupMetadataStore:
         self._machine = engine.machine
 
     @property
-    def are_kept(self) -> bool:
+    def is_replicated(self) -> bool:
         """True once all members of the cluster support replicated group metadata (level 6)."""
         return self._machine.feature_level >= levels.KAFKA_GROUPS
 
@@ -55,15 +55,17 @@ class GroupMetadataStore:
         """Return the topics that were created after a `topics_version`, or else all."""
         first = since[1] if since is not None and since[0] == self._machine.cluster_id else 0
         streams = self._machine.streams.items()
-        return [name for name, each in streams if each.id >= first and whole_of(name) == name]
+        return [
+            name for name, each in streams if each.id >= first and base_stream_name(name) == name
+        ]
 
-    def existing(self, topics: Iterable[str]) -> list[str]:
+    def existing_topics(self, topics: Iterable[str]) -> list[str]:
         return list(filter(self._machine.streams.__contains__, topics))
 
     def topic(self, name: str) -> tuple[int, list[str]] | None:
         """Return the number of a topic's first stream, and its partitions; None if unknown."""
         streams = self._machine.streams
-        if name not in streams or whole_of(name) != name:
+        if name not in streams or base_stream_name(name) != name:
             return None
         return streams[name].id, partitions_of(streams, name)
 
@@ -79,7 +81,7 @@ class GroupMetadataStore:
         Only the difference from `after` is written, which must be the latest metadata in the log.
         Pass None if that is not certain.
         """
-        assert self.are_kept
+        assert self.is_replicated
         removed = None
         if after is not None:
             removed = [key for key in after.members if key not in metadata.members]

@@ -19,7 +19,7 @@ from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
 from ..errors import BatchTooLarge, InvalidRequest
 from ..model.group_metadata import Committer
-from ..model.patterns import is_order
+from ..model.patterns import is_global_order
 from ..model.types import (
     CommitReceipt,
     DoneJobs,
@@ -92,7 +92,7 @@ class Groups:
             await asyncio.sleep(0)
         names = iter(sorted(found))
         while part := list(islice(names, AT_A_TIME // 10)):
-            yield [self._described(name, sorted(found.pop(name))) for name in part]
+            yield [self._group_info(name, sorted(found.pop(name))) for name in part]
             await asyncio.sleep(0)
 
     def info(self, name: str) -> GroupInfo:
@@ -101,15 +101,17 @@ class Groups:
         positions = self._machine.groups.positions(name)
         if not positions and not self._machine.group_metadata.has_members(name):
             raise unknown_group(name)
-        return self._described(name, positions)
+        return self._group_info(name, positions)
 
     async def refresh_gaps(self, name: str) -> None:
         """Bring the `gaps` that `info` reports for a group up to date."""
-        names = [stream for stream, _ in self._machine.groups.positions(name) if is_order(stream)]
+        names = [
+            stream for stream, _ in self._machine.groups.positions(name) if is_global_order(stream)
+        ]
         if names:
             await self.on_patterns.refresh(names)
 
-    def _described(self, name: str, positions: list[tuple[str, Position]]) -> GroupInfo:
+    def _group_info(self, name: str, positions: list[tuple[str, Position]]) -> GroupInfo:
         kafka = self._machine.group_metadata.by_group.get(name)
         members = () if kafka is None else kafka.members.values()
         return GroupInfo(
@@ -117,7 +119,7 @@ class Groups:
             [
                 self._describe(name, found, position)
                 for stream, position in positions
-                if (found := self._machine.positioned(stream)) is not None
+                if (found := self._machine.position_stream(stream)) is not None
             ],
             [stream for stream, _ in positions if self.on_patterns.has_gap(name, stream)],
             [KafkaMember(each.id, each.instance, each.client, each.host) for each in members],
@@ -126,7 +128,9 @@ class Groups:
     def _describe(self, group: str, stream: Stream, position: Position | None) -> GroupPosition:
         machine, now = self._machine, self._clocks.log_ms()
         found = describe(machine.groups, group, stream, position, now, machine.applied_index)
-        return with_lag(found, self._reads.order.last_index) if is_order(stream.name) else found
+        return (
+            with_lag(found, self._reads.order.last_index) if is_global_order(stream.name) else found
+        )
 
     def position(self, group: str, stream: str) -> GroupPosition:
         """Return a group's position in a stream; its `offset` is None before the first commit.
@@ -134,7 +138,7 @@ class Groups:
         Raises UnknownStream, UnknownGroup.
         """
         self._reads.check_synced()
-        found = self._machine.positioned(stream) or self._reads.find(stream)
+        found = self._machine.position_stream(stream) or self._reads.find(stream)
         table = self._machine.groups
         if group not in table:
             raise unknown_group(group)
@@ -155,7 +159,7 @@ class Groups:
         return self._with_lag(cast("CommitReceipt", await self._writes.call(command, timeout_s)))
 
     def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
-        if not is_order(receipt.stream):
+        if not is_global_order(receipt.stream):
             return receipt
         return with_lag(receipt, self._reads.order.last_index)
 
@@ -167,7 +171,7 @@ class Groups:
         self, group: str, stream: str, member: str, ttl_ms: int, *, timeout_s: float
     ) -> LeaseGrant:
         """Take or renew the lease on a group's position. Raises UnknownStream, LeaseLost."""
-        if is_order(stream):
+        if is_global_order(stream):
             check_order_level(self._machine)
         command = AcquireLease(group, stream, member, ttl_ms, self._writes.wall_ms())
         return cast("LeaseGrant", await self._writes.call(command, timeout_s))
@@ -230,7 +234,7 @@ class Groups:
         ]
         done = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
         receipt = cast("TransactionReceipt", done)
-        if any(is_order(commit.stream) for commit in commits):
+        if any(is_global_order(commit.stream) for commit in commits):
             return dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
         return receipt
 
@@ -239,7 +243,7 @@ class Groups:
 
         Below feature level 2 apply does not check the stream id, so StreamReplaced is raised here.
         """
-        if is_order(commit.stream):
+        if is_global_order(commit.stream):
             check_order_level(self._machine)
         stream_id = None
         if (

@@ -18,10 +18,10 @@ from ..streams.indexes.indexer import Indexer
 from ..streams.indexes.tree_content import find_source
 from ..streams.search.cursors import unpack_cursor
 from ..streams.search.parts import FilterCounts, Page
-from ..streams.search.query_pages import AskedQuery, query_page
-from ..streams.search.searches import definition_of, index_on, kept
-from ..streams.search.tally import Counts, Tally
-from ..streams.search.terms import Asked, Terms
+from ..streams.search.query_pages import QueryRequest, query_page
+from ..streams.search.searches import definition_of, index_on, require_live_record
+from ..streams.search.tally import CountingPage, Counts
+from ..streams.search.terms import SearchRequest, Terms
 from .conditions import check_query_level
 from .reads import Reads, lag_ms
 from .writes import Writes
@@ -153,7 +153,7 @@ class Indexes:
         self,
         stream: str,
         index: str,
-        asked: Asked,
+        asked: SearchRequest,
         *,
         limit: int,
         bytes_max: int,
@@ -190,7 +190,7 @@ class Indexes:
                 " --all-partitions`",
                 field="index",
             ) from None
-        info = self._used(found, index, first)
+        info = self._describe_used_index(found, index, first)
         return SearchResult(
             records,
             next_cursor,
@@ -207,7 +207,7 @@ class Indexes:
     async def query(
         self,
         stream: str,
-        asked: AskedQuery,
+        asked: QueryRequest,
         *,
         limit: int,
         bytes_max: int,
@@ -223,7 +223,7 @@ class Indexes:
         check_query_level(self._engine.machine)
         applied_index = core.applied_index()
         first = None if topic is None else self._reads.find(topic)
-        used = [self._used(found, name, first) for name in asked.indexes]
+        used = [self._describe_used_index(found, name, first) for name in asked.indexes]
         sources = self._reads.sources_in(found, asked.names)
         names = [index_on(found, on) for on in sources.values()]
         used += [self.info(stream, name) for name in names if name is not None]
@@ -231,7 +231,7 @@ class Indexes:
         page = Page(limit, bytes_max)
         if asked.count is not None:
             step_ms, by = asked.count
-            page = Tally(step_ms, None if by is None else find_source(sources[by]))
+            page = CountingPage(step_ms, None if by is None else find_source(sources[by]))
         older_until = self._reads.older_until if asked.is_descending else self._reads.find_timestamp
         records, next_cursor, high_watermark = await query_page(
             self._reads.searches,
@@ -255,7 +255,7 @@ class Indexes:
             core.term(),
             lag_ms(core),
             {},
-            counts=page.counts if isinstance(page, Tally) else Counter(),
+            counts=page.counts if isinstance(page, CountingPage) else Counter(),
             scanned_bytes=page.scanned_bytes,
         )
 
@@ -265,7 +265,7 @@ class Indexes:
         sources = self._reads.sources_in(found, names)
         return {name for name, on in sources.items() if index_on(found, on) is not None}
 
-    def _used(self, stream: Stream, index: str, topic: Stream | None) -> IndexInfo:
+    def _describe_used_index(self, stream: Stream, index: str, topic: Stream | None) -> IndexInfo:
         """Describe the index that a search uses; one that the partition lacks covers nothing."""
         if topic is None:
             return self.info(stream.name, index)
@@ -291,9 +291,9 @@ class Indexes:
                 found = [max([*found, (name, record)], key=lambda each: each[1].timestamp)]
             await self._reads.decoder.pace(0)
         name, record = found[0] if found else (topic, None)
-        return name, kept(record)
+        return name, require_live_record(record)
 
-    async def of_key(
+    async def records_of_key(
         self,
         stream: StreamInfo,
         key: bytes,
@@ -314,7 +314,7 @@ class Indexes:
             return None
         result = await self._reads.read(stream.name, found.next_offset, bytes_max=1)
         page = Page(limit, bytes_max)
-        next_offset = await self._reads.searches.of_key(
+        next_offset = await self._reads.searches.records_of_key(
             found, key, offsets, page, is_descending=is_descending
         )
         # A search skips records trimmed while it waits, but a reader must be notified of them.
@@ -326,7 +326,7 @@ class Indexes:
         """Return the first offset from `offset` on that may have the key. Raises UnknownStream."""
         return await self._reads.searches.skip_absent(self._reads.find(stream), key, offset)
 
-    async def skip_absent_down(
+    async def skip_absent_descending(
         self, stream: str, key: bytes, start: int, top: int
     ) -> tuple[int, int]:
         """Use the segments' key filters to skip backward to a segment that may contain `key`.
@@ -334,6 +334,6 @@ class Indexes:
         Considers offsets from `top` down to `start`. Returns the segment's end offset (at most
         `top`) and its base offset. Raises UnknownStream.
         """
-        return await self._reads.searches.skip_absent_down(
+        return await self._reads.searches.skip_absent_descending(
             self._reads.find(stream), key, start, top
         )

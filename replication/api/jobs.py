@@ -27,7 +27,7 @@ from ...common.removed_jobs import COMPACTED, RemovedJobs
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord, decode_rows
 from .. import levels
-from ..engine.batcher import OnOutcome, Pending
+from ..engine.batcher import OnOutcome, PendingCommand
 from ..engine.clocks import Clocks
 from ..engine.engine import TICK_S, Engine
 from ..engine.guards import appends_of
@@ -48,7 +48,7 @@ from ..state.commands import (
 )
 from ..state.groups import unknown_group
 from ..state.jobs.queue import JobQueue
-from ..state.machine import StateMachine, jobs_name
+from ..state.machine import StateMachine, jobs_wake_key
 from ..state.stream import Stream
 from ..streams.search.parts import size_of
 from .batch_reads import resolve
@@ -72,7 +72,7 @@ OfferRows: TypeAlias = list[tuple[int, int, int]]
 """The `records` of an `OfferJobs` command."""
 
 
-class _Idle:
+class _IdleWorker:
     """A worker's request that waits for a job."""
 
     def __init__(self, work: JobsWork) -> None:
@@ -95,7 +95,7 @@ class _Dispatcher:
         """End offset of the last `OfferJobs` command in flight; 0 if there is none."""
         self.asked = 0
         """Number of jobs requested by the workers' commands that are not applied yet."""
-        self.idle: dict[_Idle, None] = {}
+        self.idle: dict[_IdleWorker, None] = {}
         """The requests that an append's entry may assign jobs to, longest waiting first."""
 
 
@@ -199,7 +199,7 @@ class Jobs:
         own = (each for each in sorted(set(leased.offsets)) if queue.has(leased.lease, each))
         return {offset: queue.open[offset].attempts for offset in own}
 
-    def note_missing(self, group: str, stream: str, offsets: Sequence[int]) -> None:
+    def report_missing(self, group: str, stream: str, offsets: Sequence[int]) -> None:
         """Report the jobs at the ascending `offsets`, whose records were not found, as compacted.
 
         Offsets below the log start are left out: apply reports those as trimmed.
@@ -209,7 +209,7 @@ class Jobs:
             removed = RemovedJobs(
                 group, stream, COMPACTED, offsets[0], offsets[-1] + 1, len(offsets)
             )
-            self._machine.groups.jobs.removed.to_both(removed)
+            self._machine.groups.jobs.removed.report_to_both(removed)
 
     def take_removed(self, group: str, stream: str) -> list[RemovedJobs]:
         """Return the reports of trimmed or compacted jobs that no worker of the group has received.
@@ -234,7 +234,7 @@ class Jobs:
         lost: list[int] = []
         with self._dispatcher(work) as dispatcher:
             while True:
-                self._writes.check_intake()
+                self._writes.check_accepting()
                 await self.catch_up(timeout_s)
                 stream = self._reads.find(work.stream)
                 is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
@@ -248,7 +248,7 @@ class Jobs:
                 left_s = deadline - asyncio.get_running_loop().time()
                 reports = self._machine.groups.jobs.removed
                 if left_s <= 0 or reports.has_for_workers(work.group, work.stream):
-                    return self._nothing(work, lost)
+                    return self._empty_result(work, lost)
                 if is_free or has_report:  # check again: jobs may have arrived meanwhile
                     work, has_report = without_report(work), False
                 elif early := await self._wait(dispatcher, work, left_s, timeout_s):
@@ -267,7 +267,9 @@ class Jobs:
         left, records = offsets, list[tuple[int, int, int]]()
         while left:
             found, count = await self.records(commit.stream, left, READ_BYTES)
-            records += [(each.offset, *self._terms(each.key, each.headers)) for each in found]
+            records += [
+                (each.offset, *self._key_and_delay(each.key, each.headers)) for each in found
+            ]
             left = left[count:]
         start = records[0][0] if records else commit.offset
         done_to = dataclasses.replace(commit, offset=start)
@@ -326,7 +328,7 @@ class Jobs:
             *((list(work.begun), work.is_ahead) if self._has_suspects() else ()),
         )
 
-    def _nothing(self, work: JobsWork, lost: list[int]) -> TakenJobs:
+    def _empty_result(self, work: JobsWork, lost: list[int]) -> TakenJobs:
         position = self._machine.groups.find(work.group, work.stream)
         offset = position.offset if position is not None else None
         index, term = self._machine.applied_index, self._machine.applied_term
@@ -349,8 +351,8 @@ class Jobs:
         free_at = queue.free_at() if queue is not None else None
         if free_at is not None:
             left_s = min(left_s, max(0, free_at - self._now()) / 1000 + TICK_S)
-        names = [work.stream, jobs_name(work.group, work.stream)]
-        with self._idle(dispatcher, work) as idle:
+        names = [work.stream, jobs_wake_key(work.group, work.stream)]
+        with self._register_idle(dispatcher, work) as idle:
             await self._reads.wait_changed(names, left_s, idle.woken)
         if idle.outcome is None:
             return None
@@ -364,9 +366,9 @@ class Jobs:
         return outcome if outcome.jobs else None
 
     @contextmanager
-    def _idle(self, dispatcher: _Dispatcher, work: JobsWork) -> Iterator[_Idle]:
+    def _register_idle(self, dispatcher: _Dispatcher, work: JobsWork) -> Iterator[_IdleWorker]:
         """Let the entries that are proposed during the block assign jobs to the worker."""
-        idle, awaited, batcher = _Idle(work), self._awaited, self._engine.batcher
+        idle, awaited, batcher = _IdleWorker(work), self._awaited, self._engine.batcher
         if not work.take or self._machine.feature_level < levels.JOBS_WITH_APPEND:
             yield idle
             return
@@ -385,7 +387,7 @@ class Jobs:
 
     def _dispatch_appended(
         self, commands: list[Command], in_flight: Iterator[Command]
-    ) -> list[Pending]:
+    ) -> list[PendingCommand]:
         """Return the commands that assign the records of a new entry to idle workers.
 
         Whatever is left out here is offered after it is applied.
@@ -397,7 +399,7 @@ class Jobs:
         if any(isinstance(each, EndTransaction) for each in (*earlier, *commands)):
             return []  # it appends records that it does not carry
         ahead, bytes_max = self._awaited_appends(earlier), INLINE_BYTES // len(appends)
-        added: list[Pending] = []
+        added: list[PendingCommand] = []
         rows_left = AHEAD_MAX
         for name, batches in appends.items():
             if (stream := self._machine.streams.get(name)) is None:
@@ -434,14 +436,14 @@ class Jobs:
                 bytes_max -= len(body)
                 offsets = range(start + len(rows), start + len(rows) + append.count)
                 rows += [
-                    (offset, *self._terms(key, headers))
+                    (offset, *self._key_and_delay(key, headers))
                     for offset, (key, _, headers, _) in zip(offsets, decode_rows(body), strict=True)
                 ]
         return rows
 
     def _assign(
         self, dispatcher: _Dispatcher, stream: Stream, rows: OfferRows, next_offset: int
-    ) -> list[Pending]:
+    ) -> list[PendingCommand]:
         """Return an offer of `rows`, and a request for each idle worker that may get one of them.
 
         Return nothing if the group has earlier records to read. Raises InvalidRequest.
@@ -450,8 +452,8 @@ class Jobs:
         if not workers or dispatcher.lock.locked():
             return []
         work, start, end = workers[0].work, rows[0][0], rows[-1][0] + 1
-        is_next = start == max(dispatcher.offered_to, self._start(work, stream))
-        if not is_next or self._room(dispatcher, work) < len(rows):
+        is_next = start == max(dispatcher.offered_to, self._first_unoffered(work, stream))
+        if not is_next or self._offer_capacity(dispatcher, work) < len(rows):
             return []
         now = self._writes.wall_ms()
         offer = OfferJobs(work.group, work.stream, stream.id, start, end, rows, now, next_offset)
@@ -464,12 +466,19 @@ class Jobs:
         check_readable(offer)
         for command in requests.values():
             check_readable(command)
-        added = [Pending(offer, 16 * len(rows), partial(self._offered, dispatcher, stream, offer))]
+        added = [
+            PendingCommand(
+                offer, 16 * len(rows), partial(self._on_offered, dispatcher, stream, offer)
+            )
+        ]
         dispatcher.offered += len(rows)
         dispatcher.offered_to = end
-        return added + [Pending(each, 0, _ask(dispatcher, idle)) for idle, each in requests.items()]
+        return added + [
+            PendingCommand(each, 0, _make_work_command(dispatcher, idle))
+            for idle, each in requests.items()
+        ]
 
-    def _room(self, dispatcher: _Dispatcher, work: JobsWork) -> int:
+    def _offer_capacity(self, dispatcher: _Dispatcher, work: JobsWork) -> int:
         """Return how many more records may be offered to the group."""
         if (queue := self._queue(work)) is None:
             return AHEAD_MAX
@@ -486,8 +495,8 @@ class Jobs:
                     - dispatcher.asked
                     + (queue.free_count if queue is not None else 0)
                 )
-                start = max(dispatcher.offered_to, self._start(work, stream))
-                room = self._room(dispatcher, work)
+                start = max(dispatcher.offered_to, self._first_unoffered(work, stream))
+                room = self._offer_capacity(dispatcher, work)
                 if free >= work.take or start >= stream.next_offset or room <= 0:
                     return free > 0 or (not dispatcher.asked and self._is_due(queue))
                 count = min(max(work.take - free, AHEAD_MIN), room, AHEAD_MAX)
@@ -498,7 +507,7 @@ class Jobs:
         free_at = queue.free_at() if queue is not None else None
         return free_at is not None and free_at + TICK_S * 1000 <= self._now()
 
-    def _start(self, work: JobsWork, stream: Stream) -> int:
+    def _first_unoffered(self, work: JobsWork, stream: Stream) -> int:
         """Return the first offset that was not offered to the group yet."""
         queue = self._queue(work)
         position = self._machine.groups.find(work.group, work.stream)
@@ -525,12 +534,12 @@ class Jobs:
         command = OfferJobs(
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
         )
-        applied = partial(self._offered, dispatcher, stream, command)
+        applied = partial(self._on_offered, dispatcher, stream, command)
         self._writes.submit(command, 16 * len(records), applied)
         dispatcher.offered += len(records)
         dispatcher.offered_to = end
 
-    def _offered(
+    def _on_offered(
         self, dispatcher: _Dispatcher, stream: Stream, offer: OfferJobs, outcome: Any
     ) -> None:
         """Record an offer's outcome: a refusal, or the offset to which the group has read."""
@@ -540,9 +549,9 @@ class Jobs:
             dispatcher.offered_to = 0  # the next offer begins at the group's applied position
         if isinstance(outcome, int):
             passed = range(max(offer.start, stream.log_start_offset), min(offer.end, outcome))
-            if (removed := _holes(offer, passed)) is not None:
-                self._machine.groups.jobs.removed.to_both(removed)
-                self._machine.changed.add(jobs_name(offer.group, offer.stream))
+            if (removed := _compacted_offsets(offer, passed)) is not None:
+                self._machine.groups.jobs.removed.report_to_both(removed)
+                self._machine.changed.add(jobs_wake_key(offer.group, offer.stream))
 
     def _offer_rows(
         self, batches: Sequence[Batch], start: int, count: int
@@ -555,10 +564,12 @@ class Jobs:
                 if len(found) == count:
                     return found, offsets[at]
                 key, _, headers, _ = rows[at]
-                found.append((offsets[at], *self._terms(key, headers)))
+                found.append((offsets[at], *self._key_and_delay(key, headers)))
         return found, batches[-1].next_offset
 
-    def _terms(self, key: bytes | None, headers: Mapping[str, str] | None) -> tuple[int, int]:
+    def _key_and_delay(
+        self, key: bytes | None, headers: Mapping[str, str] | None
+    ) -> tuple[int, int]:
         """Return a record's key digest, which orders the jobs of one key, and its delay in ms."""
         name = due_header(headers) if headers else None
         delay_ms = 0 if headers is None or name is None else self._delay_ms(headers[name])
@@ -576,7 +587,7 @@ class Jobs:
         return left_ms + CLOCK_LAG_MS if left_ms >= 0 else 0
 
 
-def _ask(dispatcher: _Dispatcher, idle: _Idle) -> OnOutcome:
+def _make_work_command(dispatcher: _Dispatcher, idle: _IdleWorker) -> OnOutcome:
     """Make an idle worker wait for a `WorkJobs` instead; return that command's callback."""
     outcome = idle.outcome = idle.woken.get_loop().create_future()
     idle.woken.set_result(None)
@@ -621,7 +632,7 @@ def key_digest(key: bytes | None) -> int:
     return 0 if key is None else xxh3_64_intdigest(key) >> 1 or 1
 
 
-def _holes(offer: OfferJobs, passed: range) -> RemovedJobs | None:
+def _compacted_offsets(offer: OfferJobs, passed: range) -> RemovedJobs | None:
     """Return the offsets in `passed` for which the offer has no record: compaction removed them."""
     if len(offer.records) == offer.end - offer.start:
         return None

@@ -27,7 +27,7 @@ def uses(machine: StateMachine) -> Iterator[LimitUse]:
         use = _USES[name](machine)
         if use is None:
             continue
-        most = use.most or limit.most_at(machine.feature_level)
+        most = use.most or limit.maximum_at(machine.feature_level)
         detail = ""
         if use.used >= NEAR * most:
             things = limit.things.format_map(use.owner)
@@ -43,37 +43,37 @@ def _recent_count(count: int, oldest_at: int, machine: StateMachine) -> int:
     return count * _RECENT_MS // max(_RECENT_MS, machine.log_time - oldest_at)
 
 
-def _positions(machine: StateMachine) -> Use | None:
+def _positions_use(machine: StateMachine) -> Use | None:
     count, stream = machine.groups.position_table.fullest()
     return Use(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
-def _kafka_transaction(machine: StateMachine) -> Use:
+def _kafka_transaction_use(machine: StateMachine) -> Use:
     opened = machine.open_transactions.by_producer.values()
     sizes = ((each.size + each.staged_bytes, each.producer_id) for each in opened)
     size, producer_id = max(sizes, default=(0, 0))
     return Use(size, {"producer": str(producer_id)})
 
 
-def _open_jobs(machine: StateMachine) -> Use:
+def _open_jobs_use(machine: StateMachine) -> Use:
     count, (group, stream) = machine.groups.jobs.fullest()
     return Use(count, {"group": group, "stream": stream})
 
 
-def _partitions(machine: StateMachine) -> Use:
+def _partitions_use(machine: StateMachine) -> Use:
     last = max(
         (split_partition(name)[::-1] for name in machine.streams if "@" in name), default=None
     )
     return Use(0) if last is None else Use(last[0] + 1, {"stream": last[1]})
 
 
-def _indexes(machine: StateMachine) -> Use:
+def _indexes_use(machine: StateMachine) -> Use:
     counts = ((len(each.indexes), name) for name, each in machine.streams.items())
     count, stream = max(counts, default=(0, ""))
     return Use(count, {"stream": stream})
 
 
-def _idempotency_keys(machine: StateMachine) -> Use:
+def _idempotency_keys_use(machine: StateMachine) -> Use:
     uses = (
         Use(
             _recent_count(len(each.keys), each.keys.oldest_at, machine),
@@ -86,12 +86,12 @@ def _idempotency_keys(machine: StateMachine) -> Use:
     return max(uses, key=lambda use: use.used / (use.most or 1), default=Use(0))
 
 
-def _producers(machine: StateMachine) -> Use:
+def _producers_use(machine: StateMachine) -> Use:
     return Use(_recent_count(len(machine.producers), machine.producers.oldest_at, machine))
 
 
-def _producer_streams(machine: StateMachine) -> Use:
-    count, producer_id = machine.producers.widest()
+def _producer_streams_use(machine: StateMachine) -> Use:
+    count, producer_id = machine.producers.most_streams()
     return Use(count, {"producer": str(producer_id)})
 
 
@@ -100,28 +100,28 @@ def _producer_streams_in_all(machine: StateMachine) -> Use | None:
     return Use(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
-def _transactions(machine: StateMachine) -> Use:
+def _transactions_use(machine: StateMachine) -> Use:
     return Use(_recent_count(machine.transactions.weight, machine.transactions.oldest_at, machine))
 
 
 _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "streams": lambda machine: Use(len(machine.streams)),
-    "positions": _positions,
+    "positions": _positions_use,
     "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
-    "kafka_groups": lambda machine: Use(machine.group_metadata.living_count),
+    "kafka_groups": lambda machine: Use(machine.group_metadata.active_count),
     "kafka_members": lambda machine: Use(machine.group_metadata.size),
-    "kafka_transaction": _kafka_transaction,
+    "kafka_transaction": _kafka_transaction_use,
     "kafka_transactions": lambda machine: Use(machine.open_transactions.size),
     "kafka_sides": lambda machine: Use(len(machine.staging_streams)),
-    "open_jobs": _open_jobs,
+    "open_jobs": _open_jobs_use,
     "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
     "tokens": lambda machine: Use(len(machine.tokens)),
-    "partitions": _partitions,
-    "indexes": _indexes,
-    "idempotency_keys": _idempotency_keys,
-    "transactions": _transactions,
-    "producers": _producers,
-    "producer_streams": _producer_streams,
+    "partitions": _partitions_use,
+    "indexes": _indexes_use,
+    "idempotency_keys": _idempotency_keys_use,
+    "transactions": _transactions_use,
+    "producers": _producers_use,
+    "producer_streams": _producer_streams_use,
     "producer_streams_in_all": _producer_streams_in_all,
 }
 """Functions that measure each limit in `LIMITS`; they return None if the limit does not apply."""

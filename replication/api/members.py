@@ -1,8 +1,8 @@
 """Membership changes: requested on the leader, which waits for them to complete.
 
 One call may take several entries: a new voter is added as a learner, sent the log, and promoted by
-whichever node leads then (`members.next_step`). So the change continues if the call is interrupted,
-and repeating the call waits for it.
+whichever node leads then (`members.next_automatic_change`). So the change continues if the call is
+interrupted, and repeating the call waits for it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ..engine.engine import Engine
 from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown, UnknownMember
 from ..model.cluster_status import NodeStatus
 from ..raft.core import RaftCore
-from ..raft.members import VOTER, Config, added, drained, how_to_cancel, removed
+from ..raft.members import VOTER, Config, how_to_cancel, with_drained, with_member, without_member
 from ..state.level_checks import absent_member
 from .status import Status
 from .writes import Writes
@@ -61,7 +61,7 @@ class Members:
         and a new member becomes a voter. Raises MembershipConflict, OutcomeUnknown (the change
         continues in the background).
         """
-        self._writes.check_intake()
+        self._writes.check_accepting()
         known = self._core.members.newest.get(node)
         if role is None:
             as_voter = known is None or known.is_voter or known.becomes_voter
@@ -84,7 +84,7 @@ class Members:
 
         try:
             await self._run(
-                lambda old: added(old, node, address, as_voter=as_voter), is_done, timeout_s
+                lambda old: with_member(old, node, address, as_voter=as_voter), is_done, timeout_s
             )
         except OutcomeUnknown:
             member = self._core.members.newest.get(node)
@@ -112,14 +112,14 @@ class Members:
                 raise UnknownMember(f"{node} is not one of the configured nodes", node=node)
             if self._core.is_connected(node):
                 raise MembershipConflict(f"{node} is reachable, so it is not lost", node=node)
-        for node in bootstrap.with_data():
+        for node in bootstrap.peers_with_data():
             detail = f"cannot bootstrap: {node} has data or is configured to join a cluster"
             raise MembershipConflict(detail, node=node)
         if 2 * len(set(lost)) >= len(listed):
             raise MembershipConflict(
                 "bootstrap requires a majority of the configured nodes: list only nodes that exist"
             )
-        bootstrap.go_without(frozenset(lost))
+        bootstrap.exclude_lost(frozenset(lost))
         leader = await self._status.wait_leader(timeout_s)
         if leader is None:
             raise OutcomeUnknown("bootstrap timed out; it continues in the background")
@@ -130,14 +130,16 @@ class Members:
 
         Raises UnknownMember, MembershipConflict, OutcomeUnknown.
         """
-        self._writes.check_intake()
+        self._writes.check_accepting()
         if self._core.members.newest.get(node) is None:
             raise UnknownMember(f"{node} is not a member", node=node)
-        removed(self._core.members.newest, node)  # refuse the only voter before any transfer
+        without_member(self._core.members.newest, node)  # refuse the only voter before any transfer
         if node == self._core.node_id:
             await self._yield_leadership(timeout_s)
         await self._run(
-            lambda old: removed(old, node), lambda config: config.get(node) is None, timeout_s
+            lambda old: without_member(old, node),
+            lambda config: config.get(node) is None,
+            timeout_s,
         )
 
     async def drain(self, node: str, *, is_drained: bool, timeout_s: float) -> str:
@@ -147,7 +149,7 @@ class Members:
         background), and NotCaughtUp if the node is drained but still leads because no other node
         can yet.
         """
-        self._writes.check_intake()
+        self._writes.check_accepting()
         if self._core.members.newest.get(node) is None:
             raise UnknownMember(f"{node} is not a member", node=node)
         loop = asyncio.get_running_loop()
@@ -163,7 +165,9 @@ class Members:
             member = config.get(node)
             return member is None or member.is_drained == is_drained
 
-        await self._run(lambda old: drained(old, node, is_drained=is_drained), is_done, timeout_s)
+        await self._run(
+            lambda old: with_drained(old, node, is_drained=is_drained), is_done, timeout_s
+        )
         while is_drained and self._status.leader_id in (None, node):
             if loop.time() > began + timeout_s:
                 raise NotCaughtUp(f"{node} is drained, but leads until another node can take over")
@@ -180,7 +184,7 @@ class Members:
         """Transfer leadership to `node`, or to the most advanced follower; returns the new leader
         once it leads. Raises NotCaughtUp if `node` did not take over in time.
         """
-        self._writes.check_intake()
+        self._writes.check_accepting()
         member = self._core.members.newest.get(node) if node is not None else None
         if member is not None and member.is_drained:
             raise MembershipConflict(f"{node} is drained: undrain it first", node=node)
@@ -229,14 +233,14 @@ class Members:
         is_done: Callable[[Config], bool],
         timeout_s: float,
     ) -> None:
-        with self._alone():
+        with self._exclusive_change():
             begun = False
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._begin(plan)
+                    await self._propose_config(plan)
                     begun = True
                     while not (is_done(self._core.members.newest) and self._is_applied()):
-                        self._check_leads(begun)
+                        self._check_is_leader(begun)
                         await asyncio.sleep(POLL_S)
             except TimeoutError:
                 if begun:
@@ -244,12 +248,12 @@ class Members:
                     raise OutcomeUnknown(detail) from None
                 raise MembershipConflict("another membership change is not committed yet") from None
 
-    async def _begin(self, plan: Callable[[Config], Config]) -> None:
+    async def _propose_config(self, plan: Callable[[Config], Config]) -> None:
         """Propose the config that `plan` returns; a new leader may have to reach peers first."""
         loop = asyncio.get_running_loop()
         patient_until = loop.time() + PATIENCE_S
         while True:
-            self._check_leads(begun=False)
+            self._check_is_leader(begun=False)
             if self._core.may_change_members():
                 old = self._core.members.newest
                 wanted = plan(old)
@@ -267,7 +271,7 @@ class Members:
     def _is_applied(self) -> bool:
         return self._core.applied_index() >= self._core.members.index
 
-    def _check_leads(self, begun: bool) -> None:
+    def _check_is_leader(self, begun: bool) -> None:
         if self._core.is_leader:
             return
         if begun:
@@ -275,7 +279,7 @@ class Members:
         raise MembershipConflict("leadership was lost before the change began")
 
     @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _exclusive_change(self) -> Iterator[None]:
         if self._is_changing:
             raise MembershipConflict("another membership change is in progress")
         self._is_changing = True

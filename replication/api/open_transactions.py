@@ -47,7 +47,7 @@ class OpenTransactions:
         self._background = engine.background
 
     @property
-    def are_kept(self) -> bool:
+    def is_replicated(self) -> bool:
         """True once the feature level allows replicating open Kafka transactions."""
         return self._machine.feature_level >= levels.KAFKA_TRANSACTIONS
 
@@ -88,12 +88,12 @@ class OpenTransactions:
         """
         now_ms = self._writes.wall_ms()
         batch = batch_of(append, now_ms, None)
-        if (refused := self._refusal_of_room(producer[0], batch)) is not None:
+        if (refused := self._capacity_refusal(producer[0], batch)) is not None:
             raise refused
         command = HoldBatch(producer, sequence, batch, now_ms)
         await self._writes.call(command, timeout_s, body_bytes=len(append.body))
 
-    def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
+    def _capacity_refusal(self, producer_id: int, batch: AppendBatch) -> Refused | None:
         """Return a refusal if the batch needs staging, but staging streams or disk space ran out.
 
         Apply cannot check this, because staging streams differ between nodes.

@@ -10,9 +10,9 @@ from time import thread_time
 from typing import Final, NamedTuple
 
 from ..errors import NotReady
-from ..model.patterns import is_order, patterns_of
+from ..model.patterns import is_global_order, patterns_of
 from ..state.positions import Position, PositionTable
-from ..streams.global_order.order import LogGap, Order, Overtaken
+from ..streams.global_order.order import GlobalOrder, LogGap, RecordsRemoved
 
 REFRESH_CPU_S: Final = 0.1
 """CPU time after which a refresh leaves the remaining patterns to the next one."""
@@ -22,7 +22,7 @@ _BEGAN: Final = re.compile(r"[0-9]{19}")
 """The start of a commit's metadata: the Raft index at which the group began to read from 0."""
 
 
-class _Measured(NamedTuple):
+class _Measurement(NamedTuple):
     lag_max: int = 0
     with_gap: frozenset[str] = frozenset()
 
@@ -34,10 +34,10 @@ class PatternGroups:
     measured only on request, in turn, and for a bounded time.
     """
 
-    def __init__(self, order: Order, positions: PositionTable) -> None:
+    def __init__(self, order: GlobalOrder, positions: PositionTable) -> None:
         self._order = order
         self._positions = positions
-        self._measured: dict[str, _Measured] = {}
+        self._measured: dict[str, _Measurement] = {}
         """Measurements by position name, such as `@orders-*`; the oldest first."""
 
     @property
@@ -54,23 +54,23 @@ class PatternGroups:
 
     async def refresh(self, only: list[str] | None = None) -> None:
         """Measure the positions named in `only`, or else as many as the time allows."""
-        names = dict.fromkeys(filter(is_order, self._positions.streams()), _Measured())
+        names = dict.fromkeys(filter(is_global_order, self._positions.streams()), _Measurement())
         known = {name: each for name, each in self._measured.items() if name in names}
         self._measured = {name: each for name, each in names.items() if name not in known} | known
         ends_at = thread_time() + REFRESH_CPU_S
         with suppress(TimeoutError):
             async with asyncio.timeout(REFRESH_S):
-                for name in [*self._measured] if only is None else filter(is_order, only):
+                for name in [*self._measured] if only is None else filter(is_global_order, only):
                     # To the end first, so that a pattern that times out does not block the others.
-                    self._measured[name] = self._measured.pop(name, _Measured())
-                    with suppress(Overtaken, NotReady):  # the previous measurement stays
+                    self._measured[name] = self._measured.pop(name, _Measurement())
+                    with suppress(RecordsRemoved, NotReady):  # the previous measurement stays
                         measured = await self._measure(name)
                         self._measured[name] = measured
                     if thread_time() > ends_at:
                         break
                     await asyncio.sleep(0)
 
-    async def _measure(self, name: str) -> _Measured:
+    async def _measure(self, name: str) -> _Measurement:
         table, order, patterns = self._positions, self._order, patterns_of(name[1:])
         positions = {
             group: table.find(group, name) or Position() for group in table.groups_in(name)
@@ -79,7 +79,7 @@ class PatternGroups:
         lag_max = max(0, order.last_index(patterns) - lowest)
         gaps = await order.gaps(patterns, lowest, order.applied_index)
         lost = frozenset(group for group, at in positions.items() if _has_gap(at, gaps))
-        return _Measured(lag_max, lost)
+        return _Measurement(lag_max, lost)
 
 
 def _has_gap(position: Position, gaps: list[LogGap]) -> bool:

@@ -89,7 +89,7 @@ class Producers:
 
         Raises NotReady until a new leader has applied the entries of earlier terms.
         """
-        self._writes.check_intake()
+        self._writes.check_accepting()
         machine = self._engine.machine
         if machine.applied_term != self._engine.core.term():
             raise NotReady("the new leader has not yet applied the entries of earlier terms")

@@ -32,10 +32,10 @@ from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
 from ..state.duplicates import receipt
 from ..state.stream import Stream, describe
-from ..streams.global_order.order import Order
+from ..streams.global_order.order import GlobalOrder
 from ..streams.search.query import Query
 from ..streams.search.searches import Searches
-from ..streams.search.where import scanning, sources_in
+from ..streams.search.where import scan_filter, sources_in
 from .batch_reads import BatchReads, T, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 
@@ -60,7 +60,7 @@ class Reads(BatchReads):
     def __init__(self) -> None:
         super().__init__()
         self.searches: Searches
-        self.order = Order(self)
+        self.order = GlobalOrder(self)
         self.decoder = Decoder()
         self._core: RaftCore
         self._is_closed = False
@@ -87,7 +87,7 @@ class Reads(BatchReads):
             await asyncio.sleep(_GIVE_WAY_S)
 
     @contextlib.asynccontextmanager
-    async def scan_turn(self) -> AsyncIterator[None]:
+    async def scan_slot(self) -> AsyncIterator[None]:
         """Let one scan run a step, after it has given way: a write then waits for only one step."""
         async with self._scanning:
             await self.give_way()
@@ -160,7 +160,7 @@ class Reads(BatchReads):
     def filter_for(self, stream: Stream, where: Groups | None, contains: Contains | None) -> Query:
         """Return the filter that the decoder applies to the records of a stream."""
         sources = {} if where is None else self.sources_in(stream, names_of(where))
-        return scanning(where, tuple(sources.items()), contains)
+        return scan_filter(where, tuple(sources.items()), contains)
 
     def idempotency_receipt(self, stream: str, key: str) -> Receipt:
         """Return the original receipt of the append that used `key`."""
@@ -265,11 +265,11 @@ class Reads(BatchReads):
                 count -= row.count
                 continue
             if row.count < row.end_offset - row.base_offset:
-                return await self._counted_back(stream, row.base_offset, row.end_offset, count)
+                return await self._offset_from_end(stream, row.base_offset, row.end_offset, count)
             return max(stream.log_start_offset, row.end_offset - count)
         return stream.log_start_offset
 
-    async def _counted_back(self, stream: Stream, start: int, end: int, count: int) -> int:
+    async def _offset_from_end(self, stream: Stream, start: int, end: int, count: int) -> int:
         """Return the offset of the first of the last `count` records in `[start, end)`."""
         offset = max(start, stream.log_start_offset)
         newest: deque[tuple[int, int]] = deque()
@@ -363,7 +363,7 @@ class Reads(BatchReads):
         offset, found = await self.from_files(
             stream, start, lambda: self._files.read_at_time(stream_id, timestamp_ms, start)
         )
-        self._keep(stream, found, swaps)
+        self._cache_batches(stream, found, swaps)
         return offset, found
 
     async def barrier(self, *, timeout_s: float) -> int:
@@ -375,7 +375,7 @@ class Reads(BatchReads):
         deadline = loop.time() + timeout_s
         try:
             async with asyncio.timeout_at(deadline):
-                while (index := await self._ask_read_index()) is None:
+                while (index := await self._request_read_index()) is None:
                     if self._core.members.fenced_by is not None:
                         raise NoLeader(why_fenced(self._core.members.fenced_by))
                     await asyncio.sleep(0.02)
@@ -384,7 +384,7 @@ class Reads(BatchReads):
         await self.wait_applied(index, timeout_s=deadline - loop.time())
         return index
 
-    async def _ask_read_index(self) -> int | None:
+    async def _request_read_index(self) -> int | None:
         future: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         self._engine.read_barrier(partial(resolve, future))
         return await future

@@ -11,13 +11,13 @@ from ...storage.batches.record import decode_rows, header_counts, row_size
 from ..errors import RecordTooLarge
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.stream import Stream
-from ..state.transactions import blame
+from ..state.transactions import attribute_refusal
 
 _DECODED_HEADERS_MAX: Final = 100_000
 """Maximum headers for which an append is decoded on the loop to identify the oversized record."""
 
 
-def too_large(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge | None:
+def oversize_error(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge | None:
     """Return the error for an append, or a transaction's first append, with an oversized record."""
     if isinstance(command, AppendBatch):
         stream = streams.get(command.stream)
@@ -25,9 +25,9 @@ def too_large(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge
             return None
         return _refusal(command, stream.record_bytes_max)
     for at, append in enumerate(command.appends if isinstance(command, Transact) else ()):
-        refusal = too_large(streams, append)
+        refusal = oversize_error(streams, append)
         if refusal is not None:
-            blame(refusal, "appends", at)
+            attribute_refusal(refusal, "appends", at)
             return refusal
     return None
 

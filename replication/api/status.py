@@ -13,7 +13,7 @@ from ..engine.forced_recovery import EVENTS
 from ..levels import actual_version, build_version
 from ..model.cluster_status import ClusterStatus, NodeStatus
 from ..model.limits import LimitUse
-from ..model.measures import DamagedPlace, Vitals
+from ..model.metrics import DamagedPlace, Vitals
 from ..raft.core import RaftCore
 from ..raft.fence import why_fenced
 from ..raft.members import Member
@@ -213,7 +213,7 @@ class Status:
             self._engine.machine.feature_level,
             [self._node_status(member, offsets_ms) for member in members],
             self.waits_for(),
-            self._noted_at(BACKUPS),
+            self._last_record_ms(BACKUPS),
             self._oldest_record_at(),
             [each for each in self.limits() if each.detail],
             fenced_by=self.fenced_by,
@@ -221,10 +221,10 @@ class Status:
             other_clusters=self._peers.other_clusters.by_node(),
             removed_jobs=[*self._engine.machine.groups.jobs.removed.recent.values()],
             old_copies=self._engine.background.leftovers.overdue,
-            archived_at=self._noted_at(ARCHIVE),
-            archive_gap_at=self._noted_at(ARCHIVE_GAPS),
-            verified_at=self._own_noted_at(VERIFIED),
-            verify_failed_at=self._own_noted_at(VERIFY_FAILURES),
+            archived_at=self._last_record_ms(ARCHIVE),
+            archive_gap_at=self._last_record_ms(ARCHIVE_GAPS),
+            verified_at=self._own_last_record_ms(VERIFIED),
+            verify_failed_at=self._own_last_record_ms(VERIFY_FAILURES),
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:
@@ -240,18 +240,18 @@ class Status:
             self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
         return self._limits
 
-    def _noted_at(self, name: str) -> int | None:
+    def _last_record_ms(self, name: str) -> int | None:
         """Return the time of a system stream's newest record, ms since the epoch; None if none."""
         stream = self._engine.machine.streams.get(name)
         return stream.last_timestamp if stream is not None else None
 
-    def _own_noted_at(self, name: str) -> int | None:
-        """Like `_noted_at`, but None if the record is from the cluster that this one replaced."""
+    def _own_last_record_ms(self, name: str) -> int | None:
+        """Like `_last_record_ms`, but None for a record of the cluster that this one replaced."""
         streams = self._engine.machine.streams
         stream, recoveries = streams.get(name), streams.get(EVENTS)
         if stream and recoveries and stream.segments.last_index < recoveries.segments.last_index:
             return None
-        return self._noted_at(name)
+        return self._last_record_ms(name)
 
     def newest_record_at(self) -> int | None:
         """Return the time of the newest append applied here, ms since the epoch; None if none."""
@@ -285,7 +285,7 @@ class Status:
             for voter in self._core.members.newest.voters().keys() - {self._config.id}
             if not reports.is_heard(voter)
         }
-        awaited = silent | self._core.bootstrap.awaited()
+        awaited = silent | self._core.bootstrap.awaited_voters()
         return {
             node: f"refuses this node: {refused_by[node]}" if node in refused_by else reason
             for node, reason in awaited.items()
@@ -322,7 +322,7 @@ class Status:
             machine.cache.size_bytes,
             machine.cache.hits,
             machine.cache.misses,
-            background.compactor.is_passing,
+            background.compactor.is_pass_running,
             len(machine.backlog.compactions),
             len(machine.groups),
             machine.groups.lag_max(machine.streams, now),
@@ -351,7 +351,7 @@ class Status:
             seen_s = min((each for each in silences_s if each is not None), default=None)
         lag = self._engine.background.lag
         is_follower = node == self._config.id and self.leader_id not in (None, node)
-        behind = lag.own if is_follower else lag.behind(node)
+        behind = lag.own if is_follower else lag.lag_of(node)
         if match == 0 and behind is not None and not is_heard:
             match = behind.has_index  # it responded only to an earlier leader
         return NodeStatus(

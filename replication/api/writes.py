@@ -12,7 +12,7 @@ from ...storage.batches.codec import CODEC_KAFKA
 from ...storage.batches.record import Record, encode_records
 from .. import levels
 from ..config import Limits
-from ..engine.batcher import OnOutcome, Pending, Vector
+from ..engine.batcher import AppendGroup, OnOutcome, PendingCommand
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition, Guard, UnlessDuplicate, Verdict
 from ..errors import (
@@ -45,23 +45,29 @@ from ..state.commands import (
     TrimStream,
     check_readable,
 )
-from ..state.dedupe import body_digest
 from ..state.duplicates import FirstReceipt, may_be_duplicate
+from ..state.idempotency_keys import body_digest
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
 from ..state.settings import DELETE_IDLE
 from ..state.stream import stream_number
 from .batch_reads import resolve
-from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
+from .conditions import (
+    ConfirmedRefusal,
+    build_guard,
+    build_guard_inline,
+    stale_offset_refusal,
+    unreached_refusal,
+)
 from .reads import Reads
-from .sizes import too_large
+from .sizes import oversize_error
 
 LATE_S = 0.05
 """Interval between checks for commands that have timed out."""
 _TAKEN_WHEN_CRITICAL = (
     *(TrimStream, DeleteStream, AlterStream, DropIndex, DeleteGroup),  # they free space
     *(EndTransaction, RefuseParts, DeleteToken),
-    AppendBatch,  # only to system streams: `_excess_of` refuses clients' appends
+    AppendBatch,  # only to system streams: `_excess_error` refuses clients' appends
 )
 
 OnOutcomes: TypeAlias = Callable[[int, Sequence[Receipt | Exception]], None]
@@ -82,7 +88,7 @@ class Writes:
         self.wall_ms: Callable[[], int]
         """Returns the majority's wall time, ms since the epoch, which commands carry."""
         self._is_closed = False
-        self._deadlines: dict[Pending, float] = {}
+        self._deadlines: dict[PendingCommand, float] = {}
         """Deadline of each command in flight, by `clock.now`."""
         self._is_watching = False
         self._checking: set[asyncio.Task[None]] = set()
@@ -145,7 +151,9 @@ class Writes:
             for number, append in enumerate(appends, at):
                 self.submit_appends([append], on_outcomes, timeout_s=timeout_s, at=number)
 
-    def _admit_vector(self, appends: Sequence[Append], on_outcome: OnOutcome) -> Pending | None:
+    def _admit_vector(
+        self, appends: Sequence[Append], on_outcome: OnOutcome
+    ) -> PendingCommand | None:
         """Queue a vector or raise a refusal; None if it must be split, or its conditions wait."""
         if len(appends) > 1 and any(map(attrgetter("conditions"), appends)):
             return None
@@ -153,10 +161,10 @@ class Writes:
         if appends[0].conditions:
             state = self._engine.machine, self._reads.searches
             conditions = _conditions_of(appends[0])
-            guard = guard_at_once(*state, commands[0], conditions, knows_all=self.knows_all)
+            guard = build_guard_inline(*state, commands[0], conditions, knows_all=self.knows_all)
             if guard is None:
                 return None
-        vector = Vector(commands, on_outcome, guard)
+        vector = AppendGroup(commands, on_outcome, guard)
         if len(appends) > 1 and not self._engine.batcher.takes_whole(vector):
             return None
         return self._admit(vector, has_body=True)
@@ -181,32 +189,32 @@ class Writes:
 
     def wake(self) -> None:
         """Schedule the engine's next iteration, for commands that an earlier callback submits."""
-        self._engine.pump()
+        self._engine.schedule_iteration()
 
     def check_append(self, append: Append) -> None:
         """Raise the error that the append would get now, for a caller that buffers it."""
-        self.check_intake()
+        self.check_accepting()
         (command,), stream = self._commands_of([append]), self._reads.find(append.stream)
-        refusal = self._excess_of([command]) or stream.refusal_of(command, stream.next_offset)
+        refusal = self._excess_error([command]) or stream.refusal_of(command, stream.next_offset)
         if refusal is not None:
             raise refusal
 
-    def _end_at(self, deadline: float, pending: Pending) -> None:
+    def _end_at(self, deadline: float, pending: PendingCommand) -> None:
         self._deadlines[pending] = deadline
         if not self._is_watching:
-            self._watch()
+            self._expire_overdue()
 
-    def _watch(self) -> None:
+    def _expire_overdue(self) -> None:
         """Fail the commands whose deadline has passed, and schedule the next check.
 
         All commands share one timer, because a timer per command costs as much as queueing it.
         """
         now = clock.now()
         for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
-            pending.resolve(_late(pending))
+            pending.resolve(_timeout_error(pending))
         self._is_watching = bool(self._deadlines)
         if self._is_watching:
-            asyncio.get_running_loop().call_later(LATE_S, self._watch)
+            asyncio.get_running_loop().call_later(LATE_S, self._expire_overdue)
 
     def _commands_of(self, appends: Sequence[Append]) -> list[AppendBatch]:
         """Return the commands for `appends`. Raises BatchTooLarge, NotReady."""
@@ -230,7 +238,7 @@ class Writes:
         """
         if partitions is not None:
             check_kafka_level(self._engine.machine)
-        command = CreateStream(name, self._storable(config), self.wall_ms(), partitions)
+        command = CreateStream(name, self._storable_settings(config), self.wall_ms(), partitions)
         with self._engine.background.inodes.claiming(name, partitions):
             return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
@@ -251,11 +259,11 @@ class Writes:
     ) -> StreamInfo:
         """Change some of a stream's settings, from the next append on. Raises UnknownStream."""
         if self._engine.machine.feature_level < levels.IDLE_DELETION:
-            changes = self._storable(changes)
+            changes = self._storable_settings(changes)
         command = AlterStream(name, dict(changes), self.wall_ms())
         return cast("StreamInfo", await self.call(command, timeout_s))
 
-    def _storable(self, config: StreamConfig) -> dict[str, int | str | bool]:
+    def _storable_settings(self, config: StreamConfig) -> dict[str, int | str | bool]:
         """Return settings without a default `delete.idle.ms`, which older builds do not know.
 
         Raises NotReady for another value below its feature level.
@@ -278,7 +286,7 @@ class Writes:
         command = TrimStream(name, before, self.wall_ms(), number)
         return cast("int", await self.call(command, timeout_s))
 
-    async def note(
+    async def append_system_record(
         self,
         stream: str,
         text: bytes,
@@ -294,7 +302,7 @@ class Writes:
             await self.create_stream(stream, config or {}, timeout_s=timeout_s)
         append = Append(stream, encode_records([Record(text)]), 1, len(text))
         command = batch_of(append, self.wall_ms(), key)
-        self._check_last_room(command)
+        self._check_disk_reserve(command)
         return cast("Receipt", await self.call(command, timeout_s))
 
     async def call(
@@ -352,9 +360,9 @@ class Writes:
         """Check the conditions now; return the guard that rechecks them when proposing."""
         machine, knew_all = self._engine.machine, self.knows_all()
         try:
-            self.check_intake()
+            self.check_accepting()
             async with asyncio.timeout_at(deadline):
-                return await guard_of(
+                return await build_guard(
                     machine,
                     self._reads.searches,
                     command,
@@ -365,9 +373,9 @@ class Writes:
             raise Throttled("timed out checking the request's conditions") from None
         except Refused as refusal:
             if knew_all and not refusal.retriable:
-                recheck = partial(unreached, machine, conditions)
-                final = recheck if recheck() is not None else partial(_same, refusal)
-                confirmed = Confirmed(self._engine, final, Verdict.RECHECK)
+                recheck = partial(unreached_refusal, machine, conditions)
+                final = recheck if recheck() is not None else partial(_constant_verdict, refusal)
+                confirmed = ConfirmedRefusal(self._engine, final, Verdict.RECHECK)
                 return self._unless_duplicate(command, confirmed.check)
             # A new leader checked against a state that may lack entries: the refusal is not final.
             verdict = refusal if knew_all else Verdict.RECHECK
@@ -389,11 +397,13 @@ class Writes:
         body_bytes: int,
         on_outcome: OnOutcome,
         guard: Guard | UnlessDuplicate | None = None,
-    ) -> Pending:
+    ) -> PendingCommand:
         """Admit a command or raise its refusal; `on_outcome` gets the outcome later, once."""
-        return self._admit(Pending(command, body_bytes, on_outcome, guard), has_body=body_bytes > 0)
+        return self._admit(
+            PendingCommand(command, body_bytes, on_outcome, guard), has_body=body_bytes > 0
+        )
 
-    def _admit(self, pending: Pending, *, has_body: bool) -> Pending:
+    def _admit(self, pending: PendingCommand, *, has_body: bool) -> PendingCommand:
         """Queue a command or a vector, or raise the first refusal of any command in it.
 
         A single command that may be a duplicate is queued with a guard instead, which refuses it
@@ -405,39 +415,39 @@ class Writes:
         otherwise = Verdict.HOLDS if pending.guard is None else Verdict.RECHECK
         if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
             check_readable(command)
-            self._check_last_room(command)
+            self._check_disk_reserve(command)
         try:
-            self.check_intake(ahead_bytes)
+            self.check_accepting(ahead_bytes)
         except Throttled as refusal:
             # A duplicate is served from the state and adds no load: do not throttle it.
             if is_single and isinstance(engine.machine.duplicate_of(command), FirstReceipt):
-                pending.guard = self._unless_duplicate(command, partial(_same, refusal))
+                pending.guard = self._unless_duplicate(command, partial(_constant_verdict, refusal))
             elif not isinstance(command, RefuseParts):  # the next leader must know of throttling
                 raise
         else:
             adds_records = has_body and isinstance(command, AppendBatch | Transact)
-            if adds_records and (excess := self._excess_of(commands, ahead_bytes)):
+            if adds_records and (excess := self._excess_error(commands, ahead_bytes)):
                 is_final = isinstance(excess, DiskFull) and not may_be_duplicate(command)
                 if is_final or not is_single:
                     raise excess
                 pending.guard = self._unless_duplicate(
-                    command, lambda: self._excess_of(commands) or otherwise
+                    command, lambda: self._excess_error(commands) or otherwise
                 )
             elif stale := _stale_offset(engine.machine, commands):
                 if not is_single:
                     raise stale
-                passed = partial(passed_offset, engine.machine, command)
-                confirmed = Confirmed(engine, passed, otherwise)
+                passed = partial(stale_offset_refusal, engine.machine, command)
+                confirmed = ConfirmedRefusal(engine, passed, otherwise)
                 pending.guard = self._unless_duplicate(command, confirmed.check)
         engine.submit(pending)
         return pending
 
-    def _check_last_room(self, command: Command) -> None:
+    def _check_disk_reserve(self, command: Command) -> None:
         """Raise DiskFull if the command would use the disk reserve kept for freeing space."""
         capacity = self._engine.background.capacity
         if not capacity.is_critical() or not self._engine.core.is_leader:
             return
-        if capacity.last_room_bytes() < 0:
+        if capacity.reserve_left_bytes() < 0:
             detail = "the leader's disk has no space left to log a command"
         elif isinstance(command, _TAKEN_WHEN_CRITICAL):
             return
@@ -445,7 +455,7 @@ class Writes:
             detail = "the leader's disk is almost full: only commands that free space are accepted"
         raise DiskFull(detail, free_bytes=capacity.free_bytes)
 
-    def _excess_of(self, commands: Sequence[Command], ahead_bytes: int = 0) -> Refused | None:
+    def _excess_error(self, commands: Sequence[Command], ahead_bytes: int = 0) -> Refused | None:
         """Return the error for records that exceed the free disk space or their stream's limit."""
         engine = self._engine
         if engine.batcher.held_bytes + ahead_bytes > engine.background.room_bytes:
@@ -453,9 +463,11 @@ class Writes:
                 "not enough disk space on a majority of the voters, in bytes or in inodes",
                 free_bytes=engine.background.capacity.free_bytes,
             )
-        return next(filter(None, map(partial(too_large, engine.machine.streams), commands)), None)
+        return next(
+            filter(None, map(partial(oversize_error, engine.machine.streams), commands)), None
+        )
 
-    def check_intake(self, ahead_bytes: int = 0) -> None:
+    def check_accepting(self, ahead_bytes: int = 0) -> None:
         """Raise the error that keeps this node from accepting a command, if there is one."""
         if self._is_closed:
             raise ShuttingDown("this node is shutting down")
@@ -502,17 +514,17 @@ def _stale_offset(machine: StateMachine, commands: Sequence[Command]) -> Refused
     """Return the refusal of the first command whose stream is already past its `if_offset`."""
     for command in commands:
         is_plain = type(command) is AppendBatch and command.if_offset is None
-        if not is_plain and (refusal := passed_offset(machine, command)):
+        if not is_plain and (refusal := stale_offset_refusal(machine, command)):
             return refusal
     return None
 
 
-def _same(refusal: Refused) -> Refused:
+def _constant_verdict(refusal: Refused) -> Refused:
     """Return `refusal` unchanged, for use as a constant verdict."""
     return refusal
 
 
-def _late(pending: Pending) -> ReplicationError:
+def _timeout_error(pending: PendingCommand) -> ReplicationError:
     """Return the error for a command that has timed out."""
     if pending.proposed:
         return OutcomeUnknown("timed out waiting for a majority; the request may still commit")

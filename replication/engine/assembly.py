@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ...storage.filesystem import FileSystem
 from ..config import ReplicaConfig
-from ..model.measures import Measures
+from ..model.metrics import Counters
 from ..raft.core import RaftCore
 from ..raft.following import Machine
 from ..raft.gate import Gate
@@ -25,7 +25,7 @@ def assemble(
     *,
     runtime: Runtime,
     files: FileSystem,
-    measures: Measures,
+    measures: Counters,
     machine: Machine | None = None,
 ) -> Engine:
     """Return an engine that has not started.

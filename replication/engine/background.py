@@ -38,7 +38,7 @@ from ..streams.indexes.files import IndexFiles
 from ..streams.indexes.indexer import Indexer
 from ..streams.repair.repairs import Repairs
 from ..streams.snapshots.exchange import SnapshotExchange
-from ..streams.snapshots.neighbours import Neighbours
+from ..streams.snapshots.source_choice import SourceChooser
 from .clocks import Clocks
 from .follower_lag import FollowerLag
 from .idle_deletions import IdleDeletions
@@ -110,7 +110,7 @@ class Background:
             limits.disk_reserve_bytes,
             context.jobs,
             Forecast(
-                lambda: retention.growth_ends(self._machine.streams.values(), clocks.log_ms())
+                lambda: retention.growth_limits(self._machine.streams.values(), clocks.log_ms())
             ),
             lambda: context.stream_files.deferred_bytes,
             self.inodes,
@@ -118,7 +118,7 @@ class Background:
         self.persistence = Persistence(context)
         self.holds = context.stream_files.held
         self.leftovers = Leftovers(context)
-        self.repairs = Repairs(context, self.persistence.renew)
+        self.repairs = Repairs(context, self.persistence.start_checkpoint)
         self.lag = FollowerLag(context.core)
         self.reports = Reports(
             context.core,
@@ -141,9 +141,9 @@ class Background:
         )
         self.snapshots = SnapshotExchange(
             context,
-            Neighbours(context.core.node_id, self.reports.distances),
+            SourceChooser(context.core.node_id, self.reports.distances),
             on_fetched=on_outdated,
-            on_damaged=self.persistence.renew,
+            on_damaged=self.persistence.start_checkpoint,
             on_damaged_read=self.repairs.report,
             room_bytes=self.capacity.snapshot_room_bytes,
         )
@@ -156,7 +156,7 @@ class Background:
         self.snapshots.pace(limits.catchup_bytes_per_s)
         self.reports.settings = shared_settings(self._core.timing, limits)
 
-    def hurry(self) -> None:
+    def poll_soon(self) -> None:
         """Make the next iteration poll all components."""
         self.poll_at = float("-inf")
 
@@ -164,7 +164,7 @@ class Background:
         self.poll_at = now + PERIOD_S
         core, snapshots = self._core, self.snapshots
         if core.members.fenced_by is not self._keeps_fence:
-            self._keep_fence()
+            self._persist_fence()
         self._clocks.poll(now)
         self.lag.poll(now)
         self.reports.poll(now)
@@ -174,15 +174,15 @@ class Background:
         self.idle_deletions.poll(now, is_leading=is_leading)
         if is_leading:
             self._propose_trims(now)
-            self._keep_time(now)
-            self._leave_if_drained(now)
+            self._propose_tick(now)
+            self._step_down_if_drained(now)
         snapshots.poll()
         if (pinned := snapshots.pinned_index) is not None or self.holds.is_in_use:
-            self._bound_copies(now)
+            self._limit_retained_copies(now)
             pinned = snapshots.pinned_index
         is_fetching = self.persistence.is_fetching = snapshots.fetching_index is not None
         if is_fetching and self.lag.fetched_bytes is None:
-            self.reports.hurry()  # neighbours wait for this node instead of fetching the same
+            self.reports.poll_soon()  # neighbours wait for this node instead of fetching the same
         self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None
         self.leftovers.poll(now, is_fetching=is_fetching)
         self.repairs.poll()
@@ -201,7 +201,7 @@ class Background:
         elif isinstance(message, RepairData) and not self.compactor.on_data(peer, message):
             self.repairs.on_data(peer, message)
 
-    def _bound_copies(self, now: float) -> None:
+    def _limit_retained_copies(self, now: float) -> None:
         """Give up the segments and the log that are kept for copies, as far as space requires."""
         self.holds.poll(now, self.capacity.room_bytes(), self._jobs)
         pinned, covered = self.snapshots.pinned_index, self.persistence.covered_index
@@ -211,9 +211,9 @@ class Background:
         if self._core.journal.bytes_between(pinned, covered) > spare_bytes:
             logger.warning("low disk space: gave up the log after a snapshot that is being fetched")
             self.snapshots.release()
-            self.persistence.renew()
+            self.persistence.start_checkpoint()
 
-    def _keep_fence(self) -> None:
+    def _persist_fence(self) -> None:
         """Write a new fence to the data folder, so that it survives a restart."""
         fence = self._core.members.fenced_by
         assert fence is not None
@@ -231,15 +231,15 @@ class Background:
             return
         self._retention_at = now + self._limits.retention_period_s
         streams, clocks = self._machine.streams.values(), self._clocks
-        now_ms, by_age = clocks.log_ms(), not clocks.is_off
+        now_ms, by_age = clocks.log_ms(), not clocks.is_skewed
         trims = retention.due_trims(streams, now_ms, by_age=by_age)
         for trim in self._trims.run(trims, now_ms) if by_age else trims:
             start = self._machine.streams[trim.name].log_start_offset
-            self._propose(trim, 0, partial(_trimmed, trim.name, start))
+            self._propose(trim, 0, partial(_on_trimmed, trim.name, start))
         for command in self.idle_deletions.due(now_ms) if by_age else ():
-            self._propose(command, 0, partial(_deleted, command.name))
+            self._propose(command, 0, partial(_on_deleted, command.name))
 
-    def _keep_time(self, now: float) -> None:
+    def _propose_tick(self, now: float) -> None:
         """Propose a `Tick` periodically, so that log time survives a restart of all nodes.
 
         Open Kafka transactions also time out only when a `Tick` is applied.
@@ -251,7 +251,7 @@ class Background:
             self._tick_at = now + KEEP_TIME_S
             self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)
 
-    def _leave_if_drained(self, now: float) -> None:
+    def _step_down_if_drained(self, now: float) -> None:
         """Transfer leadership if this node is drained and another one can lead."""
         core = self._core
         if now >= self._leave_at and core.members.is_drained and core.may_change_members():
@@ -269,7 +269,7 @@ class Background:
         self.capacity.poll()
         core.disk_is_short = self.capacity.is_short()
         core.disk_is_full = self.capacity.is_full()
-        core.entry_room_bytes = self.capacity.last_room_bytes() / COPIES
+        core.entry_room_bytes = self.capacity.reserve_left_bytes() / COPIES
         # A follower knows only its own disk; it may become leader and accept appends at any time.
         has_room = not core.is_leader or core.majority_has_room()
         self.room_bytes = self.capacity.room_bytes() if has_room else -1.0
@@ -291,12 +291,12 @@ class Background:
             self._core.hand_off_leadership(successor)
 
 
-def _deleted(stream: str, outcome: object) -> None:
+def _on_deleted(stream: str, outcome: object) -> None:
     if outcome is None:  # a saved use returns the stream's description
         logger.info("deleted stream %s: it was empty and idle", stream, extra={"stream": stream})
 
 
-def _trimmed(stream: str, start: int, outcome: object) -> None:
+def _on_trimmed(stream: str, start: int, outcome: object) -> None:
     """Log the offsets that a retention trim removed, if it moved the log start past `start`."""
     if isinstance(outcome, int) and outcome > start:
         extra = {"stream": stream, "first": start, "last": outcome - 1}

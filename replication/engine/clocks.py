@@ -33,7 +33,7 @@ class Reading:
         self.ahead_ms = self.newest_ms = ahead_ms
         self.heard_at = now
 
-    def hear(self, ahead_ms: int, now: float) -> None:
+    def update(self, ahead_ms: int, now: float) -> None:
         """Take the higher of the last two readings: a late message makes a clock look slow."""
         self.ahead_ms, self.newest_ms = max(self.newest_ms, ahead_ms), ahead_ms
         self.heard_at = now
@@ -101,22 +101,22 @@ class Clocks:
         return {node: each - median_ms for node, each in ahead_ms.items()}
 
     @property
-    def is_off(self) -> bool:
+    def is_skewed(self) -> bool:
         """True if this node's clock is more than `offset_max_ms` from the majority's."""
         return abs(self.offsets_ms()[self._core.node_id]) > self.offset_max_ms
 
-    def knows(self, peer: str) -> bool:
+    def has_reading(self, peer: str) -> bool:
         """Return whether there is a recent reading of the peer's clock."""
         return peer in self._readings
 
     # ---- the others' clocks
 
-    def heard(self, peer: str, wall_ms: int) -> None:
+    def record_reading(self, peer: str, wall_ms: int) -> None:
         """Record a reading of the peer's wall clock."""
         now = clock.now()
         ahead_ms = wall_ms - int(now * 1000)
         if peer in self._readings:
-            self._readings[peer].hear(ahead_ms, now)
+            self._readings[peer].update(ahead_ms, now)
         else:
             self._readings[peer] = Reading(ahead_ms, now)
         self._check(now)

@@ -17,7 +17,7 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from ...storage.segments.names import STORE_SUFFIX, generation_of
 from ...storage.segments.store import Store
 from ..config import ReplicaConfig
-from ..model.partitions import partitions_of, whole_of
+from ..model.partitions import base_stream_name, partitions_of
 from ..streams.inspection.export import shared_until
 from ..streams.snapshots.staging import keep_as_piece
 from .forced_recovery import NotConfirmed, apply_all, write_applied
@@ -28,7 +28,7 @@ _SCAN_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Rejoined:
+class RejoinResult:
     node: str
     cluster_id: str
     """Id of the cluster that the folder belongs to now."""
@@ -57,7 +57,7 @@ def fence_of(folder: StoppedFolder) -> Succession:
     return fence
 
 
-def fence_in(path: str) -> Succession:
+def read_fence(path: str) -> Succession:
     """Open the data folder at `path` and return `fence_of` it.
 
     Raises NotConfirmed, StorageError, OSError.
@@ -98,7 +98,7 @@ def rejoin(
     discards: bool = False,
     save: Callable[[StoppedFolder, Mapping[str, int]], None] | None = None,
     files: FileSystem = OS_FILES,
-) -> Rejoined:
+) -> RejoinResult:
     """Move a fenced node's folder to the cluster that has replaced its own.
 
     The node restarts as an empty one with a new disk id; the batches that both clusters share are
@@ -132,10 +132,12 @@ def rejoin(
         for stream in filter(str.isdecimal, files.listdir(aside)):
             # Both clusters may have compacted since, producing different files with the same name.
             for segment in _segments(files, f"{aside}/{stream}"):
-                if not generation_of(segment) and (size := _cut_to_shared(files, segment, fence)):
+                if not generation_of(segment) and (
+                    size := _truncate_to_shared(files, segment, fence)
+                ):
                     keep_as_piece(files, folder, int(stream), segment)
                     kept_bytes += size
-    return Rejoined(node, fence.new_cluster_id, kept_bytes, unshared)
+    return RejoinResult(node, fence.new_cluster_id, kept_bytes, unshared)
 
 
 def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) -> dict[str, int]:
@@ -155,7 +157,7 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
 
 def _describe(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
     """Yield the count for each stream, summed over its partitions: one export covers them all."""
-    for whole in sorted(set(map(whole_of, counts))):
+    for whole in sorted(set(map(base_stream_name, counts))):
         names = partitions_of(streams, whole)
         of = f" ({len(names)} partitions)" if len(names) > 1 else ""
         yield f"{sum(counts.get(name, 0) for name in names)} of {whole}{of}"
@@ -173,7 +175,7 @@ def _batches(files: FileSystem, segment: str) -> Iterator[Batch]:
         yield from chain.from_iterable(store.scan(0, _SCAN_BYTES))
 
 
-def _cut_to_shared(files: FileSystem, segment: str, fence: Succession) -> int:
+def _truncate_to_shared(files: FileSystem, segment: str, fence: Succession) -> int:
     """Truncate a segment after the intact batches that both clusters have; return its new size."""
     size = sum(
         each.size for each in _batches(files, segment) if fence.shares(each.index, each.term)

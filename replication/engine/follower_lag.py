@@ -16,7 +16,7 @@ from ..raft.messages import Behind, Reach
 from ..runtime import clock
 
 MARKS_MAX = 4096
-"""Number of commit time samples (`Mark`) at which they are thinned out.
+"""Number of commit time samples (`CommitSample`) at which they are thinned out.
 
 About half as many remain for a year of history.
 """
@@ -26,7 +26,7 @@ LATE_S = 1.0
 """Seconds by which a local commit time must exceed the leader's before it is corrected."""
 
 
-class Mark(NamedTuple):
+class CommitSample(NamedTuple):
     """A sample of when the entries from `first_index` up to the next sample were committed."""
 
     first_index: int
@@ -41,7 +41,7 @@ class FollowerLag:
         self.own: Behind | None = None
         """This node's own lag, by the newest report of a leader."""
         self._core = core
-        self._marks: list[Mark] = []
+        self._marks: list[CommitSample] = []
         self._commit = core.applied_index()
         """Raft index up to which commit times have been sampled."""
         self._bytes = core.applied_bytes
@@ -53,12 +53,12 @@ class FollowerLag:
         """Record the entries that were committed and applied since the last call."""
         core = self._core
         if core.applied_bytes > self._bytes:
-            self._marks.append(Mark(self._commit + 1, now, self._bytes))
+            self._marks.append(CommitSample(self._commit + 1, now, self._bytes))
             self._commit, self._bytes = core.applied_index(), core.applied_bytes
             if len(self._marks) >= MARKS_MAX:
-                self._marks = _thinned(self._marks, now)
+                self._marks = _thin_samples(self._marks, now)
 
-    def behind(self, peer: str) -> Behind | None:
+    def lag_of(self, peer: str) -> Behind | None:
         """Return the replication lag of `peer`; None if unknown, or if this node is not the leader.
 
         If the peer is further behind than the oldest commit time sample, the values are lower
@@ -71,21 +71,21 @@ class FollowerLag:
         in_log = core.journal.bytes_between(has, core.commit_index())
         if has >= self._commit or not self._marks:
             return Behind(has, 0, in_log)
-        mark = self._marks[max(self._marks_until(has + 1) - 1, 0)]
+        mark = self._marks[max(self._samples_until(has + 1) - 1, 0)]
         is_in_log = has >= core.journal.base_index
         size = in_log if is_in_log else max(in_log, self._bytes - mark.bytes_before)
         return Behind(has, int((clock.now() - mark.at) * 1000), size)
 
-    def own_reach(self) -> Reach:
+    def own_progress(self) -> Reach:
         """Return the replication progress that this node sends in its health report."""
         core = self._core
-        found = {member.id: self.behind(member.id) for member in core.members.newest.members}
+        found = {member.id: self.lag_of(member.id) for member in core.members.newest.members}
         behind = {peer: each for peer, each in found.items() if each is not None}
         self._has |= {peer: each.has_index for peer, each in behind.items()}
         has = min(core.commit_index(), core.journal.wal.durable_index)
         return Reach(has, self.fetched_bytes, behind)
 
-    def heard(self, peer: str, reach: Reach) -> None:
+    def record_progress(self, peer: str, reach: Reach) -> None:
         """Process the replication progress in a peer's report."""
         core = self._core
         self._has[peer] = reach.has_index
@@ -97,21 +97,21 @@ class FollowerLag:
             # Before this node has caught up, its count of bytes lacks what the leader's has.
             if behind.has_index < self._commit and behind.ms and core.synced:
                 at = clock.now() - behind.ms / 1000
-                self._backdate(Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
+                self._backdate(CommitSample(behind.has_index + 1, at, self._bytes - behind.bytes))
 
-    def _marks_until(self, index: int) -> int:
+    def _samples_until(self, index: int) -> int:
         """Return the number of commit time samples that begin at or before Raft index `index`."""
         return bisect_right(self._marks, index, key=attrgetter("first_index"))
 
-    def _backdate(self, reported: Mark) -> None:
+    def _backdate(self, reported: CommitSample) -> None:
         """Adopt the leader's commit time for an entry, if this node has none or a later one."""
-        count = self._marks_until(reported.first_index)
+        count = self._samples_until(reported.first_index)
         if not count or self._marks[count - 1].at > reported.at + LATE_S:
             earlier = (mark._replace(at=min(mark.at, reported.at)) for mark in self._marks[:count])
             self._marks[:count] = [*earlier, reported]
 
 
-def _thinned(marks: list[Mark], now: float) -> list[Mark]:
+def _thin_samples(marks: list[CommitSample], now: float) -> list[CommitSample]:
     """Drop the commit time samples that are close to their predecessor, relative to their age."""
     kept = marks[:1]
     for mark in marks[1:]:

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 
 import msgspec
 
-from ...common.units import about_size
+from ...common.units import approx_size
 from ...storage.batches.record import Record, encode_records
 from ...storage.errors import StorageError
 from ...storage.filesystem import OS_FILES, FileSystem
@@ -29,9 +29,9 @@ from ...storage.folder.node_mark import Succession
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .. import levels
 from ..config import Address, ReplicaConfig
-from ..raft.members import Config, rebootstrapped, succeeding
+from ..raft.members import Config, bootstrap_members, with_succession
 from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
-from ..state.dedupe import body_digest
+from ..state.idempotency_keys import body_digest
 from ..state.machine import StateMachine
 from ..state.sections import Snapshot
 from ..streams.inspection.survey import StreamExtent, Survey, extents, replay, survey
@@ -125,7 +125,7 @@ def force(
         if old_id != confirmed:
             raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
         kept_in = f"replaced-{old_id}"
-        _keep_copy(files, recovered.folder.path, kept_in)
+        _back_up_files(files, recovered.folder.path, kept_in)
         committed = recovered.machine.applied_index
         apply_all(recovered)
         return rebootstrap(
@@ -231,7 +231,7 @@ def write_applied(recovered: Recovered) -> None:
     machine.backlog.created.clear()
     taken = machine.backlog.take_unwritten()
     streams.write(taken, {stream_id for stream_id, _ in machine.backlog.compactions})
-    machine.backlog.written(taken)
+    machine.backlog.mark_written(taken)
 
 
 def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery) -> None:
@@ -240,20 +240,20 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1
     before = machine.members or Config(())
-    members = rebootstrapped(before, cluster, folder.node_id, folder.disk_id)
+    members = bootstrap_members(before, cluster, folder.node_id, folder.disk_id)
     origin = folder.node_id, folder.disk_id, done.last_index, done.last_term
     succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
-    machine.apply_membership(index, succeeding(members, succession if done.fences else None))
+    machine.apply_membership(index, with_succession(members, succession if done.fences else None))
     machine.cluster_id = done.new_cluster_id
     # Clients keep using ids that the old cluster issued: these must not be issued again.
     machine.producers.next_id += GIVEN_SINCE
     # Every worker request takes a lease, but no cluster has issued one per µs since 1970.
     machine.groups.skip_leases(GIVEN_SINCE, 1000 * done.timestamp)
     machine.fork(index, term, done.timestamp)
-    machine.apply(index, term, memoryview(encode_commands(_event(machine, done))))
+    machine.apply(index, term, memoryview(encode_commands(_recovery_commands(machine, done))))
 
 
-def _event(machine: StateMachine, done: Recovery) -> list[Command]:
+def _recovery_commands(machine: StateMachine, done: Recovery) -> list[Command]:
     value = msgspec.json.encode(asdict(done))
     body = encode_records([Record(value)])
     now = done.timestamp
@@ -278,13 +278,14 @@ def _check_space(folder: StoppedFolder, found: Survey) -> None:
     free = folder.files.free_bytes(folder.path)
     if free < needed:
         raise NoSpace(
-            f"not enough disk space in {folder.path}: the recovery needs {about_size(needed)}, and "
-            f"{about_size(free)} is free. Nothing was changed. Free some space, or move the folder "
-            "to a larger disk; appends also need `disk_reserve` to be free"
+            f"not enough disk space in {folder.path}: the recovery needs {approx_size(needed)}, and"
+            f" "
+            f"{approx_size(free)} is free. Nothing was changed. Free some space, or move the folder"
+            f" to a larger disk; appends also need `disk_reserve` to be free"
         )
 
 
-def _keep_copy(files: FileSystem, path: str, name: str) -> None:
+def _back_up_files(files: FileSystem, path: str, name: str) -> None:
     """Back up the checkpoint, log and node file, so that the recovery can be undone."""
     target = f"{path}/{name}"
     if files.exists(target):

@@ -4,9 +4,10 @@ Apply cannot check these: it only touches memory, and secondary indexes are loca
 leader can, and its result is final: an entry commits only after exactly the log that preceded it
 when the leader proposed it. So a condition is checked at proposal time, against everything before
 the command, in two steps. First, with time to read indexes and files, against the records applied
-so far (`Watch.checked_to`). Then, in the iteration that proposes it, against the records applied
-since and the entries in flight. Apply may still accept or refuse those entries, so if one has a
-matching record the command waits until it is applied. `matching.py` bounds and shares that work.
+so far (`StreamConditions.checked_to`). Then, in the iteration that proposes it, against the records
+applied since and the entries in flight. Apply may still accept or refuse those entries, so if one
+has a matching record the command waits until it is applied. `matching.py` bounds and shares that
+work.
 
 Other refusals before proposal take the same path (`UnlessDuplicate`), because the command may be a
 duplicate of one in flight.
@@ -20,7 +21,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from ..errors import ConditionFailed, Refused
-from ..model.partitions import whole_of
+from ..model.partitions import base_stream_name
 from ..model.types import NoRecord
 from ..state.commands import (
     AddPartitions,
@@ -34,8 +35,8 @@ from ..state.commands import (
 from ..state.duplicates import FirstReceipt, may_be_duplicate
 from ..state.machine import StateMachine
 from ..state.stream import Stream
-from ..state.transactions import blame
-from .matching import Excluded, Group, Matcher
+from ..state.transactions import attribute_refusal
+from .matching import ExcludedRecords, Group, Matcher
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ class AppendCondition(NamedTuple):
     part_index: int | None
 
 
-class Watch:
+class StreamConditions:
     """One command's append conditions on one stream, and how far they have been checked."""
 
     __slots__ = ("checked_to", "conditions", "indexes", "next_partition", "stream")
@@ -73,13 +74,13 @@ class Watch:
         self.stream = stream
         self.indexes = dict(stream.indexes)
         """The index definitions with which the conditions were interpreted."""
-        self.conditions: dict[Excluded, None] = {}
+        self.conditions: dict[ExcludedRecords, None] = {}
         self.checked_to = stream.next_offset
         """Offset below which no record violates a condition."""
         self.next_partition: str | None = None
         """Name of the first partition that does not exist, if a condition covers all of them."""
 
-    def add(self, condition: Excluded) -> Excluded:
+    def add(self, condition: ExcludedRecords) -> ExcludedRecords:
         self.conditions[condition] = None
         return condition
 
@@ -93,7 +94,7 @@ class Guard:
     def __init__(
         self,
         command: AppendBatch | Transact,
-        watches: Sequence[Watch],
+        watches: Sequence[StreamConditions],
         machine: StateMachine,
         *,
         knows_all: Callable[[], bool],
@@ -130,17 +131,17 @@ class Guard:
             return duplicate
         try:
             for watch in self.watches.values():
-                if (verdict := self._follow(watch)) is not Verdict.HOLDS:
+                if (verdict := self._check_applied(watch)) is not Verdict.HOLDS:
                     return verdict
             for number, command in ahead:
-                if (verdict := self._precede(number, command)) is not Verdict.HOLDS:
+                if (verdict := self._check_in_flight(number, command)) is not Verdict.HOLDS:
                     return verdict
                 self.cleared = number
         except Exception as error:
             return check_failed(", ".join(self.watches), error, None)
         return Verdict.HOLDS
 
-    def _follow(self, watch: Watch) -> Verdict | Refused:
+    def _check_applied(self, watch: StreamConditions) -> Verdict | Refused:
         """Check the records that were applied since the last check."""
         stream, streams = watch.stream, self._machine.streams
         if streams.get(stream.name) is not stream or watch.indexes != stream.indexes:
@@ -165,14 +166,14 @@ class Guard:
                 watch.checked_to = batch.next_offset
         return Verdict.HOLDS
 
-    def _precede(self, number: int, command: Command) -> Verdict:
+    def _check_in_flight(self, number: int, command: Command) -> Verdict:
         """Check whether an earlier command that is still in flight may violate the conditions."""
         if not self._matcher.spend(1):
             return Verdict.BEHIND
         if isinstance(command, AppendBatch):
-            return self._precede_append((number, 0), command)
+            return self._check_pending_append((number, 0), command)
         if isinstance(command, DeleteStream | AddPartitions):
-            is_watched = any(whole_of(name) == command.name for name in self.watches)
+            is_watched = any(base_stream_name(name) == command.name for name in self.watches)
             return Verdict.WAIT if is_watched else Verdict.HOLDS
         if isinstance(command, EndTransaction):
             staged = self._machine.open_transactions.staged_of(command.producer[0])
@@ -183,11 +184,11 @@ class Guard:
             is_watched = any(append.stream in self.watches for append in appends)
             return Verdict.BEHIND if is_watched else Verdict.HOLDS
         for at, append in enumerate(appends_of(command)):
-            if (verdict := self._precede_append((number, at), append)) is not Verdict.HOLDS:
+            if (verdict := self._check_pending_append((number, at), append)) is not Verdict.HOLDS:
                 return verdict
         return Verdict.HOLDS
 
-    def _precede_append(self, key: tuple[int, int], append: AppendBatch) -> Verdict:
+    def _check_pending_append(self, key: tuple[int, int], append: AppendBatch) -> Verdict:
         watch = self.watches.get(append.stream)
         if watch is None or not watch.conditions:
             return Verdict.HOLDS
@@ -245,31 +246,31 @@ class UnlessDuplicate:
 
 def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:
     detail = f"the condition conflicts with the record at offset {offset}"
-    if stream == whole_of(stream):
-        return _attributed(ConditionFailed(detail, actual=offset), part_index)
-    return _attributed(
+    if stream == base_stream_name(stream):
+        return _with_part_index(ConditionFailed(detail, actual=offset), part_index)
+    return _with_part_index(
         ConditionFailed(f"{detail} in {stream}", actual=offset, stream=stream), part_index
     )
 
 
-def unproven(detail: str, part_index: int | None, **facts: int | str) -> Refused:
+def undecidable_refusal(detail: str, part_index: int | None, **facts: int | str) -> Refused:
     """Return the refusal for a condition that can be neither proved nor disproved.
 
     `actual` is -1, because released clients treat a real offset as proof that an earlier attempt of
     the append failed too.
     """
-    return _attributed(ConditionFailed(detail, actual=-1, **facts), part_index)
+    return _with_part_index(ConditionFailed(detail, actual=-1, **facts), part_index)
 
 
 def check_failed(stream: str, error: Exception, part_index: int | None) -> Refused:
     """Log an unexpected error in the check of a condition, and return the append's refusal."""
     reason = type(error).__name__
     logger.error(CHECK_FAILED, stream, reason, exc_info=error)
-    return unproven(CHECK_FAILED % (stream, reason), part_index)
+    return undecidable_refusal(CHECK_FAILED % (stream, reason), part_index)
 
 
-def _attributed(refusal: Refused, part_index: int | None) -> Refused:
-    return refusal if part_index is None else blame(refusal, "appends", part_index)
+def _with_part_index(refusal: Refused, part_index: int | None) -> Refused:
+    return refusal if part_index is None else attribute_refusal(refusal, "appends", part_index)
 
 
 def appends_of(command: Command) -> Sequence[AppendBatch]:

@@ -14,7 +14,7 @@ from itertools import chain, islice
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ..model.partitions import whole_of
+from ..model.partitions import base_stream_name
 from ..runtime import clock
 from ..state.commands import AlterStream, DeleteStream
 from ..state.idle_streams import candidates, is_idle, streams_in_use
@@ -64,7 +64,7 @@ class IdleDeletions:
         stream = self._machine.streams.get(name)
         if stream is None or DELETE_IDLE not in stream.config:
             return False
-        first = self._machine.streams.get(whole_of(name), stream)
+        first = self._machine.streams.get(base_stream_name(name), stream)
         self._used_until[first] = max(until_ms, self._used_until.get(first, 0))
         return True
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from ...common.moments import due_header, due_ms
 from ...storage.errors import StorageError
-from ..state.jobs.queue import later
+from ..state.jobs.queue import time_after
 from ..state.machine import StateMachine
 from ..streams.disk.stream_files import StreamFiles
 
@@ -48,7 +48,7 @@ def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now
         times = {at: max(clock, job.free_at - age_ms) for at, job in waiting.items()}
         untried = [at for at, job in waiting.items() if not (job.attempts or job.member)]
         for at, due in _due_times(files, machine.streams[stream].id, untried):
-            times[at] = later(clock, max(0, due - now_ms))
+            times[at] = time_after(clock, max(0, due - now_ms))
         queue = machine.groups.jobs.find(group, stream)
         if times and queue is not None:
             queue.reschedule(times)

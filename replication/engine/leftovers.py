@@ -73,7 +73,7 @@ class Leftovers:
             self._run(self._kept)
         elif now >= self._list_at:
             self._list_at = math.inf
-            self._jobs.run(WorkerThread.STREAMS, self._still_there, self._removed)
+            self._jobs.run(WorkerThread.STREAMS, self._still_there, self._on_removed)
 
     def _still_there(self) -> dict[str, str]:
         found = self.overdue.items()
@@ -83,7 +83,7 @@ class Leftovers:
         """Run `job` on the streams thread, with the names of the copies that may be removed."""
         self._is_listed, events = True, self._machine.streams.get(EVENTS)
         where = (events.id, events.log_start_offset) if events is not None else None
-        self._jobs.run(WorkerThread.STREAMS, lambda: job(self._expiring(where)), self._removed)
+        self._jobs.run(WorkerThread.STREAMS, lambda: job(self._expiring(where)), self._on_removed)
 
     def _expiring(self, where: tuple[int, int] | None) -> set[str]:
         """Read the recoveries from a stream id and offset on; an unreadable one keeps its copy."""
@@ -112,7 +112,7 @@ class Leftovers:
         try:
             Staging(files, folder).discard()
             for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):
-                if logs.log(int(name)) is None and not logs.held.kept(int(name)):
+                if logs.log(int(name)) is None and not logs.held.retained_segments(int(name)):
                     files.remove_folder(f"{folder.streams_folder}/{name}")
         except OSError as error:  # such as a file that another program has put there
             remaining[folder.streams_folder] = f"cannot remove leftover files: {error}"
@@ -129,7 +129,7 @@ class Leftovers:
                     logger.info("removed the copy made by a forced recovery", extra={"path": path})
         return remaining
 
-    def _removed(self, done: Future[dict[str, str]]) -> None:
+    def _on_removed(self, done: Future[dict[str, str]]) -> None:
         known, self.overdue = self.overdue, done.result()
         for path, reason in self.overdue.items():
             if path not in known:

@@ -81,7 +81,7 @@ class LogWriter:
             and self._runtime.may_wait(self._write_s)
         )
 
-    def hangs(self, now: float) -> bool:
+    def is_stalled(self, now: float) -> bool:
         """Return whether the running flush has taken over `HANG_S`, so another node should lead."""
         return self.is_flushing and now - self._began_at > HANG_S
 
@@ -94,7 +94,7 @@ class LogWriter:
         self._capacity.spend(flush.size_bytes)
         self.is_flushing = True
         self._began_at = clock.now()
-        ended_later = partial(self._guard, self._ended_later, flush)
+        ended_later = partial(self._guard, self._on_async_flush, flush)
         if not self.is_quick(flush.size_bytes):
             self._runtime.run(WorkerThread.WAL, flush.run, ended_later)
             return False
@@ -102,14 +102,14 @@ class LogWriter:
         done = self._runtime.run_quickly(WorkerThread.WAL, flush.run, ended_later)
         if done is None:
             return False
-        self._ended(flush, done)
+        self._finish_flush(flush, done)
         return True
 
-    def _ended_later(self, flush: Flush, done: Future[None]) -> bool:
-        self._ended(flush, done)
+    def _on_async_flush(self, flush: Flush, done: Future[None]) -> bool:
+        self._finish_flush(flush, done)
         return self._on_flushed()
 
-    def _ended(self, flush: Flush, done: Future[None]) -> None:
+    def _finish_flush(self, flush: Flush, done: Future[None]) -> None:
         """Count the flushed entries as durable, and release the messages that waited for them."""
         self.is_flushing = False
         done.result()  # a failed write or fsync raises here, and ends the node
@@ -138,9 +138,9 @@ class LogWriter:
             self._loading.add(start)
             job = self._wal.load(start, LOAD_BYTES)
             generation = self._journal.generation
-            self._jobs.run(WorkerThread.STREAMS, job, partial(self._loaded, start, generation))
+            self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_loaded, start, generation))
 
-    def _loaded(self, start: int, generation: int, done: Future[list[Entry]]) -> None:
+    def _on_loaded(self, start: int, generation: int, done: Future[list[Entry]]) -> None:
         self._loading.discard(start)
         try:
             entries = done.result()
@@ -148,5 +148,5 @@ class LogWriter:
             logger.error("the write-ahead log is damaged", extra={"reason": str(damage)})
             self._on_damaged(start)
         else:
-            self._journal.supply(start, entries, generation)
+            self._journal.add_loaded(start, entries, generation)
             self._core.entries_loaded()

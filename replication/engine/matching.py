@@ -17,7 +17,7 @@ from typing import Final, Protocol, TypeAlias
 
 from ...storage.batches.batch import BODY_BYTES_MAX, Batch
 from ...storage.batches.codec import CODEC_KAFKA, unpack
-from ...storage.batches.kafka import is_small, kept_kafka_batch
+from ...storage.batches.kafka import is_small, stored_kafka_batch
 from ...storage.batches.record import StoredRecord, decode_rows
 from ...storage.errors import UnpacksTooLarge
 from ...storage.filesystem import Buffer
@@ -62,7 +62,7 @@ class Query(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Excluded:
+class ExcludedRecords:
     """One condition on one stream: no record from offset `start` on matches `query`."""
 
     query: Query
@@ -76,19 +76,19 @@ class Excluded:
         self.value_count = sum(counts) or 1
 
 
-Matches: TypeAlias = Mapping[Excluded, int | Exception]
+Matches: TypeAlias = Mapping[ExcludedRecords, int | Exception]
 """The conditions that a batch violates, each with the first matching offset, or with the error that
 kept it from being checked.
 """
 
 
-class Table:
+class ConditionTable:
     """A lookup table from values to the conditions that name them, for one `Group` and stream."""
 
-    def __init__(self, conditions: Sequence[Excluded]) -> None:
+    def __init__(self, conditions: Sequence[ExcludedRecords]) -> None:
         self.conditions = conditions
         self.value_count = sum(each.value_count for each in conditions)
-        self.sources: dict[int, tuple[Source, defaultdict[Value, list[Excluded]]]] = {}
+        self.sources: dict[int, tuple[Source, defaultdict[Value, list[ExcludedRecords]]]] = {}
         """Each value source, with the conditions that name each of its values; by `id(source)`."""
         self.results: dict[Hashable, Matches | None] = {}
         """Matches by batch; None while a worker thread computes them."""
@@ -108,7 +108,7 @@ class Table:
 
     def match(self, records: Sequence[StoredRecord]) -> tuple[Matches, int]:
         """Return the conditions that `records` violate, and the work done, in condition values."""
-        matches: dict[Excluded, int | Exception] = {}
+        matches: dict[ExcludedRecords, int | Exception] = {}
         candidates = dict.fromkeys(self._match_all)
         offsets: dict[int, defaultdict[Value, set[int]]] = {}
         for key, (source, wanted) in self.sources.items():
@@ -123,7 +123,10 @@ class Table:
             for value in found:
                 candidates |= dict.fromkeys(wanted[value])
         for each in candidates:
-            if each not in matches and (first := _first(each, records, offsets)) is not None:
+            if (
+                each not in matches
+                and (first := _first_violation(each, records, offsets)) is not None
+            ):
                 matches[each] = first
         return matches, sum(each.value_count for each in candidates)
 
@@ -138,8 +141,8 @@ class Table:
         return dict.fromkeys(self.conditions, error)
 
 
-def _first(
-    condition: Excluded,
+def _first_violation(
+    condition: ExcludedRecords,
     records: Sequence[StoredRecord],
     offsets: Mapping[int, Mapping[Value, set[int]]],
 ) -> int | None:
@@ -162,8 +165,8 @@ class Group:
     """The conditions of commands that were queued together, by stream id."""
 
     def __init__(self) -> None:
-        self.conditions: defaultdict[int, list[Excluded]] = defaultdict(list)
-        self.tables: dict[int, Table] = {}
+        self.conditions: defaultdict[int, list[ExcludedRecords]] = defaultdict(list)
+        self.tables: dict[int, ConditionTable] = {}
         self.value_count = 0
 
 
@@ -178,7 +181,7 @@ class Matcher:
         self._open: Group | None = None
         self._budget = BUDGET
 
-    def join(self, conditions: Mapping[int, Sequence[Excluded]]) -> Group:
+    def join(self, conditions: Mapping[int, Sequence[ExcludedRecords]]) -> Group:
         """Add one command's conditions, by stream id, to a `Group`, and return that group.
 
         A new group is started if the current one is full or has begun matching.
@@ -220,12 +223,12 @@ class Matcher:
             return None
         table = group.tables.get(stream_id)
         if table is None:
-            table = group.tables[stream_id] = Table(group.conditions[stream_id])
+            table = group.tables[stream_id] = ConditionTable(group.conditions[stream_id])
             self.spend(4 * table.value_count)
         if key in table.results:
             return table.results[key]
         try:
-            matches = self._inline(table, batch)
+            matches = self._match_inline(table, batch)
         except Exception as error:
             matches = table.all_fail(error)
         if matches is not None:
@@ -236,7 +239,7 @@ class Matcher:
             self._jobs.run(WorkerThread.STREAMS, job, partial(_store, table, key))
         return matches
 
-    def _inline(self, table: Table, batch: Batch | AppendBatch) -> Matches | None:
+    def _match_inline(self, table: ConditionTable, batch: Batch | AppendBatch) -> Matches | None:
         """Match the batch on the event loop; return None if that would take too long."""
         searched = table.value_count * len(batch.body)
         is_few = table.value_count <= 4 * batch.count
@@ -261,7 +264,7 @@ class Matcher:
 def small_body(batch: Batch | AppendBatch, bytes_max: int) -> Buffer | None:
     """Return the uncompressed native body; None if the records expand beyond `bytes_max`."""
     if batch.codec == CODEC_KAFKA:  # beyond its limit, `unpack` returns placeholders
-        is_fit = is_small(kept_kafka_batch(batch.body), bytes_max)
+        is_fit = is_small(stored_kafka_batch(batch.body), bytes_max)
         return unpack(batch.codec, batch.body, BODY_BYTES_MAX) if is_fit else None
     try:
         return unpack(batch.codec, batch.body, bytes_max)
@@ -276,7 +279,7 @@ def _without_offsets(body: Buffer) -> list[StoredRecord]:
     ]
 
 
-def _store(table: Table, key: Hashable, done: Future[Matches]) -> None:
+def _store(table: ConditionTable, key: Hashable, done: Future[Matches]) -> None:
     try:
         table.results[key] = done.result()
     except Exception as error:

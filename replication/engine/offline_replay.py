@@ -26,7 +26,7 @@ class CompactionDiffers(StorageError):
 def discard_backlog(machine: StateMachine, pending: Collection[PendingRun] = ()) -> None:
     """Treat the disk backlog as done, except the runs in `pending`; for a replay without files."""
     backlog = machine.backlog
-    backlog.written(backlog.take_unwritten())
+    backlog.mark_written(backlog.take_unwritten())
     backlog.created.clear()
     if backlog.compactions:
         backlog.compactions = deque(run for run in backlog.compactions if run in pending)
@@ -59,7 +59,7 @@ def _compact_next(machine: StateMachine, files: StreamFiles) -> None:
         while (outcome := work.step()[1]) is not Outcome.DONE:
             if outcome is not Outcome.CONTINUES:
                 work.run = _adopt(stream, work)
-    machine.compacted(stream_id, lambda each: each is run)
+    machine.mark_compacted(stream_id, lambda each: each is run)
 
 
 def _adopt(stream: Stream, work: RunWork) -> CompactedRun:

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 
 from .. import levels
 from ..model.cluster_status import Health
-from ..model.measures import Measures
+from ..model.metrics import Counters
 from ..raft.core import RaftCore
 from ..raft.messages import Hello, Report
 from ..runtime import clock
 from ..streams.disk.capacity import Capacity
 from ..streams.repair.repairs import Repairs
-from ..streams.snapshots.neighbours import Distant
+from ..streams.snapshots.source_choice import PeerDistance
 from .clocks import Clocks
 from .follower_lag import FollowerLag
 
@@ -31,7 +31,7 @@ STEADY = 8
 
 
 @dataclass(slots=True)
-class Heard:
+class PeerReport:
     """The latest information from one peer."""
 
     at: float
@@ -53,7 +53,7 @@ class Reports:
         core: RaftCore,
         clocks: Clocks,
         capacity: Capacity,
-        measures: Measures,
+        measures: Counters,
         repairs: Repairs,
         lag: FollowerLag,
         settings: dict[str, int],
@@ -66,7 +66,7 @@ class Reports:
         self.settings = settings
         self._repairs = repairs
         self._lag = lag
-        self._heard: dict[str, Heard] = {}
+        self._heard: dict[str, PeerReport] = {}
         self._report_at = float("-inf")
         self._reported_inodes: object = None
         self._led_at = clock.now()
@@ -102,10 +102,10 @@ class Reports:
         round_trip_s = self._heard[peer].round_trip_s if self.is_heard(peer) else None
         return None if round_trip_s is None else round(round_trip_s * 1000, 3)
 
-    def distances(self) -> dict[str, Distant]:
+    def distances(self) -> dict[str, PeerDistance]:
         """Return the minimum round-trip time and replication progress of each responsive peer."""
         return {
-            peer: Distant(heard.round_trip_s_min, heard.report.reach)
+            peer: PeerDistance(heard.round_trip_s_min, heard.report.reach)
             for peer, heard in sorted(self._heard.items())
             if heard.report is not None and heard.round_trip_s is not None and self.is_heard(peer)
         }
@@ -131,10 +131,12 @@ class Reports:
 
     # ---- the exchange of reports
 
-    def introduced(self, peer: str, hello: Hello) -> None:
+    def on_hello(self, peer: str, hello: Hello) -> None:
         """Record a peer's hello, and send it a first report."""
         # Builds below feature level 2 send no reports, so they never count as silent.
-        self._heard[peer] = Heard(clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf)
+        self._heard[peer] = PeerReport(
+            clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf
+        )
         self.send_report(peer)
 
     def send_report(self, peer: str) -> None:
@@ -147,11 +149,11 @@ class Reports:
             echo = heard.report.sent_us, max(0, now_us - _us(heard.at))
         members = self._core.members
         ids = tuple(member.id for member in members.newest.members)
-        listed, reach = (members.index, ids), self._lag.own_reach()
+        listed, reach = (members.index, ids), self._lag.own_progress()
         report = Report(self._clocks.own_ms(), self._health(), now_us, echo, listed, reach)
         self._core.gate.post(peer, report)
 
-    def heard(self, peer: str, report: Report) -> None:
+    def on_report(self, peer: str, report: Report) -> None:
         now = clock.now()
         heard = self._heard[peer]
         is_first = heard.report is None
@@ -162,15 +164,15 @@ class Reports:
             before_s = taken_s if heard.round_trip_s is None else heard.round_trip_s
             heard.round_trip_s = before_s + (taken_s - before_s) / STEADY
             heard.round_trip_s_min = min(heard.round_trip_s_min, taken_s)
-        self._clocks.heard(peer, report.wall_ms)
+        self._clocks.record_reading(peer, report.wall_ms)
         if report.members is not None:
-            self._core.members.hear(peer, *report.members)
+            self._core.members.record_peer_config(peer, *report.members)
         if report.reach is not None:
-            self._lag.heard(peer, report.reach)
+            self._lag.record_progress(peer, report.reach)
             if is_first or report.echo is None:
                 self.send_report(peer)  # both know the round trip before either fetches a snapshot
 
-    def hurry(self) -> None:
+    def poll_soon(self) -> None:
         """Make the next poll send the reports."""
         self._report_at = float("-inf")
 
@@ -179,7 +181,7 @@ class Reports:
         inodes = self._capacity.inodes
         if inodes is not None and inodes.is_near() and inodes.counts() != self._reported_inodes:
             self._reported_inodes = inodes.counts()
-            self.hurry()  # the leader admits new streams by these counts
+            self.poll_soon()  # the leader admits new streams by these counts
         if now >= self._report_at:
             self._report_at = now + REPORT_S
             self._led_at = max(self._led_at, now - self._core.silence_s())

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from ...storage.errors import Damaged, Poisoned
-from .measures import DerivedWork, Measures
+from .metrics import Counters, DerivedWork
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ UNDECODABLE: Final = (
 _NAMES: Final = {"jobs": "job dispatch", "conversion": "format conversion"}
 
 
-def report(measures: Measures, work: DerivedWork, stream: str, error: Exception) -> None:
+def report(measures: Counters, work: DerivedWork, stream: str, error: Exception) -> None:
     """Count and log an error in derived work. Call it on the event loop."""
     measures.derived_work_errors[work] += 1
     reason = f"{type(error).__name__}: {error!s:.200}"
@@ -35,7 +35,7 @@ def report(measures: Measures, work: DerivedWork, stream: str, error: Exception)
 
 
 @contextmanager
-def reported(measures: Measures, work: DerivedWork, stream: str) -> Iterator[None]:
+def reported(measures: Counters, work: DerivedWork, stream: str) -> Iterator[None]:
     """Count and log any exception raised in the `with` block, then re-raise it."""
     try:
         yield

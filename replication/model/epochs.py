@@ -40,7 +40,7 @@ Even with a wrong clock, this leaves epochs below `EPOCH_MAX` for later election
 """
 
 
-class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EpochStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The offset at which a term began in a stream, and that term's epoch."""
 
     term: Number
@@ -54,9 +54,9 @@ class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A stream's leader epoch history. Immutable, so that a snapshot may share it."""
 
-    forks: Annotated[tuple[Start, ...], msgspec.Meta(min_length=1)] = (Start(0, 0, 0),)
+    forks: Annotated[tuple[EpochStart, ...], msgspec.Meta(min_length=1)] = (EpochStart(0, 0, 0),)
     """The first epoch of the stream, and of each fork (restore or forced recovery) since."""
-    terms: tuple[Start, ...] = ()
+    terms: tuple[EpochStart, ...] = ()
     """The newest terms in which records were appended."""
 
     @property
@@ -69,13 +69,15 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
         at = bisect_right(self.forks, term, key=attrgetter("term"))
         return self.forks[max(at - 1, 0)].epoch_in(term)
 
-    def written(self, term: int, offset: int) -> Epochs:
+    def after_append(self, term: int, offset: int) -> Epochs:
         """Return the epochs after an append at `offset`."""
         if self.terms and self.terms[-1].term == term:
             return self
-        return Epochs(self.forks, (*self.terms, Start(term, self.of(term), offset))[-TERMS_KEPT:])
+        return Epochs(
+            self.forks, (*self.terms, EpochStart(term, self.of(term), offset))[-TERMS_KEPT:]
+        )
 
-    def forked(self, term: int, epoch: int, offset: int) -> Epochs:
+    def after_fork(self, term: int, epoch: int, offset: int) -> Epochs:
         """Return the epoch history after a fork (a restore or forced recovery) at `offset`.
 
         Raft term `term` gets `epoch`, unless its epoch is already higher. If the term has records
@@ -83,7 +85,9 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         if self.terms and self.terms[-1].term == term:
             offset = self.terms[-1].offset
-        return Epochs((*self.forks, Start(term, max(epoch, self.of(term)), offset)), self.terms)
+        return Epochs(
+            (*self.forks, EpochStart(term, max(epoch, self.of(term)), offset)), self.terms
+        )
 
     def is_former(self, epoch: int) -> bool:
         """Return whether `epoch` predates this stream's creation or its latest fork."""

@@ -37,7 +37,7 @@ class Limit:
     most_before: int | None = None
     """The limit below feature level 6, if it differs."""
 
-    def most_at(self, feature_level: int) -> int:
+    def maximum_at(self, feature_level: int) -> int:
         return self.most if feature_level >= levels.HIGHER_LIMITS else self.most_before or self.most
 
 
@@ -61,7 +61,7 @@ def refusal(
 ) -> Refused:
     """Return the error for exceeding the limit `name`."""
     limit = LIMITS[name]
-    most = limit.most_at(feature_level)
+    most = limit.maximum_at(feature_level)
     detail = f"reached the limit of {most:,} {limit.things.format_map(owner)}"
     return kind(f"{detail}: {limit.remedy}", limit=name, limit_count=most)
 

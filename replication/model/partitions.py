@@ -18,7 +18,7 @@ def partition_name(whole: str, number: int) -> str:
     return f"{whole}{_MARK}{number}" if number else whole
 
 
-def whole_of(name: str) -> str:
+def base_stream_name(name: str) -> str:
     """Return the stream name without its partition suffix: `orders` for `orders@2`."""
     return name.partition(_MARK)[0]
 

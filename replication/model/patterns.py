@@ -26,6 +26,6 @@ def patterns_of(text: str) -> Patterns:
     return _short_patterns(text) if len(text) <= 1000 else _long_patterns(text)
 
 
-def is_order(name: str) -> bool:
+def is_global_order(name: str) -> bool:
     """Return whether `name` denotes a global order (`@` and patterns) rather than a stream."""
     return name.startswith(ORDER_MARK)

@@ -26,7 +26,7 @@ class ProducerStamp(msgspec.Struct, frozen=True):
     """Number of the batch among those that this producer sent to this stream, from 0."""
 
 
-class AskedTerm(msgspec.Struct, frozen=True):
+class RequestedTerm(msgspec.Struct, frozen=True):
     """A query term as the client sent it: a secondary index has one of these values."""
 
     index: str | None
@@ -34,7 +34,7 @@ class AskedTerm(msgspec.Struct, frozen=True):
     values: Sequence[tuple[bytes, TermType]]
 
 
-AskedItems = Sequence[Sequence[AskedTerm]]
+AskedItems = Sequence[Sequence[RequestedTerm]]
 """A query: a record matches if it meets all terms of any item."""
 
 
@@ -61,7 +61,7 @@ class NoRecord:
 
         The value is looked up in the secondary index `index`, or in the key if `index` is None.
         """
-        return cls([[AskedTerm(index, [(value, type_)])]], after, is_query=False)
+        return cls([[RequestedTerm(index, [(value, type_)])]], after, is_query=False)
 
 
 class Append(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ Once the log names the members, a majority of the voters elects. Bootstrapping a
 requires *all* configured nodes, each with an empty disk. A majority of empty disks is not enough:
 they may have replaced the disks of a cluster whose data the other nodes still have.
 
-An operator who knows that a node is lost can bootstrap without it (`go_without`), unless a
+An operator who knows that a node is lost can bootstrap without it (`exclude_lost`), unless a
 connected node has data.
 
 A starting node waits briefly for the learners before it campaigns: one of them may have become the
@@ -39,10 +39,10 @@ class Bootstrap:
     def introduced(self, hello: Hello) -> None:
         self._hellos[hello.node] = hello
 
-    def go_without(self, lost: frozenset[str]) -> None:
+    def exclude_lost(self, lost: frozenset[str]) -> None:
         self._lost = lost
 
-    def suffices(self, others: AbstractSet[str]) -> bool:
+    def has_quorum(self, others: AbstractSet[str]) -> bool:
         """Return whether this node's vote and those of `others` make it the leader."""
         voters = self._members.newest.voters().keys() - {self._members.node_id}
         if self._members.is_known:
@@ -54,9 +54,11 @@ class Bootstrap:
 
         Like `Members.may_vote`, but refuses a bootstrap vote while a connected peer has data.
         """
-        return self._members.may_vote(addressed) and (addressed is not None or not self.with_data())
+        return self._members.may_vote(addressed) and (
+            addressed is not None or not self.peers_with_data()
+        )
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         members = self._members
         is_active = members.is_voter and members.fenced_by is None
         return is_active and (members.is_known or self.may_vote(None))
@@ -72,12 +74,12 @@ class Bootstrap:
         """Stop waiting for learners: a leader was heard from, and it has contacted them."""
         self._learners_until = float("-inf")
 
-    def with_data(self) -> list[str]:
+    def peers_with_data(self) -> list[str]:
         """Return the connected peers that have data or are waiting to join a cluster."""
         connected = filter(self._is_connected, self._hellos)
         return [node for node in connected if not self._hellos[node].is_empty]
 
-    def awaited(self) -> dict[str, str]:
+    def awaited_voters(self) -> dict[str, str]:
         """Return the voters that this node waits for to elect a leader, each with the reason."""
         me = self._members.node_id
         others = (each for each in self._members.newest.members if each.is_voter and each.id != me)

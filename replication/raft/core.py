@@ -1,10 +1,10 @@
 """Raft, with pysyncobj's elections and our own replication.
 
 pysyncobj 0.3.17 loses acknowledged writes in seven ways (`replication/DESIGN.md` names them).
-`Elections` keeps its election skeleton; `Following`, `Leading` and `RaftCore` replace the rest:
-appending, acknowledging, applying, reading. None of them does I/O or uses an event loop: messages
-come in through `receive`, go out through the gate, time passes through `tick`, and the same code
-runs in a simulator.
+`Elections` keeps its election skeleton; `FollowerRole`, `LeaderRole` and `RaftCore` replace the
+rest: appending, acknowledging, applying, reading. None of them does I/O or uses an event loop:
+messages come in through `receive`, go out through the gate, time passes through `tick`, and the
+same code runs in a simulator.
 
 Invariants:
 
@@ -35,8 +35,8 @@ from ..runtime import clock
 from .following import Machine
 from .gate import Gate
 from .journal import RaftJournal
-from .leading import Leading
-from .members import Config, Members, encode_config, is_one_step, next_step
+from .leading import LeaderRole
+from .members import Config, Members, encode_config, is_one_step, next_automatic_change
 from .messages import Message, TimeoutNow
 from .progress import LeadershipTransfer, Progress
 from .upstream import CANDIDATE, COMMAND, FOLLOWER, MEMBERS
@@ -57,7 +57,7 @@ class Proposal(Protocol):
         """Report that leadership was lost: the entry may still be committed."""
 
 
-class RaftCore(Leading):
+class RaftCore(LeaderRole):
     """A complete Raft node: the roles, plus proposals, reads, membership and leadership transfer.
 
     Owns the proposals that wait to be applied and the transfer in progress. Each proposal is
@@ -188,11 +188,11 @@ class RaftCore(Leading):
         super().introduced(peer, disk_id)
         if is_new and self._progress.pop(self._node(peer), None) is not None:
             # Acknowledgements from the peer's previous disk do not apply to this one.
-            self._lead_members()
+            self._sync_progress()
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self._progress = {}
-        self._lead_members()
+        self._sync_progress()
         self._reads.fail()
         super()._SyncObj__onBecomeLeader()
         if not self.members.is_known:
@@ -200,7 +200,7 @@ class RaftCore(Leading):
         self._kick = True
         logger.info("became leader", extra={"term": self._term, "index": self._noop_index})
 
-    def _was_applied(self, index: int, result: Any) -> None:
+    def _on_applied(self, index: int, result: Any) -> None:
         proposal = self._waiting.pop(index, None)
         if proposal is not None:
             proposal.applied(result)
@@ -257,17 +257,17 @@ class RaftCore(Leading):
         index = self._wal.last_index + 1
         self.journal.add(MEMBERS + encode_config(config), index, self._term)
         self.members.add(index, config)
-        self._adopt()
+        self._adopt_config()
         self._kick = True
         roles = {member.id: member.role for member in config.members}
         logger.info("changing membership", extra={"index": index, "members": roles})
 
-    def _adopt(self) -> None:
-        super()._adopt()
+    def _adopt_config(self) -> None:
+        super()._adopt_config()
         if self.is_leader:
-            self._lead_members()
+            self._sync_progress()
 
-    def _lead_members(self) -> None:
+    def _sync_progress(self) -> None:
         """Add and remove `Progress` records so that they match the current membership."""
         targets = self._others | self._learners
         for node in targets - set(self._progress):
@@ -279,7 +279,7 @@ class RaftCore(Leading):
         # Voters are sent to first: appends wait for them.
         in_order = sorted(self._progress.items(), key=lambda item: item[0] in self._learners)
         self._progress = dict(in_order)
-        step = next_step(self.members.newest, self._disk_ids, lambda _: True)
+        step = next_automatic_change(self.members.newest, self._disk_ids, lambda _: True)
         self._has_next_step = step is not None
         self.on_durable()
         if self._transfer is not None and self._transfer.target not in self._others:
@@ -313,7 +313,7 @@ class RaftCore(Leading):
     def _change_automatically(self) -> None:
         """Append the next automatic membership change, if any: a new disk id or a promotion."""
         if self.may_change_members():
-            step = next_step(self.members.newest, self._disk_ids, self._may_be_promoted)
+            step = next_automatic_change(self.members.newest, self._disk_ids, self._may_be_promoted)
             if step is not None:
                 self._append_config(step)
 
@@ -343,7 +343,7 @@ class RaftCore(Leading):
             self._notice_at = clock.now() + COMMIT_NOTICE_S
         self._replicate_new()
         if self._reads.waiting:
-            self._reads.check(self._echoed, self._quorum)
+            self._reads.check(self._count_replied, self._is_quorum)
         if self._has_next_step:
             self._change_automatically()
         if self._transfer is not None:

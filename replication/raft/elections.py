@@ -113,15 +113,15 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._heard = float("-inf")
         self._voters: set[str] = set()
         self._pre_vote: PreVote | None = None
-        conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, **_periods(timing))
+        conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, **_timeout_settings(timing))
         super().__init__(self._node(self.node_id), [], conf, transport=gate)
         self._poller = _NoSockets()
         self._need_dump = False
         self._upstream_log = journal
         self._term, self._voted_for = journal.getCurrentTerm(), journal.getVotedForNodeId()
         self._applied = self._commit = applied_index
-        gate.voter_of = self._voter_asked
-        self._adopt()
+        gate.voter_of = self._voter_disk_id
+        self._adopt_config()
         if not self._others:
             self._deadline = clock.now()
         if self._applied < journal.base_index:
@@ -130,9 +130,9 @@ class Elections(SyncObj):  # type: ignore[misc]
                 f" but the log begins after {journal.base_index}"
             )
 
-    def retime(self) -> None:
+    def update_timing(self) -> None:
         """Pass the changed `timing` to pysyncobj."""
-        for name, period_s in _periods(self.timing).items():
+        for name, period_s in _timeout_settings(self.timing).items():
             setattr(self.conf, name, period_s)
 
     # ---- state of this node and its peers
@@ -174,24 +174,24 @@ class Elections(SyncObj):  # type: ignore[misc]
 
     # ---- members
 
-    def _adopt(self) -> None:
+    def _adopt_config(self) -> None:
         """Take voters and learners from the newest config in the log, committed or not."""
         others = [member for member in self.members.newest.members if member.id != self.node_id]
         self._others = {self._node(member.id) for member in others if member.is_voter}
         self._learners = {self._node(member.id) for member in others if not member.is_voter}
-        self._update_counted()
+        self._update_voters()
 
-    def _update_counted(self) -> None:
+    def _update_voters(self) -> None:
         voters, heard = self.members.newest.voters(), self._disk_ids
         self._counted = {node for node in self._others if voters[node.id] == heard.get(node.id)}
 
     def introduced(self, peer: str, disk_id: str) -> None:
         """Record the disk id that `peer` sent when it opened a connection."""
         self._disk_ids[peer] = disk_id
-        self._update_counted()
+        self._update_voters()
         self._expect_leader()
 
-    def _voter_asked(self, peer: str) -> str | None:
+    def _voter_disk_id(self, peer: str) -> str | None:
         """Return the disk id to address in a vote request to `peer`; None during bootstrap."""
         if not self.members.is_known:
             return None
@@ -210,7 +210,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         self.gate.forget(peer)
         self.gate._onNodeDisconnected(node)
         if node == self._leader and self._state == FOLLOWER:
-            self._deadline = min(self._deadline, clock.now() + self._head_start())
+            self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
             self._leader, self._heard = None, float("-inf")
 
     def _expect_leader(self) -> None:
@@ -220,9 +220,9 @@ class Elections(SyncObj):  # type: ignore[misc]
         new cluster waits until all nodes are connected, since its first config names their disks.
         """
         here = {node.id for node in self._others & self._connected} & self._disk_ids.keys()
-        if self.bootstrap.suffices(here) and self._leader is None and self._state == FOLLOWER:
+        if self.bootstrap.has_quorum(here) and self._leader is None and self._state == FOLLOWER:
             self._pre_vote = None
-            self._deadline = min(self._deadline, clock.now() + self._head_start())
+            self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
 
     def still_receiving(self, peer: str) -> bool:
         """Treat a partly received message from the leader as a heartbeat.
@@ -238,7 +238,7 @@ class Elections(SyncObj):  # type: ignore[misc]
     def _election_timeout(self) -> float:
         return float(self._SyncObj__generateRaftTimeout())
 
-    def _head_start(self) -> float:
+    def _campaign_delay_s(self) -> float:
         """Return the seconds to wait before campaigning when the leader is known to be gone."""
         return HEAD_START_S + (self._election_timeout() - self.timing.election_timeout_s_min) / 2
 
@@ -262,7 +262,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         own = self.node_id <= leader, self.node_id
         return sum((voter <= leader, voter) < own for voter in others)
 
-    def _quorum(self, count: int) -> bool:
+    def _is_quorum(self, count: int) -> bool:
         return count > (len(self._others) + 1) / 2
 
     def _leader_is_fresh(self) -> bool:
@@ -270,7 +270,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         horizon = clock.now() - self.timing.election_timeout_s_min
         if self.is_leader:
             fresh = sum(self._responded[node] > horizon for node in self._others)
-            return self._quorum(fresh + 1)
+            return self._is_quorum(fresh + 1)
         return self._leader is not None and self._heard > horizon
 
     def _on_vote_request(self, node: Node, request: VoteRequest) -> None:
@@ -291,7 +291,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._voters.add(node.id)
             # Upstream code counts any vote, including duplicates, up to a simple majority. It
             # therefore gets the votes only once they suffice by our rules.
-            if self.bootstrap.suffices(self._voters):
+            if self.bootstrap.has_quorum(self._voters):
                 for _ in self._voters:
                     counted = {"type": "response_vote", "term": vote.term}
                     self._SyncObj__onMessageReceived(node, counted)
@@ -303,10 +303,10 @@ class Elections(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         """Run the pre-vote; upstream calls this before an election, and starts it if True."""
-        if not self.bootstrap.may_stand():
+        if not self.bootstrap.may_campaign():
             return False
         if self.bootstrap.awaits_learners():
-            self._deadline = clock.now() + self._head_start()  # or all would campaign at once
+            self._deadline = clock.now() + self._campaign_delay_s()  # or all would campaign at once
             return False
         if self._defers_to_others():
             return False
@@ -314,7 +314,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             return self._may_campaign()
         asked = self._pre_vote
         if asked is not None and asked.term == self._term + 1:
-            if self.bootstrap.suffices(asked.granted):
+            if self.bootstrap.has_quorum(asked.granted):
                 return self._may_campaign()
             if clock.now() < asked.until:
                 return False
@@ -324,7 +324,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._leader = None
         at = self.journal
         for peer in sorted(node.id for node in self._others):
-            voter = self._voter_asked(peer)
+            voter = self._voter_disk_id(peer)
             question = (self._term, self._sequence, at.last_index, at.last_term, voter)
             self.gate.post(peer, PreVoteRequest(*question))
         return False
@@ -393,7 +393,7 @@ class Elections(SyncObj):  # type: ignore[misc]
     }
 
 
-def _periods(timing: Timing) -> dict[str, float]:
+def _timeout_settings(timing: Timing) -> dict[str, float]:
     """Return the Raft timeouts in `timing`, keyed by pysyncobj's setting names."""
     return {
         "appendEntriesPeriod": timing.append_period_s,

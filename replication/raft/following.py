@@ -41,7 +41,7 @@ class Machine(Protocol):
         """Apply the membership `config`; `apply` is called next for its entry at `index`."""
 
 
-class Following(Elections):
+class FollowerRole(Elections):
     """The follower role of a Raft node; a leader applies entries through it too.
 
     Owns the applied index and a follower's commit index. It never truncates a committed entry,
@@ -106,7 +106,7 @@ class Following(Elections):
     # ---- messages from the leader
 
     def _on_append(self, node: Node, message: AppendEntries) -> None:
-        if not self._follow(node, message):
+        if not self._accept_leader(node, message):
             return
         journal, entries = self.journal, message.entries
         if self.disk_is_full and not self._has_room_for(entries):
@@ -126,7 +126,7 @@ class Following(Elections):
         self._commit = max(self._commit, min(message.commit_index, verified))
         self._leader_commit = self._commit
         self._agreed = (message.term, max(verified, self._agreed_index()))
-        self._note_synced(message, verified)
+        self._update_synced(message, verified)
         self._reply(node, message, verified + 1, success=True)
 
     def _has_room_for(self, entries: list[Entry]) -> bool:
@@ -150,7 +150,7 @@ class Following(Elections):
         term, index = self._agreed
         return max(self._commit, index if term == self._term else 0)
 
-    def _follow(self, node: Node, message: AppendEntries | SnapshotOffer) -> bool:
+    def _accept_leader(self, node: Node, message: AppendEntries | SnapshotOffer) -> bool:
         """Accept the sender as leader; reject the message and return False if it is stale."""
         if message.term < self._term:
             # Our higher term makes it step down.
@@ -192,9 +192,9 @@ class Following(Elections):
                 raise Fatal(f"{node.id} tried to overwrite this cluster's bootstrap entry")
             journal.truncate(first)
         journal.extend(new)
-        self._follow_members(first, new)
+        self._update_members(first, new)
 
-    def _follow_members(self, first: int, new: list[Entry]) -> None:
+    def _update_members(self, first: int, new: list[Entry]) -> None:
         """Update the members after the log has changed from Raft index `first` on."""
         changed = self.members.truncate(first)
         for entry in new:
@@ -202,9 +202,9 @@ class Following(Elections):
                 self.members.add(entry.index, decode_config(entry.payload[1:]))
                 changed = True
         if changed:
-            self._adopt()
+            self._adopt_config()
 
-    def _note_synced(self, message: AppendEntries, verified: int) -> None:
+    def _update_synced(self, message: AppendEntries, verified: int) -> None:
         """Set `synced` once the leader's commit index is applied and is from its own term.
 
         Such a commit index covers everything that earlier leaders committed.
@@ -232,7 +232,7 @@ class Following(Elections):
 
     def _on_snapshot_offer(self, node: Node, offer: SnapshotOffer) -> None:
         """Store a snapshot offer for the engine to fetch, unless its index is committed here."""
-        if not self._follow(node, offer):
+        if not self._accept_leader(node, offer):
             return
         if offer.index <= self._commit:
             # Entries that are committed here are in the leader's log too.
@@ -278,9 +278,9 @@ class Following(Elections):
         result = self.machine.apply(entry.index, entry.term, command)
         self._applied = entry.index
         self.applied_bytes += len(payload)
-        self._was_applied(entry.index, result)
+        self._on_applied(entry.index, result)
 
-    def _was_applied(self, index: int, result: Any) -> None:
+    def _on_applied(self, index: int, result: Any) -> None:
         """Pass the result of an entry to its proposal, if one waits."""
         raise NotImplementedError
 

@@ -2,7 +2,7 @@
 
 Upstream code reads only the ends of the log and writes term, vote and no-ops; `RaftCore` uses the
 named methods. Nothing here touches the disk: entries that are not in memory (*cold* ones) go into
-`wanted`, and the engine loads them on a worker thread and hands them to `supply`.
+`wanted`, and the engine loads them on a worker thread and hands them to `add_loaded`.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
             loaded = loaded[:keep]
         return loaded
 
-    def supply(self, start: int, entries: list[Entry], generation: int) -> None:
+    def add_loaded(self, start: int, entries: list[Entry], generation: int) -> None:
         """Keep the entries that `wal.load(start)` read, unless the log was truncated meanwhile."""
         if generation != self.generation or not entries:
             return

@@ -9,7 +9,7 @@ from pysyncobj.node import Node
 from ...storage.wal.wal import Entry
 from ..config import Limits, Timing
 from ..runtime import clock
-from .following import Following, Machine
+from .following import FollowerRole, Machine
 from .gate import Gate
 from .journal import RaftJournal
 from .members import Members
@@ -21,7 +21,7 @@ from .messages import (
     SnapshotOffer,
     pack_entries,
 )
-from .progress import Pace, Progress, Round, SnapshotMark
+from .progress import CatchUpRate, CatchUpRound, Progress, SnapshotMark
 from .read_index import ReadGate
 
 logger = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ GATHER_S = 0.02
 """Time for which entries accumulate for a learner that has not acknowledged earlier ones."""
 
 
-class Leading(Following):
+class LeaderRole(FollowerRole):
     """The leader role of a Raft node: replicates its log to the followers.
 
     Owns each follower's `Progress`. A follower's match index never exceeds the leader's durable
@@ -107,9 +107,11 @@ class Leading(Following):
             # A follower with a full disk may drop entries: send them again.
             again = was_full or progress.is_full
             self._next[node] = max(0 if again else self._next[node], progress.acked + 1)
-            self._count(node, progress)
+            self._count_reply(node, progress)
             if progress.acked >= progress.round.end_index and node in self._learners:
-                progress.round = Round(self._wal.last_index, now, now - progress.round.began_at)
+                progress.round = CatchUpRound(
+                    self._wal.last_index, now, now - progress.round.began_at
+                )
             self._kick = self._kick or self._next[node] <= self._wal.last_index
         elif reply.sequence > progress.rewound_at:
             self._rewind(node, progress, reply)
@@ -137,7 +139,7 @@ class Leading(Following):
             connected += not progress.is_short and node in self._connected
             is_any_full |= progress.is_full
         # A node that is down cannot substitute for one that accepts no entries.
-        return self._quorum((connected if is_any_full else roomy) + (not self.disk_is_short))
+        return self._is_quorum((connected if is_any_full else roomy) + (not self.disk_is_short))
 
     def _rewind(self, node: Node, progress: Progress, reply: AppendReply) -> None:
         """Resend from where the follower's log ends or differs, once for all messages in flight.
@@ -153,16 +155,16 @@ class Leading(Following):
                 extra={"peer": node.id, "acked": progress.acked, "has": has},
             )
             progress.acked = has
-            self._count(node, progress)
+            self._count_reply(node, progress)
         self._kick = True
         self._next[node] = max(progress.acked + 1, min(reply.next_index, self._next[node]))
 
     def on_durable(self) -> None:
         """Recompute the match indexes, which are capped by the durable index, after an fsync."""
         for node, progress in self._progress.items():
-            self._count(node, progress)
+            self._count_reply(node, progress)
 
-    def _count(self, node: Node, progress: Progress) -> None:
+    def _count_reply(self, node: Node, progress: Progress) -> None:
         counts = node in self._counted
         # The cap keeps an entry from committing before it is durable on the leader too.
         self._match[node] = min(progress.acked, self._wal.durable_index) if counts else 0
@@ -185,13 +187,13 @@ class Leading(Following):
             if start <= journal.base_index:
                 self._offer_snapshot(node, heartbeat=heartbeat)
                 return
-            entries = self._sendable(node, start, progress)
+            entries = self._sendable_entries(node, start, progress)
             if not entries and not heartbeat:
                 return
             self._sequence += 1
             commit = min(self._commit, self._wal.durable_index)
             prev_term = journal.term_at(start - 1)
-            packed = self._pack(start, entries)
+            packed = self._pack_entries(start, entries)
             message = AppendEntries(
                 self._term, self._sequence, commit, start - 1, prev_term, packed
             )
@@ -209,15 +211,17 @@ class Leading(Following):
             offer = SnapshotOffer(self._term, self._sequence, mark.index, mark.term, mark.size)
             self.gate.post(node.id, offer)
 
-    def _sendable(self, node: Node, start: int, progress: Progress) -> list[Entry]:
+    def _sendable_entries(self, node: Node, start: int, progress: Progress) -> list[Entry]:
         journal = self.journal
-        if start > self._wal.last_index or (progress.is_full and not self._feeds_full(progress)):
+        if start > self._wal.last_index or (
+            progress.is_full and not self._sends_to_full_disk(progress)
+        ):
             return []
         is_in_flight = start > progress.acked + 1
         if is_in_flight and journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
             return []
         now, is_paced = clock.now(), start <= self._commit and not self._is_needed(node)
-        due = self._paced_at(progress.pace, now) if is_paced else now
+        due = self._next_send_time(progress.pace, now) if is_paced else now
         if is_in_flight and node in self._learners:
             # A nearby learner replies at once. A remote one gets fewer, larger messages: cheaper.
             is_small = journal.bytes_between(start - 1, journal.last_index) < BATCH_BYTES
@@ -232,7 +236,7 @@ class Leading(Following):
                 progress.pace.credit_bytes -= journal.bytes_between(start - 1, entries[-1].index)
         return entries
 
-    def _feeds_full(self, progress: Progress) -> bool:
+    def _sends_to_full_disk(self, progress: Progress) -> bool:
         """Return whether a follower with a full disk gets entries now.
 
         Entries are sent only while no majority has disk space, so that trims and deletions can
@@ -255,9 +259,9 @@ class Leading(Following):
             each.kept_up_at > horizon and each.acked >= self._commit and not each.is_full
             for each in others
         )
-        return not self._quorum(1 + able)
+        return not self._is_quorum(1 + able)
 
-    def _paced_at(self, pace: Pace, now: float) -> float:
+    def _next_send_time(self, pace: CatchUpRate, now: float) -> float:
         """Refill a follower's catch-up token bucket; return when it may next be sent entries."""
         last_index, rate = self._wal.last_index, self.catchup_bytes_per_s
         earned = rate * (now - pace.at) + self.journal.bytes_between(pace.last_index, last_index)
@@ -265,7 +269,7 @@ class Leading(Following):
         pace.at, pace.last_index = now, last_index
         return now if pace.credit_bytes >= 0 else now + (1 - pace.credit_bytes) / rate
 
-    def _pack(self, start: int, entries: list[Entry]) -> list[Entry]:
+    def _pack_entries(self, start: int, entries: list[Entry]) -> list[Entry]:
         """Encode `entries` once for all followers that get the same ones."""
         if not entries:
             return entries
@@ -287,8 +291,8 @@ class Leading(Following):
                 progress.notified_commit = commit
                 self.gate.post(node.id, notice)
 
-    def _echoed(self, sequence: int) -> int:
+    def _count_replied(self, sequence: int) -> int:
         """Count the nodes, this one included, that replied to a message after `sequence`."""
         return 1 + sum(self._progress[node].sequence > sequence for node in self._counted)
 
-    _HANDLERS = Following._HANDLERS | {AppendReply: _on_append_reply, Alive: _on_alive}
+    _HANDLERS = FollowerRole._HANDLERS | {AppendReply: _on_append_reply, Alive: _on_alive}

@@ -109,7 +109,7 @@ def is_one_step(old: Config, new: Config) -> bool:
     return node not in before or node not in after or before[node] is None
 
 
-def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool) -> Config:
+def with_member(config: Config, node: str, address: tuple[str, int], *, as_voter: bool) -> Config:
     """Return `config` with `node` added, or its address or role changed.
 
     A new voter is added as a learner to be promoted. Raises MembershipConflict if the address is
@@ -140,14 +140,14 @@ def how_to_cancel(node: str, address: tuple[str, int]) -> str:
     return f"`cute cluster add {node} {host}:{address[1]} --role learner` cancels its promotion"
 
 
-def removed(config: Config, node: str) -> Config:
+def without_member(config: Config, node: str) -> Config:
     """Return `config` without `node`. Raises MembershipConflict for the only voter."""
     if list(config.voters()) == [node]:
         raise MembershipConflict(f"{node} is the only voter", node=node)
     return config.without(node)
 
 
-def rebootstrapped(
+def bootstrap_members(
     config: Config, addresses: Mapping[str, tuple[str, int]], survivor: str, disk_id: str
 ) -> Config:
     """Return the members, at `addresses`, of a new cluster bootstrapped from `survivor`'s data.
@@ -172,7 +172,7 @@ def rebootstrapped(
     return members
 
 
-def succeeding(config: Config, succession: Succession | None) -> Config:
+def with_succession(config: Config, succession: Succession | None) -> Config:
     """Return `config` with the cluster replacement `succession` appended to its history.
 
     None clears the history, so that no earlier cluster is fenced.
@@ -181,7 +181,7 @@ def succeeding(config: Config, succession: Succession | None) -> Config:
     return msgspec.structs.replace(config, successions=successions)
 
 
-def drained(config: Config, node: str, *, is_drained: bool) -> Config:
+def with_drained(config: Config, node: str, *, is_drained: bool) -> Config:
     """Return `config` with the drained flag of `node` set to `is_drained`.
 
     Raises MembershipConflict if that would drain the last undrained voter.
@@ -196,7 +196,7 @@ def drained(config: Config, node: str, *, is_drained: bool) -> Config:
     return changed
 
 
-def name_cluster(initial_members: Config) -> str:
+def derive_cluster_id(initial_members: Config) -> str:
     """Derive the cluster id from the initial members, independent of leader and version."""
     rows = [msgspec.structs.astuple(member)[:_NAMING_FIELDS] for member in initial_members.members]
     return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode([rows]))
@@ -318,7 +318,7 @@ class Members:
             index >= applied and node in ids for index, ids in self._reported.values()
         )
 
-    def hear(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
+    def record_peer_config(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
         """Record that the newest config of `peer`, at Raft index `index`, has the members `ids`."""
         self._reported[peer] = index, ids
 
@@ -343,7 +343,7 @@ class Members:
         self._reported.clear()  # a reporter may have been removed; the others report again
 
 
-def next_step(
+def next_automatic_change(
     config: Config, heard: Mapping[str, str], is_caught_up: Callable[[str], bool]
 ) -> Config | None:
     """Return the leader's next automatic change: a new disk id, or a learner's promotion."""

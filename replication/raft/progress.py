@@ -8,7 +8,7 @@ from pysyncobj.node import Node
 
 
 @dataclass(slots=True)
-class Pace:
+class CatchUpRate:
     """A token bucket for a follower that catches up from the log.
 
     New entries fill it too: the limit is on how fast the gap closes, so it closes under any load.
@@ -21,7 +21,7 @@ class Pace:
 
 
 @dataclass(slots=True)
-class Round:
+class CatchUpRound:
     """A learner's catch-up round, which ends at the leader's last index as of its start.
 
     See Ongaro's thesis, section 4.2.1.
@@ -56,8 +56,8 @@ class Progress:
     """Time at which the follower last acknowledged new entries, or the whole log."""
     sent_at: float = float("-inf")
     """Time at which entries were last sent to the follower."""
-    pace: Pace = field(default_factory=Pace)
-    round: Round = field(default_factory=Round)
+    pace: CatchUpRate = field(default_factory=CatchUpRate)
+    round: CatchUpRound = field(default_factory=CatchUpRound)
 
 
 @dataclass(frozen=True, slots=True)

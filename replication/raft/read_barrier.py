@@ -35,7 +35,7 @@ class ReadBarrier:
         self._next: list[OnReadIndex] = []
 
     @property
-    def is_asked(self) -> bool:
+    def is_requested(self) -> bool:
         """True if any read is waiting for a read index."""
         return bool(self._asking or self._next)
 

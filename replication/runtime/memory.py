@@ -11,7 +11,7 @@ BURST_BYTES: Final = 16 << 20
 _CHECK_S: Final = 1.0
 
 
-def give_back() -> None:
+def release_free_memory() -> None:
     """Release free memory after memory-heavy work. Takes a few milliseconds.
 
     Without glibc nothing happens. The GIL is released meanwhile.
@@ -31,7 +31,7 @@ async def trim_after_bursts() -> None:
         await asyncio.sleep(_CHECK_S)
         needed = min(needed, _resident_bytes())
         if _resident_bytes() > needed + BURST_BYTES:
-            await asyncio.to_thread(give_back)
+            await asyncio.to_thread(release_free_memory)
             needed = _resident_bytes()
 
 

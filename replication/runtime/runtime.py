@@ -67,7 +67,7 @@ class Runtime(Protocol):
         """Return a fresh random identifier."""
 
 
-class Done(Future[Any]):
+class FinishedFuture(Future[Any]):
     """A lock-free future for a finished job; `Future`'s locks cost as much as a small append."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class Done(Future[Any]):
         self._exception: BaseException | None = None
 
     @classmethod
-    def of(cls, job: Callable[[], Any]) -> Done:
+    def of(cls, job: Callable[[], Any]) -> FinishedFuture:
         """Run `job`, and return a future with its result or exception."""
         done = cls()
         try:
@@ -100,7 +100,7 @@ class Done(Future[Any]):
         return self._exception
 
 
-class Wait:
+class TimedWait:
     """A timed, blocking wait for a job; after a timeout, the worker passes the result to `late`."""
 
     def __init__(self, late: Callable[[Future[Any]], None]) -> None:
@@ -151,14 +151,14 @@ class SerialExecutor:
 
         After a timeout, returns None and calls `done` on the event loop when the job ends.
         """
-        wait = Wait(partial(self._deliver, done))
+        wait = TimedWait(partial(self._deliver, done))
         self._jobs.put((job, wait.ended))
         return wait.result(timeout_s)
 
     def _run(self) -> None:
         while (item := self._jobs.get()) is not None:
             job, ended = item
-            ended(Done.of(job))
+            ended(FinishedFuture.of(job))
 
     def _deliver(self, done: Callable[[Future[Any]], None], future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError):  # closed: the process is ending anyway

@@ -38,7 +38,7 @@ class BatchCache:
         """Number of times that compaction has replaced a file."""
         self._bytes = 0
         """Memory used by the streams' newest batches, excluding batches read from files."""
-        self._stretches = Stretches()
+        self._stretches = BatchRangeCache()
         self._order: deque[tuple[int, int, int]] = deque()
         """For each call of `add`, oldest first: the stream's id, the end offset, the memory."""
         self._streams: dict[int, deque[Batch]] = {}
@@ -61,7 +61,7 @@ class BatchCache:
         self._bytes += size
         self._evict()
 
-    def written(self, stream_id: int, end_offset: int) -> None:
+    def mark_written(self, stream_id: int, end_offset: int) -> None:
         """Record that the batches below `end_offset` are written, so that they may be evicted."""
         if stream_id in self._streams:
             self._written[stream_id] = end_offset
@@ -92,18 +92,18 @@ class BatchCache:
             self._bytes -= size
         return True
 
-    def keep(self, stream_id: int, batches: list[Batch], swaps: int) -> None:
+    def add_from_file(self, stream_id: int, batches: list[Batch], swaps: int) -> None:
         """Cache batches read from a file, unless they exceed a quarter of the budget.
 
         `swaps` is the value of `self.swaps` before the read. If it has changed, compaction may have
         replaced the file, and nothing is cached.
         """
-        stretch = _Stretch.of(batches)
+        stretch = _BatchRange.of(batches)
         if batches and swaps == self.swaps and stretch.size_bytes <= self._bytes_max // 4:
             self._stretches.add(stream_id, stretch)
             self._evict()
 
-    def swapped(self, stream_id: int, end_offset: int) -> None:
+    def forget_replaced(self, stream_id: int, end_offset: int) -> None:
         """Forget the batches of a file that compaction has replaced, below `end_offset`."""
         self.swaps += 1
         self._stretches.forget_stream(stream_id)
@@ -135,7 +135,7 @@ class BatchCache:
         found = self._stretches.read(stream_id, offset, bytes_max)
         if not found:
             return None
-        found = self.filled(stream_id, found, bytes_max)
+        found = self.extend_with_newest(stream_id, found, bytes_max)
         end, newest = found[-1].next_offset, self._streams.get(stream_id)
         continues = self._stretches.holds(stream_id, end) or (
             newest and newest[0].base_offset <= end
@@ -143,7 +143,7 @@ class BatchCache:
         is_half = 2 * sum(batch.size for batch in found) >= bytes_max
         return found if continues or is_half else None
 
-    def filled(self, stream_id: int, found: list[Batch], bytes_max: int) -> list[Batch]:
+    def extend_with_newest(self, stream_id: int, found: list[Batch], bytes_max: int) -> list[Batch]:
         """Extend `found` with the newly appended batches that follow it, up to `bytes_max`."""
         room = bytes_max - sum(batch.size for batch in found)
         end, newest = found[-1].next_offset, self._streams.get(stream_id)
@@ -177,26 +177,26 @@ class BatchCache:
         return found
 
 
-class _Stretch(NamedTuple):
+class _BatchRange(NamedTuple):
     batches: list[Batch]
     size_bytes: int
 
     @classmethod
-    def of(cls, batches: list[Batch]) -> _Stretch:
+    def of(cls, batches: list[Batch]) -> _BatchRange:
         size = sum(batch.size for batch in batches)
         return cls(batches, size + (len(batches) + 1) * OBJECTS_BYTES)
 
 
-class Stretches:
+class BatchRangeCache:
     """An LRU cache of stretches (consecutive batches read from a file), by stream id and offset."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self._stretches: OrderedDict[tuple[int, int], _Stretch] = OrderedDict()
+        self._stretches: OrderedDict[tuple[int, int], _BatchRange] = OrderedDict()
         self._offsets: defaultdict[int, list[int]] = defaultdict(list)
         """Base offsets of the cached stretches, ascending, by stream id."""
 
-    def add(self, stream_id: int, stretch: _Stretch) -> None:
+    def add(self, stream_id: int, stretch: _BatchRange) -> None:
         """Cache the batches of one file read, replacing any that begin at the same offset."""
         key = stream_id, stretch.batches[0].base_offset
         self._forget(key)
@@ -208,7 +208,7 @@ class Stretches:
         """Return consecutive cached batches from the one that holds `offset`, up to `bytes_max`."""
         found: list[Batch] = []
         room = bytes_max
-        while room > 0 and (key := self._covering(stream_id, offset)) is not None:
+        while room > 0 and (key := self._range_covering(stream_id, offset)) is not None:
             self._stretches.move_to_end(key)
             batches = self._stretches[key].batches
             for batch in from_offset(batches, offset):
@@ -220,7 +220,7 @@ class Stretches:
         return found
 
     def holds(self, stream_id: int, offset: int) -> bool:
-        return self._covering(stream_id, offset) is not None
+        return self._range_covering(stream_id, offset) is not None
 
     def drop_oldest(self) -> None:
         self._forget(next(iter(self._stretches)))
@@ -229,7 +229,7 @@ class Stretches:
         for offset in self._offsets.pop(stream_id, []):
             self.size_bytes -= self._stretches.pop((stream_id, offset)).size_bytes
 
-    def _covering(self, stream_id: int, offset: int) -> tuple[int, int] | None:
+    def _range_covering(self, stream_id: int, offset: int) -> tuple[int, int] | None:
         offsets = self._offsets.get(stream_id, [])
         number = bisect_right(offsets, offset) - 1
         if number < 0:

@@ -20,7 +20,7 @@ Runs that copy a staged segment into its partition do not count.
 """
 
 
-class Unwritten:
+class UnwrittenChanges:
     """One stream's applied batches and trims that are not yet written to its files."""
 
     __slots__ = ("end_offset", "is_emptied", "log_start_offset", "runs", "size_bytes")
@@ -49,7 +49,7 @@ class DiskBacklog:
 
     def __init__(self, cache: BatchCache, unwritten_bytes_max: int) -> None:
         self._cache = cache
-        self.unwritten: defaultdict[int, Unwritten] = defaultdict(Unwritten)
+        self.unwritten: defaultdict[int, UnwrittenChanges] = defaultdict(UnwrittenChanges)
         """Applied batches and trims that are not yet written, by stream id."""
         self.unwritten_bytes = 0
         self.has_unwritten_reference = False
@@ -105,26 +105,26 @@ class DiskBacklog:
         """Drop a deleted stream's pending work, and queue its files for removal."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
         self._cache.forget_stream(stream.id)
-        self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes
+        self.unwritten_bytes -= self.unwritten.pop(stream.id, UnwrittenChanges()).size_bytes
         self.deleted.append(stream.id)
         self.dropped = True
 
     # ---- progress of the disk
 
-    def take_unwritten(self) -> dict[int, Unwritten]:
+    def take_unwritten(self) -> dict[int, UnwrittenChanges]:
         """Return and clear the unwritten work; call `written` once it is in the files."""
-        taken, self.unwritten = dict(self.unwritten), defaultdict(Unwritten)
+        taken, self.unwritten = dict(self.unwritten), defaultdict(UnwrittenChanges)
         self.has_unwritten_reference = False
         return taken
 
-    def written(self, taken: dict[int, Unwritten]) -> None:
+    def mark_written(self, taken: dict[int, UnwrittenChanges]) -> None:
         """Record that the batches returned by `take_unwritten` are now in the streams' files."""
         for stream_id, written in taken.items():
             self.unwritten_bytes -= written.size_bytes
             if written.end_offset is not None:
-                self._cache.written(stream_id, written.end_offset)
+                self._cache.mark_written(stream_id, written.end_offset)
 
-    def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
+    def remove_finished_runs(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
         """Remove a stream's pending compaction runs for which `done` returns True.
 
         The next checkpoint deletes the files that they replaced.
@@ -137,5 +137,5 @@ class DiskBacklog:
             else:
                 left.append((of, run))
         self.compactions = left
-        self._cache.swapped(stream_id, end_offset)
+        self._cache.forget_replaced(stream_id, end_offset)
         self.dropped = True

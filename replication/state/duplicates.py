@@ -14,11 +14,11 @@ from ...storage.batches.codec import CODEC_KAFKA
 from ..errors import Refused
 from ..model.types import Receipt, TransactionReceipt
 from .commands import AppendBatch, Command, Transact
-from .dedupe import Appended
 from .groups import commit_receipt
+from .idempotency_keys import AppendRecord
 from .producers import ProducerTable
 from .stream import Stream, identity_of
-from .transactions import Transacted, TransactionTable
+from .transactions import TransactionTable, TxRecord
 
 FirstReceipt: TypeAlias = Receipt | TransactionReceipt
 
@@ -37,7 +37,7 @@ def duplicate_of(
         stream = streams.get(command.stream)
         if stream is None:
             return None
-        appended: Appended | Refused | None = None
+        appended: AppendRecord | Refused | None = None
         if command.key is not None:
             appended = stream.keys.find_duplicate(command.key, command.digest, log_time)
         if appended is None and command.producer is not None:
@@ -45,12 +45,12 @@ def duplicate_of(
                 appended = producers.kafka_duplicate(command.producer, stream.id, command.count)
             else:
                 appended = producers.find_duplicate(command.producer, stream.id, command.digest)
-        if isinstance(appended, Appended):
+        if isinstance(appended, AppendRecord):
             return receipt(stream.name, stream.identity, appended, duplicate=True)
         return appended
     if isinstance(command, Transact):
         done = transactions.find_duplicate(command, log_time)
-        if isinstance(done, Transacted):
+        if isinstance(done, TxRecord):
             return transaction_receipt(command, done, cluster_id, duplicate=True)
         return done
     return None
@@ -63,7 +63,9 @@ def may_be_duplicate(command: Command) -> bool:
     return isinstance(command, Transact) and command.key is not None
 
 
-def receipt(stream: str, stream_id: str | None, appended: Appended, *, duplicate: bool) -> Receipt:
+def receipt(
+    stream: str, stream_id: str | None, appended: AppendRecord, *, duplicate: bool
+) -> Receipt:
     """Return an append's receipt; `stream_id` is the id that clients know the stream by."""
     return Receipt(
         stream,
@@ -79,7 +81,7 @@ def receipt(stream: str, stream_id: str | None, appended: Appended, *, duplicate
 
 
 def transaction_receipt(
-    command: Transact, done: Transacted, cluster_id: str | None, *, duplicate: bool
+    command: Transact, done: TxRecord, cluster_id: str | None, *, duplicate: bool
 ) -> TransactionReceipt:
     """Build the receipt of transaction `command` from its recorded result, `done`."""
     term, index = done.term, done.index
@@ -90,7 +92,7 @@ def transaction_receipt(
             receipt(
                 part.stream,
                 identity,
-                Appended(first_offset, part.count, timestamp, term, index, part.digest),
+                AppendRecord(first_offset, part.count, timestamp, term, index, part.digest),
                 duplicate=duplicate,
             )
             for part, identity, first_offset, timestamp in zip(

@@ -35,7 +35,7 @@ from ..errors import (
     UnknownGroup,
 )
 from ..model.limits import LIMITS, refusal
-from ..model.patterns import is_order
+from ..model.patterns import is_global_order
 from ..model.types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
 from .commands import AcquireLease, CommitOffset, ReleaseLease, Timestamp
 from .jobs import JobTable
@@ -79,7 +79,7 @@ class GroupTable:
         """Return the number of groups."""
         return len(self.position_table.groups())
 
-    def tick(self, timestamp: int) -> None:
+    def advance_clock(self, timestamp: int) -> None:
         """Advance the leases' clock to an entry's log time; at feature level 1, its timestamp."""
         if self._last_timestamp is not None:
             passed_ms = max(0, timestamp - self._last_timestamp)
@@ -102,11 +102,11 @@ class GroupTable:
         return group in self.position_table.groups()
 
     def left_ms(self, lease: Lease, since_ms: int = 0) -> int:
-        """Return the ms left on `lease` at a time `since_ms` after the last `tick`."""
+        """Return the ms left on `lease` at a time `since_ms` after the last `advance_clock`."""
         return max(0, lease.expires_at - self.time_ms - since_ms)
 
     def since_ms(self, now: int) -> int:
-        """Return the ms from the last `tick` to `now`."""
+        """Return the ms from the last `advance_clock` to `now`."""
         return 0 if self._last_timestamp is None else max(0, now - self._last_timestamp)
 
     def now(self, log_ms: int) -> int:
@@ -124,19 +124,19 @@ class GroupTable:
     def refusal_of(self, commit: CommitOffset, next_offset: int) -> Refused | None:
         """Return the commit's refusal, if any, given a high watermark of `next_offset`."""
         known = self.find(commit.group, commit.stream)
-        if known is None and (full := self._full(commit.stream)) is not None:
+        if known is None and (full := self._limit_refusal(commit.stream)) is not None:
             return full
         position = known or _NOWHERE
         lease = position.lease
         if commit.lease is None and lease is not None and self.left_ms(lease):
-            return self._lost(lease)
-        if (shared := self._shared(commit.group, commit.stream)) is not None:
+            return self._lease_lost(lease)
+        if (shared := self._worker_conflict(commit.group, commit.stream)) is not None:
             return shared
         if commit.lease is not None:
             if lease is None or lease.id != commit.lease:
-                return self._lost(lease)
+                return self._lease_lost(lease)
             # An abandoned attempt may arrive late, and must not undo a later commit.
-            if position.offset is not None and _goes_back(
+            if position.offset is not None and _moves_backwards(
                 commit, position.offset, position.metadata
             ):
                 return ConditionFailed(
@@ -169,13 +169,13 @@ class GroupTable:
     ) -> LeaseGrant | Refused:
         """Renew the member's lease, or grant a new one if the position is free."""
         position = self.find(command.group, command.stream)
-        if position is None and (full := self._full(command.stream)) is not None:
+        if position is None and (full := self._limit_refusal(command.stream)) is not None:
             return full
         position = position or _NOWHERE
         lease = position.lease
         if lease is not None and lease.member != command.member and self.left_ms(lease):
-            return self._lost(lease)
-        if (shared := self._shared(command.group, command.stream)) is not None:
+            return self._lease_lost(lease)
+        if (shared := self._worker_conflict(command.group, command.stream)) is not None:
             return shared
         if lease is None or lease.member != command.member:
             lease_id = self.next_lease()
@@ -208,7 +208,7 @@ class GroupTable:
         if position is None or lease is None:
             return None
         if command.lease not in (None, lease.id) or command.member not in (None, lease.member):
-            return self._lost(lease)
+            return self._lease_lost(lease)
         if position.offset is None:
             self._remove(command.group, command.stream)
         else:
@@ -224,7 +224,7 @@ class GroupTable:
         """Skip the next `count` lease ids, and all ids below `least`."""
         self._next_lease = max(self._next_lease + count, least)
 
-    def _lost(self, lease: Lease | None) -> LeaseLost:
+    def _lease_lost(self, lease: Lease | None) -> LeaseLost:
         if lease is None:
             return LeaseLost("this lease has ended", member=None, expires_in_ms=0)
         return LeaseLost(
@@ -235,10 +235,10 @@ class GroupTable:
 
     # ---- jobs
 
-    def _shared(self, group: str, stream: str) -> LeaseLost | None:
+    def _worker_conflict(self, group: str, stream: str) -> LeaseLost | None:
         """Return a LeaseLost refusal if a worker of the group holds a job in the stream."""
         queue = self.jobs.find(group, stream)
-        held = queue.held(self.time_ms) if queue is not None else None
+        held = queue.any_leased(self.time_ms) if queue is not None else None
         if held is None:
             return None
         left_ms = held.free_at - self.time_ms
@@ -251,22 +251,24 @@ class GroupTable:
         A new queue starts at the group's committed offset.
         """
         position = self.find(group, stream.name)
-        if position is None and (full := self._full(stream.name)) is not None:
+        if position is None and (full := self._limit_refusal(stream.name)) is not None:
             return full
         position = position or _NOWHERE
         if position.lease is not None and self.left_ms(position.lease):
-            return self._lost(position.lease)
+            return self._lease_lost(position.lease)
         start = stream.log_start_offset if position.offset is None else position.offset
         is_new = self.jobs.find(group, stream.name) is None
         queue = self.jobs.begin(group, stream.name, start)
         reports = self.jobs.removed
         if position.offset is None and start:
-            reports.to_both(RemovedJobs(group, stream.name, BEFORE_FIRST_WORKER, 0, start, start))
+            reports.report_to_both(
+                RemovedJobs(group, stream.name, BEFORE_FIRST_WORKER, 0, start, start)
+            )
         if (trimmed := queue.unfinished(0, stream.log_start_offset)) is not None:
             removed = RemovedJobs(group, stream.name, TRIMMED, *trimmed)
-            reports.to_workers(removed)
+            reports.report_to_workers(removed)
             if is_new:  # otherwise `note_trim` has reported it
-                reports.to_operator(removed)
+                reports.report_to_operator(removed)
         queue.refresh(self.time_ms, stream.log_start_offset)
         return queue
 
@@ -276,11 +278,15 @@ class GroupTable:
         for group in self.position_table.groups_in(stream.name):
             queue = self.jobs.find(group, stream.name)
             if queue is not None and (trimmed := queue.unfinished(stream.log_start_offset, before)):
-                self.jobs.removed.to_operator(RemovedJobs(group, stream.name, TRIMMED, *trimmed))
+                self.jobs.removed.report_to_operator(
+                    RemovedJobs(group, stream.name, TRIMMED, *trimmed)
+                )
                 groups.append(group)
         return groups
 
-    def worked(self, group: str, stream: str, queue: JobQueue, timestamp: int) -> None:
+    def commit_finished_jobs(
+        self, group: str, stream: str, queue: JobQueue, timestamp: int
+    ) -> None:
         """Set the group's committed offset to that of the first unfinished job in `queue`."""
         position = self.find(group, stream)
         if position is None or position.lease is not None or position.offset != queue.done_to:
@@ -294,8 +300,8 @@ class GroupTable:
             return unknown_group(group)
         for stream, position in positions:
             if position.lease is not None and self.left_ms(position.lease):
-                return self._lost(position.lease)
-            if (shared := self._shared(group, stream)) is not None:
+                return self._lease_lost(position.lease)
+            if (shared := self._worker_conflict(group, stream)) is not None:
                 return shared
         for stream, _ in positions:
             self._remove(group, stream)
@@ -307,8 +313,8 @@ class GroupTable:
         if position is None:
             return None
         if position.lease is not None and self.left_ms(position.lease):
-            return self._lost(position.lease)
-        if (shared := self._shared(group, stream)) is not None:
+            return self._lease_lost(position.lease)
+        if (shared := self._worker_conflict(group, stream)) is not None:
             return shared
         self._remove(group, stream)
         return None
@@ -321,25 +327,25 @@ class GroupTable:
         self.jobs.forget(group, stream)
         self.position_table.remove(group, stream)
 
-    def _full(self, stream: str) -> Refused | None:
+    def _limit_refusal(self, stream: str) -> Refused | None:
         """Return a refusal if a limit prevents a new position in the stream.
 
         At the limit, positions without a committed offset or a live lease are evicted first.
         """
-        if self._reached(stream) is None:
+        if self._stream_limit_refusal(stream) is None:
             return None
         for group, name, position in self.position_table.uncommitted():
             if position.lease is None or not self.left_ms(position.lease):
                 self._remove(group, name)
-        return self._reached(stream)
+        return self._stream_limit_refusal(stream)
 
-    def _reached(self, stream: str) -> Refused | None:
+    def _stream_limit_refusal(self, stream: str) -> Refused | None:
         level, there = self.feature_level, self.position_table.count_in(stream)
         if level >= levels.HIGHER_LIMITS and there >= LIMITS["positions"].most:
             return refusal("positions", level, {"stream": stream})
         if level >= levels.HIGHER_LIMITS and there < IN_STREAM_SURE:
             return None
-        if self.position_table.count >= LIMITS["positions_in_all"].most_at(level):
+        if self.position_table.count >= LIMITS["positions_in_all"].maximum_at(level):
             return refusal("positions_in_all", level, {})
         return None
 
@@ -361,12 +367,12 @@ class GroupTable:
             self.position_table.put(group, stream, position)
 
 
-def _goes_back(commit: CommitOffset, offset: int, metadata: str) -> bool:
+def _moves_backwards(commit: CommitOffset, offset: int, metadata: str) -> bool:
     """Return whether `commit` would move the committed offset backwards.
 
     In the global order, equal offsets (Raft indexes) are compared by their metadata.
     """
-    if commit.offset == offset and is_order(commit.stream):
+    if commit.offset == offset and is_global_order(commit.stream):
         return commit.metadata < metadata
     return commit.offset < offset
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from .. import levels
-from ..model.partitions import partitions_of, whole_of
+from ..model.partitions import base_stream_name, partitions_of
 from .groups import GroupTable
 from .kafka.group_metadata import GroupMetadataTable
 from .kafka.open_transactions import OpenTransactionTable
@@ -50,13 +50,13 @@ def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> se
     if not names:
         return names
     transactions = machine.open_transactions.by_producer.values()
-    used = {whole_of(name) for each in transactions for name in each.streams()}
+    used = {base_stream_name(name) for each in transactions for name in each.streams()}
     for name in groups.position_table.streams():
-        if whole_of(name) in names and any(
+        if base_stream_name(name) in names and any(
             _is_running(machine, group, name, now_ms)
             for group in groups.position_table.groups_in(name)
         ):
-            used.add(whole_of(name))
+            used.add(base_stream_name(name))
     return used & names
 
 

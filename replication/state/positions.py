@@ -52,7 +52,7 @@ class LowestOffset:
         """Every group whose committed offset is below this value is in `_known`."""
         self._known: dict[str, int] = {}
 
-    def note(self, group: str, offset: int | None) -> None:
+    def update(self, group: str, offset: int | None) -> None:
         if offset is not None and offset < self._below and len(self._known) < self._KNOWN_MAX:
             self._known[group] = offset
         elif offset is not None and offset < self._below:
@@ -79,7 +79,7 @@ class LowestOffset:
         return min(self._known.values(), default=None)
 
 
-class _InStream:
+class _StreamPositions:
     """One stream's positions."""
 
     __slots__ = ("by_group", "lowest")
@@ -91,7 +91,7 @@ class _InStream:
 
 class PositionTable:
     def __init__(self) -> None:
-        self._streams: dict[str, _InStream] = {}
+        self._streams: dict[str, _StreamPositions] = {}
         """Positions by stream, for the streams that have any."""
         self._counts: dict[str, int] = {}
         """Number of positions by group."""
@@ -152,12 +152,12 @@ class PositionTable:
     def put(self, group: str, stream: str, position: Position) -> None:
         found = self._streams.get(stream)
         if found is None:
-            found = self._streams[stream] = _InStream()
+            found = self._streams[stream] = _StreamPositions()
         if group not in found.by_group:
             self.count += 1
             self._counts[group] = self._counts.get(group, 0) + 1
         found.by_group[group] = position
-        found.lowest.note(group, position.offset)
+        found.lowest.update(group, position.offset)
         self.on_change(stream)
         if position.offset is None and position.negative_offset is None:
             self._uncommitted[group, stream] = None
@@ -167,7 +167,7 @@ class PositionTable:
     def remove(self, group: str, stream: str) -> None:
         found = self._streams[stream]
         del found.by_group[group]
-        found.lowest.note(group, None)
+        found.lowest.update(group, None)
         self.on_change(stream)
         if not found.by_group:
             del self._streams[stream]

@@ -34,7 +34,7 @@ from ..errors import (
 )
 from ..model.kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
 from ..model.limits import LIMITS, refusal
-from .dedupe import Appended
+from .idempotency_keys import AppendRecord
 
 PRODUCERS_MAX: Final = LIMITS["producers"].most
 PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
@@ -45,7 +45,7 @@ IMPLICIT_ID_LEAD: Final = 1_000_000
 """How far above `next_id` a producer may choose its own id, without registering."""
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
 
-Sent: TypeAlias = tuple[tuple[int, Appended], ...]
+Sent: TypeAlias = tuple[tuple[int, AppendRecord], ...]
 """(sequence, result) of a producer's newest batches in one stream, oldest first."""
 
 
@@ -115,7 +115,7 @@ class Producer:
 
     def is_full(self, stream_id: int, feature_level: int) -> bool:
         """Return whether appending to this stream would exceed the producer's limit of streams."""
-        most = LIMITS["producer_streams"].most_at(feature_level)
+        most = LIMITS["producer_streams"].maximum_at(feature_level)
         return len(self.streams) >= most and stream_id not in self.streams
 
 
@@ -145,7 +145,7 @@ class ProducerTable:
         """Log time at which the least recently used producer was seen; 0 if there is none."""
         return next((each.last_seen for each in self._producers.values()), 0)
 
-    def widest(self) -> tuple[int, int]:
+    def most_streams(self) -> tuple[int, int]:
         """Return the most streams that any one producer appends to, and that producer's id.
 
         Kafka producers with cluster-specific ids have no stream limit, and are left out.
@@ -227,7 +227,7 @@ class ProducerTable:
 
     def find_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, digest: bytes
-    ) -> Appended | Refused | None:
+    ) -> AppendRecord | Refused | None:
         """Check a batch's (producer id, epoch, sequence) against the producer's earlier batches.
 
         Return the original append for a duplicate, None for the expected sequence, or a refusal.
@@ -250,7 +250,7 @@ class ProducerTable:
 
     def kafka_duplicate(
         self, stamp: tuple[int, int, int], stream_id: int, count: int
-    ) -> Appended | Refused | None:
+    ) -> AppendRecord | Refused | None:
         """Like `find_duplicate`, but by Kafka's rule: the same record count makes a duplicate.
 
         Below feature level 6 a producer has a stream limit, and unknown sequences are not trusted.
@@ -292,14 +292,14 @@ class ProducerTable:
         return ProducerExpired(f"producer {producer_id} is not known, or not any more")
 
     @staticmethod
-    def _check_same(appended: Appended, digest: bytes, sequence: int) -> Appended | Refused:
+    def _check_same(appended: AppendRecord, digest: bytes, sequence: int) -> AppendRecord | Refused:
         if appended.digest == digest:
             return appended
         detail = f"sequence {sequence} was used for different records"
         return IdempotencyConflict(detail, first_offset=appended.first_offset)
 
     def remember(
-        self, stamp: tuple[int, int, int], stream_id: int, appended: Appended, log_time: int
+        self, stamp: tuple[int, int, int], stream_id: int, appended: AppendRecord, log_time: int
     ) -> None:
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
@@ -336,7 +336,7 @@ class ProducerTable:
             return state if isinstance(state, Refused) else None
         return TransactionEnded(f"producer {holder[0]} has no open transaction", state=state.name)
 
-    def mark(
+    def mark_transaction(
         self, holder: tuple[int, int], state: TransactionState, log_time: int
     ) -> Refused | None:
         """Begin the producer's next transaction, or end the one that is open."""

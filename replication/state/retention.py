@@ -32,12 +32,12 @@ def due_trims(
     for stream in streams:
         if not (stream.has_retention and stream.segments.size_bytes):
             continue
-        before = kept_from(stream, now_ms, by_age=by_age)
+        before = retention_start(stream, now_ms, by_age=by_age)
         if before > stream.log_start_offset:
             yield TrimStream(stream.name, before, now_ms, stream.id)
 
 
-def kept_from(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
+def retention_start(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
     """Return the offset below which nothing has to be kept at log time `now_ms`."""
     age_ms_max = stream.number("retention.ms") if by_age else -1
     before = stream.log_start_offset
@@ -73,7 +73,7 @@ def next_expiry(streams: Iterable[Stream], now_ms: int) -> float:
     return min((at for at in expiries if at > now_ms), default=float("inf"))
 
 
-def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float, float]]:
+def growth_limits(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float, float]]:
     """Yield (seconds until retention stops its growth, bytes per second) for growing streams.
 
     Streams that retention does not limit, or limits already, are left out.
@@ -82,12 +82,12 @@ def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float,
         if not policy.deletes(stream.config) or policy.is_immutable(stream.config):
             continue
         pace = sum(_recent_bytes(row, now_ms) for row in stream.segments) / RECENT_MS
-        ends_ms = [*_ends(stream, now_ms, pace)] if pace else []
+        ends_ms = [*_times_to_limits(stream, now_ms, pace)] if pace else []
         if ends_ms and min(ends_ms) > 0:
             yield min(ends_ms) / 1000, pace * 1000
 
 
-def _ends(stream: Stream, now_ms: int, pace: float) -> Iterator[float]:
+def _times_to_limits(stream: Stream, now_ms: int, pace: float) -> Iterator[float]:
     """Yield the ms until each retention limit is reached, at a growth of `pace` bytes per ms."""
     segments = stream.segments
     if (age_ms_max := stream.number("retention.ms")) >= 0:

@@ -8,9 +8,9 @@ from ...storage.batches.batch import NO_PRODUCER, Batch
 from ...storage.batches.codec import CODEC_KAFKA
 from .. import levels
 from ..model.epochs import Epochs
-from ..model.partitions import partitions_of, whole_of
+from ..model.partitions import base_stream_name, partitions_of
 from .commands import AddPartitions, AppendBatch, Command, CreateStream, encode_commands
-from .dedupe import body_digest, kafka_digest
+from .idempotency_keys import body_digest, kafka_digest
 from .machine import StateMachine
 
 
@@ -81,7 +81,7 @@ class RollForward:
 
         An older stream of that name is left unchanged and gets no new partitions.
         """
-        machine, whole, later = self._machine, whole_of(name), self._later.streams
+        machine, whole, later = self._machine, base_stream_name(name), self._later.streams
         names = partitions_of(later, whole)
         new = [each for each in names if each not in machine.streams]
         command: Command

@@ -64,7 +64,7 @@ def forbidden_change(config: StreamConfig, changes: StreamConfig) -> str | None:
     return next(changed, None)
 
 
-def contradiction(config: StreamConfig) -> tuple[str, str] | None:
+def conflicting_setting(config: StreamConfig) -> tuple[str, str] | None:
     """Return a setting that conflicts with another one, and the reason."""
     if not is_immutable(config):
         return None
@@ -79,7 +79,7 @@ def contradiction(config: StreamConfig) -> tuple[str, str] | None:
     return None
 
 
-def ratio(config: Mapping[str, int | str | bool]) -> float:
+def dirty_ratio(config: Mapping[str, int | str | bool]) -> float:
     """Return `min.cleanable.dirty.ratio`. It is a float, so only the leader uses it, not apply."""
     try:
         return float(config.get("min.cleanable.dirty.ratio", "0.5"))

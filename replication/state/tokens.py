@@ -52,7 +52,7 @@ class TokenTable:
         if any(token.name == old.name or token.digest == old.digest for old in kept):
             detail = f"name: token {token.name} already exists: revoke it, or choose another name"
             return InvalidRequest(detail, field="name")
-        if len(kept) >= LIMITS["tokens"].most_at(feature_level):
+        if len(kept) >= LIMITS["tokens"].maximum_at(feature_level):
             return refusal("tokens", feature_level, {}, kind=InvalidRequest)
         self.load([*kept, token])
         return None

@@ -53,7 +53,7 @@ class OtherClusters:
     def __init__(self) -> None:
         self._met: dict[str, tuple[str, float]] = {}
 
-    def note(self, hello: Hello, members: Members) -> None:
+    def record(self, hello: Hello, members: Members) -> None:
         """Record a refused node if it is a known member that now belongs to another cluster."""
         if members.cluster_id is None or hello.cluster_id in (None, members.cluster_id):
             self.forget(hello.node)  # it has rejoined, or has an empty disk now

@@ -26,7 +26,7 @@ RESPONSE_S = 1.0
 
 
 @dataclass(slots=True)
-class Asked:
+class PendingRequest:
     """A request sent to a peer; a task yields it to wait for the response."""
 
     peer: str
@@ -42,7 +42,7 @@ class Pause:
 
 
 DiskJob: TypeAlias = Callable[[], Any]
-Steps: TypeAlias = Generator[Asked | Pause | DiskJob, Any, None]
+Steps: TypeAlias = Generator[PendingRequest | Pause | DiskJob, Any, None]
 
 
 class GiveUp(Exception):
@@ -62,9 +62,9 @@ class Fetcher:
         self._jobs = jobs
         self._post = post
         self._steps: Steps | None = None
-        self._asked: dict[int, Asked] = {}
+        self._asked: dict[int, PendingRequest] = {}
         """Requests whose responses the task has not consumed yet, by request number."""
-        self._awaited: Asked | None = None
+        self._awaited: PendingRequest | None = None
         self._asked_at = 0.0
         self._request = first_request
 
@@ -80,7 +80,7 @@ class Fetcher:
         """Start the generator `steps` as the current task, abandoning any previous one."""
         self.give_up()
         self._steps = steps
-        self._go(None)
+        self._advance(None)
 
     def give_up(self) -> None:
         """Abandon the current task; late responses are ignored."""
@@ -89,14 +89,14 @@ class Fetcher:
 
     def ask(
         self, peer: str, question: Callable[..., RepairRead | SnapshotRead], *what: int | None
-    ) -> Asked:
+    ) -> PendingRequest:
         """Send `question(request number, *what)` to `peer`; yield the result to await the reply."""
         self._request += 1
-        asked = self._asked[self._request] = Asked(peer, question(self._request, *what))
+        asked = self._asked[self._request] = PendingRequest(peer, question(self._request, *what))
         self._send(asked)
         return asked
 
-    def _send(self, asked: Asked) -> None:
+    def _send(self, asked: PendingRequest) -> None:
         self._asked_at = clock.now()
         self._post(asked.peer, asked.question)
 
@@ -107,31 +107,31 @@ class Fetcher:
             return False
         asked.response = response
         if asked is self._awaited:
-            self._go(self._take(asked))
+            self._advance(self._take_response(asked))
         return True
 
-    def forget(self, asked: Asked) -> None:
+    def forget(self, asked: PendingRequest) -> None:
         """Drop a request that the task will not wait for, or no longer."""
         self._asked.pop(asked.question.request, None)
 
     def stop_waiting(self, now: float) -> None:
         """If the awaited response has timed out, resume the task with None."""
         if self._awaited is not None and now - self._asked_at > RESPONSE_S:
-            self._go(self._take(self._awaited))
+            self._advance(self._take_response(self._awaited))
 
-    def ask_again(self) -> None:
+    def resend_if_overdue(self) -> None:
         """If the awaited response has timed out, resend all outstanding requests."""
         if self._awaited is not None and clock.now() - self._asked_at > RESPONSE_S:
             for asked in self._asked.values():
                 if asked.response is None:
                     self._send(asked)
 
-    def _take(self, asked: Asked) -> RepairData | SnapshotData | None:
+    def _take_response(self, asked: PendingRequest) -> RepairData | SnapshotData | None:
         self._awaited = None
         del self._asked[asked.question.request]
         return asked.response
 
-    def _go(self, result: Any) -> None:
+    def _advance(self, result: Any) -> None:
         """Resume the task with `result`, and run it until it has to wait or ends."""
         while (steps := self._steps) is not None:
             try:
@@ -142,15 +142,15 @@ class Fetcher:
             if isinstance(step, Pause):
                 self._jobs.call_at(step.until, partial(self._resume, steps, None))
                 return
-            if not isinstance(step, Asked):
-                self._jobs.run(WorkerThread.STREAMS, step, partial(self._done, steps))
+            if not isinstance(step, PendingRequest):
+                self._jobs.run(WorkerThread.STREAMS, step, partial(self._on_job_done, steps))
                 return
             if step.response is None:
                 self._awaited = step
                 return
-            result = self._take(step)
+            result = self._take_response(step)
 
-    def _done(self, steps: Steps, done: Future[Any]) -> None:
+    def _on_job_done(self, steps: Steps, done: Future[Any]) -> None:
         """Resume the task with a disk job's result.
 
         The job's exception, if any, is raised even if the task was abandoned.
@@ -159,4 +159,4 @@ class Fetcher:
 
     def _resume(self, steps: Steps, result: Any) -> None:
         if steps is self._steps:
-            self._go(result)
+            self._advance(result)

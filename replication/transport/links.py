@@ -18,7 +18,7 @@ import socket
 import ssl
 from typing import Protocol, cast
 
-from ...common.tls.certificates import reason_of
+from ...common.tls.certificates import ssl_error_text
 from ...storage.folder.node_mark import Succession
 from ..config import Address
 from ..raft.messages import (
@@ -75,7 +75,7 @@ class Hub(Protocol):
     def inbox(self) -> Inbox: ...
 
     def hello(self, peer: str) -> Hello: ...
-    def why_unproven(self, transport: asyncio.Transport, node: str | None) -> str | None:
+    def identity_error(self, transport: asyncio.Transport, node: str | None) -> str | None:
         """Return why the other end's certificate does not prove it is `node` (None: any node)."""
 
     def introduced(self, link: Inbound, hello: Hello) -> None:
@@ -119,7 +119,7 @@ class Inbound(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        unproven = self._peers.why_unproven(self.transport, None)
+        unproven = self._peers.identity_error(self.transport, None)
         if unproven is not None:
             reject(self.transport, None, unproven)
             return
@@ -129,7 +129,7 @@ class Inbound(asyncio.BufferedProtocol):
             del strangers[oldest]
             oldest.transport.abort()
         strangers[self] = None
-        _watch(self.transport)
+        _enable_keepalive(self.transport)
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.transport.abort)
 
@@ -154,7 +154,7 @@ class Inbound(asyncio.BufferedProtocol):
             return
         self._held += nbytes
         try:
-            consumed = self._take_frames(memoryview(self._buffer)[: self._held])
+            consumed = self._deliver_frames(memoryview(self._buffer)[: self._held])
         except Refused as error:
             self._refuse(error.refusal)
             return
@@ -184,7 +184,7 @@ class Inbound(asyncio.BufferedProtocol):
         loop = asyncio.get_running_loop()
         loop.call_later(REFUSAL_LINGER_S, self.transport.abort)
 
-    def _take_frames(self, held: memoryview) -> int:
+    def _deliver_frames(self, held: memoryview) -> int:
         """Deliver every complete frame, and return the bytes consumed."""
         position = 0
         while len(held) - position >= FRAME_HEAD.size:
@@ -198,11 +198,11 @@ class Inbound(asyncio.BufferedProtocol):
                 break
             with held[body : body + size] as frame:  # BufferError if a message still views it
                 message = decode_message(frame, digest)
-            self._take(message)
+            self._handle_message(message)
             position = body + size
         return position
 
-    def _take(self, message: Message) -> None:
+    def _handle_message(self, message: Message) -> None:
         peers = self._peers
         if self._peer is None:
             if not isinstance(message, Hello):
@@ -233,7 +233,7 @@ class Outbound(asyncio.Protocol):
         if self.peer in self._peers.outbound or self.peer not in self._peers.addresses:
             self.transport.abort()
             return
-        unproven = self._peers.why_unproven(self.transport, self.peer)
+        unproven = self._peers.identity_error(self.transport, self.peer)
         if unproven is not None:
             self.was_refused = True
             self._peers.refuse(self.peer, unproven)
@@ -249,7 +249,7 @@ class Outbound(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError):
             self.was_refused = True
-            self._peers.was_refused(self.peer, Refusal(reason_of(exc), is_stranger=False))
+            self._peers.was_refused(self.peer, Refusal(ssl_error_text(exc), is_stranger=False))
         self._peers.lost(self)
 
     def data_received(self, data: bytes) -> None:
@@ -292,7 +292,7 @@ def reject(transport: asyncio.Transport, peer: str | None, reason: str) -> None:
     transport.abort()
 
 
-def _watch(transport: asyncio.Transport) -> None:
+def _enable_keepalive(transport: asyncio.Transport) -> None:
     """Enable TCP keepalive to detect when the machine at the other end is gone."""
     raw = transport.get_extra_info("socket")
     if raw is not None and hasattr(socket, "TCP_KEEPIDLE"):

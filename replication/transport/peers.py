@@ -2,8 +2,8 @@
 
 Every node dials every other one and sends only on the connection it dialled; it receives on those
 the others dialled (`links.py`). Of two connections from one node the newest wins, but a second node
-with an id that is in use is refused. The log determines the set of peers (`follow`). A refused node
-gets the reason, and retries with a longer delay.
+with an id that is in use is refused. The log determines the set of peers (`set_members`). A refused
+node gets the reason, and retries with a longer delay.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine
 from itertools import count
 from typing import Any
 
-from ...common.tls.certificates import Certificates, node_named_by, reason_of
+from ...common.tls.certificates import Certificates, node_named_by, ssl_error_text
 from ...common.tls.handshakes import Handshakes, PendingConnection, listen, stop_listening
 from ...common.tls.protocol import connect
 from ...storage.folder.node_mark import Succession
@@ -119,7 +119,7 @@ class Peers:
         )
         return lambda: PendingConnection(handshakes, Inbound(self))
 
-    def follow(self, members: Members) -> None:
+    def set_members(self, members: Members) -> None:
         """Connect to exactly these members from now on. First called before `start`."""
         if self._members is not None and self._members.disk_id != members.disk_id:
             # This node has a new disk id: peers must get a new `Hello` before any other message.
@@ -131,18 +131,18 @@ class Peers:
         self.addresses = {each.id: each.address for each in newest if each.id != self.node_id}
         for peer in before:
             if self.addresses.get(peer) != before[peer]:
-                self._leave(peer)
+                self._disconnect(peer)
         for peer in self.addresses.keys() - before.keys() if self._inbox is not None else ():
             self._dial_soon(peer, 0.0)
 
-    def _leave(self, peer: str) -> None:
+    def _disconnect(self, peer: str) -> None:
         """Abort the links to a peer that was removed or has moved."""
         links = [self.outbound.get(peer), self.inbound.get(peer)]
         for link in links:
             if link is not None:
                 link.transport.abort()
 
-    def listen_for(self, inbox: Inbox) -> None:
+    def set_inbox(self, inbox: Inbox) -> None:
         """Deliver events to `inbox` from now on, first announcing the open connections to it."""
         self._inbox = inbox
         for peer, link in self.inbound.items():
@@ -233,7 +233,9 @@ class Peers:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await connect(lambda: Outbound(self, peer, is_listed=is_listed), address, tls)
         except ssl.SSLError as error:
-            self._note(peer, f"TLS failed with {address[0]}:{address[1]}: {reason_of(error)}")
+            self._log_refusal(
+                peer, f"TLS failed with {address[0]}:{address[1]}: {ssl_error_text(error)}"
+            )
             raise
         except ValueError as error:
             # This address is invalid, but the peer's next one may be valid.
@@ -256,7 +258,7 @@ class Peers:
         known = list(dict.fromkeys(address for address in addresses if address is not None))
         return known[(self._refusals[peer] + attempt) % len(known)] if known else None
 
-    def why_unproven(self, transport: asyncio.Transport, node: str | None) -> str | None:
+    def identity_error(self, transport: asyncio.Transport, node: str | None) -> str | None:
         """Return why the other end's certificate does not prove it is `node` (None: any node)."""
         if self._certificates is None:
             return None
@@ -267,28 +269,28 @@ class Peers:
 
     def introduced(self, link: Inbound, hello: Hello) -> None:
         """Admit the connection `link`, which has sent `hello`, or raise Refused."""
-        unproven = self.why_unproven(link.transport, hello.node)
+        unproven = self.identity_error(link.transport, hello.node)
         refusal = Refusal(unproven, is_stranger=False) if unproven is not None else None
         refusal = refusal or why_refused(hello, self.members)
         old = self.inbound.get(hello.node)
         if refusal is None and self._is_taken(hello, old):
             refusal = Refusal(f"another node with id {hello.node} is running", is_stranger=False)
-        if refusal is None and self._is_elsewhere(hello, link.machine):
+        if refusal is None and self._is_at_other_address(hello, link.machine):
             reason = "this data is in use at another address; if it moved, run `cute cluster add`"
             refusal = Refusal(reason, is_stranger=False)
         if refusal is None and hello.node not in self.addresses:
-            refusal = self._receive_guest(hello)
+            refusal = self._admit_unlisted(hello)
         if refusal is not None:
             if unproven is None and old is None and hello.node != self.node_id:
-                self.other_clusters.note(hello, self.members)
-            self._note(hello.node, refusal.reason)
+                self.other_clusters.record(hello, self.members)
+            self._log_refusal(hello.node, refusal.reason)
             raise Refused(refusal)
         self.other_clusters.forget(hello.node)
         self._rejected.pop(hello.node, None)
         self.refused_by.pop(hello.node, None)
         self.strangers.pop(link, None)
         if self.hellos.get(hello.node, hello).raft != hello.raft:
-            self._leave(hello.node)
+            self._disconnect(hello.node)
         elif old is not None:
             old.transport.abort()
         self.inbound[hello.node] = link
@@ -303,7 +305,7 @@ class Peers:
             return True
         return old is not None and old.hello.disk_id != hello.disk_id
 
-    def _is_elsewhere(self, hello: Hello, machine: str) -> bool:
+    def _is_at_other_address(self, hello: Hello, machine: str) -> bool:
         """Return whether a known disk connects from an address in neither log nor settings.
 
         The node has moved, or this is a copy of its data; an operator has to say which: `cute
@@ -315,7 +317,7 @@ class Peers:
             return False
         return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
 
-    def _receive_guest(self, hello: Hello) -> Refusal | None:
+    def _admit_unlisted(self, hello: Hello) -> Refusal | None:
         """Admit a node that this node's config does not list yet, and dial it back.
 
         Returns a refusal if there are too many such nodes. See `why_refused` for which ones
@@ -330,9 +332,9 @@ class Peers:
     def refuse(self, peer: str, reason: str) -> None:
         """Record that dialling `peer` reached another node, so that the next address is tried."""
         self._refusals[peer] += 1
-        self._note(peer, reason)
+        self._log_refusal(peer, reason)
 
-    def _note(self, node: str, reason: str) -> None:
+    def _log_refusal(self, node: str, reason: str) -> None:
         """Log a refusal once, however often it is repeated."""
         if self._rejected.get(node) == reason:
             return

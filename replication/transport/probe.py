@@ -29,7 +29,7 @@ RESPONSE_S: Final = 2.0
 _NAME: Final = "cute recover force"
 
 
-class Probed(Enum):
+class ProbeResult(Enum):
     ABSENT = "absent"
     """No response; or the node is another one, is fenced, or belongs to another cluster."""
     LEADERLESS = "leaderless"
@@ -38,7 +38,7 @@ class Probed(Enum):
     """The node runs, but requires a certificate or is of a build before 0.4.0."""
 
 
-async def probe(node: str, address: Address, cluster_id: str) -> Probed:
+async def probe(node: str, address: Address, cluster_id: str) -> ProbeResult:
     """Return the state of `node` of the cluster `cluster_id`."""
     hello = Hello(PROTOCOL, _NAME, cluster_id, None, "", address, 0, node, NEWEST_LEVEL)
     try:
@@ -48,9 +48,9 @@ async def probe(node: str, address: Address, cluster_id: str) -> Probed:
                 writer.writelines(encode_frame(hello))
                 state = await _response(reader)
     except (OSError, ValueError, BadFrame):  # ValueError: a host name that cannot be encoded
-        return Probed.ABSENT
+        return ProbeResult.ABSENT
     if state is None:
-        return Probed.UNKNOWN if await _may_speak_tls(address) else Probed.ABSENT
+        return ProbeResult.UNKNOWN if await _may_speak_tls(address) else ProbeResult.ABSENT
     return state
 
 
@@ -73,7 +73,7 @@ async def _may_speak_tls(address: Address) -> bool:
         return isinstance(error, TimeoutError)
 
 
-async def _response(reader: asyncio.StreamReader) -> Probed | None:
+async def _response(reader: asyncio.StreamReader) -> ProbeResult | None:
     """Return None if the connection closes without a response."""
     try:
         size, digest = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
@@ -82,7 +82,7 @@ async def _response(reader: asyncio.StreamReader) -> Probed | None:
         return None
     refusal = decode_message(memoryview(body), digest)
     if not isinstance(refusal, Refusal) or not refusal.is_stranger:
-        return Probed.ABSENT
+        return ProbeResult.ABSENT
     if refusal.has_leader is None:
-        return Probed.UNKNOWN
-    return Probed.HAS_LEADER if refusal.has_leader else Probed.LEADERLESS
+        return ProbeResult.UNKNOWN
+    return ProbeResult.HAS_LEADER if refusal.has_leader else ProbeResult.LEADERLESS

@@ -45,7 +45,7 @@ def kafka_slice(
     """
     if batch.codec == CODEC_KAFKA:
         return _with_prefix(batch, batch.body, leader_epoch), batch.next_offset
-    body, end = _made_of(batch, start, bytes_max, unpacked)
+    body, end = _build_from_records(batch, start, bytes_max, unpacked)
     return _with_prefix(batch, body, leader_epoch), end
 
 
@@ -55,7 +55,7 @@ def _with_prefix(batch: Batch, body: Buffer, leader_epoch: int) -> tuple[Buffer,
     return prefix, memoryview(body)[_PREFIX.size :]
 
 
-def _made_of(
+def _build_from_records(
     batch: Batch, start: int, bytes_max: float, unpacked: Buffer | None
 ) -> tuple[bytes, int]:
     """Return a Kafka batch of the records from `start` on that fit, and the offset of its end."""
@@ -65,7 +65,9 @@ def _made_of(
     for at in range(bisect_left(offsets, start), len(rows)):
         row = rows[at]
         stamp = batch.timestamp if row[3] is None else row[3]
-        record = _record(row, stamp - stamps[0] if stamps else 0, offsets[at] - batch.base_offset)
+        record = _encode_record(
+            row, stamp - stamps[0] if stamps else 0, offsets[at] - batch.base_offset
+        )
         length = _varint(len(record))
         if stamps and KAFKA_HEADER_SIZE + len(records) + len(length) + len(record) > bytes_max:
             end = offsets[at - 1] + 1
@@ -83,20 +85,22 @@ def _made_of(
     return made, end
 
 
-def _record(row: Row, later: int, delta: int) -> bytes | bytearray:
+def _encode_record(row: Row, later: int, delta: int) -> bytes | bytearray:
     key, value, headers, _ = row
     pairs = pairs_of(from_stored(headers)) if headers else ()
     count = _varint(len(pairs))
-    head = b"".join((b"\0", _varint(later), _varint(delta), *_text(key), *_text(value), count))
+    head = b"".join(
+        (b"\0", _varint(later), _varint(delta), *_encode_bytes(key), *_encode_bytes(value), count)
+    )
     if not pairs:
         return head
     record = bytearray(head)  # a join would take 400 bytes of memory for each header
     for name, header in pairs:
-        record += b"".join((*_text(name), *_text(header)))
+        record += b"".join((*_encode_bytes(name), *_encode_bytes(header)))
     return record
 
 
-def _text(data: str | bytes | None) -> tuple[bytes, bytes]:
+def _encode_bytes(data: str | bytes | None) -> tuple[bytes, bytes]:
     if isinstance(data, str):
         data = data.encode()
     return (b"\x01", b"") if data is None else (_varint(len(data)), data)

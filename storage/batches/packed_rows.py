@@ -17,7 +17,7 @@ from ..filesystem import Buffer
 from .record import Row, SparseRow
 
 
-class _Second(msgspec.Struct, array_like=True, gc=False):
+class _SecondItem(msgspec.Struct, array_like=True, gc=False):
     """An array of which only the second item is decoded."""
 
     before: msgspec.Raw
@@ -27,7 +27,7 @@ class _Second(msgspec.Struct, array_like=True, gc=False):
 _finder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _row_decoder = msgspec.msgpack.Decoder(Row)
 _sparse_row_decoder = msgspec.msgpack.Decoder(SparseRow)
-_second_decoder = msgspec.msgpack.Decoder(_Second)
+_second_decoder = msgspec.msgpack.Decoder(_SecondItem)
 _ARRAY_16, _ARRAY_32 = 0xDC, 0xDD
 _HEAD_BYTES = {_ARRAY_16: 3, _ARRAY_32: 5}
 """The size of a msgpack array header, keyed by its first byte; 1 for bytes not listed."""

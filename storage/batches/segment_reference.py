@@ -48,7 +48,7 @@ def rebased_to(reference: Batch, batch: Batch, chain: bytes) -> Batch:
     )
 
 
-def resolved(reference: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
+def resolve_batches(reference: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
     """Yield the staged segment's `batches` at the reference's offsets, each with its chain.
 
     Raises CorruptBatch if they do not fill its span.

@@ -52,7 +52,7 @@ def _pattern(text: str, *, ignore_case: bool) -> str:
     """Return a pattern over bytes for `text`, which is case-folded if `ignore_case` is set."""
     if not (ignore_case and text):
         return "".join(map(_any_of, text))
-    cases = _cases()
+    cases = _case_variants()
     pattern = "".join([_any_of(char + cases.get(char, "")) for char in text])
     # A character that folds to several, such as ß, is a place by itself if it could be in a match.
     for fold, chars in cases.items():
@@ -89,7 +89,7 @@ def _compile(pattern: str) -> Find:
 
 
 @cache
-def _cases() -> dict[str, str]:
+def _case_variants() -> dict[str, str]:
     """Return the other characters that have each case folding; all are in the first two planes."""
     cases: dict[str, str] = {}
     for char in map(chr, range(0x20000)):

@@ -21,12 +21,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ..batches.batch import Batch, build_batch, rechained
+from ..batches.batch import Batch, build_batch, with_chain
 from ..batches.codec import CODEC_KAFKA, CODEC_NONE, pack
 from ..batches.position_table import CODEC_POSITIONS, PositionRun, with_positions
 from ..batches.record import Row, SparseRow, encode_rows, encode_sparse_rows
 from ..filesystem import Buffer
-from .kafka_batches import kept_of
+from .kafka_batches import filter_kafka_batch
 
 MERGED_BYTES = 64 * 1024
 PASSED_BYTES_MIN = 16 * 1024
@@ -75,11 +75,11 @@ class BatchRewriter:
             return
         is_whole = batch.count > 0 and 0 not in bitmap
         if is_whole and (batch.size >= PASSED_BYTES_MIN or _codec_of(batch) != CODEC_NONE):
-            yield from self._close(batch.base_offset)
+            yield from self._finish_batch(batch.base_offset)
             self.count += batch.count
             if self.first_offset is None:
                 self.first_offset = next(batch.records_from(batch.base_offset, few=True)).offset
-            yield self._out(rechained(batch, self.chain))
+            yield self._emit(with_chain(batch, self.chain))
             self._base_offset = self._end_offset = batch.next_offset
             return
         if 1 in bitmap:
@@ -90,52 +90,52 @@ class BatchRewriter:
                 if is_kept:
                     while run[0] <= offset:
                         run = next(runs)
-                    yield from self._take(offset, row, batch, run[1:])
-        self._note(batch, (batch.index, batch.number))
+                    yield from self._add_row(offset, row, batch, run[1:])
+        self._track_position(batch, (batch.index, batch.number))
         self._end_offset = batch.next_offset
 
     def _keep_kafka(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
         if self._rows:
-            yield from self._close(batch.base_offset)
-        out = kept_of(batch, bitmap, self._base_offset, self.chain)
+            yield from self._finish_batch(batch.base_offset)
+        out = filter_kafka_batch(batch, bitmap, self._base_offset, self.chain)
         self.count += out.count
         if self.first_offset is None:
             self.first_offset = next(out.records_from(out.base_offset, few=True)).offset
-        yield self._out(out)
+        yield self._emit(out)
         self._base_offset = self._end_offset = batch.next_offset
         self._last = None
 
     def finish(self) -> Iterator[Batch]:
         """Yield the final output batch, unless the output already covers all input offsets."""
-        yield from self._close(self._end_offset)
+        yield from self._finish_batch(self._end_offset)
 
-    def _take(
+    def _add_row(
         self, offset: int, row: Row, batch: Batch, position: tuple[int, int]
     ) -> Iterator[Batch]:
         size = _size(row)
         is_large = size >= MERGED_BYTES
         if is_large or (self._rows and self._size + size > MERGED_BYTES):
             if offset > batch.base_offset:
-                self._note(batch, position)
+                self._track_position(batch, position)
             # A large record gets a batch of its own: an added timestamp or offset could push
             # it over BATCH_BYTES_MAX.
-            yield from self._close(offset)
-        self._note(batch, position)
-        self._reach(offset + 1)
+            yield from self._finish_batch(offset)
+        self._track_position(batch, position)
+        self._extend_positions(offset + 1)
         if self.first_offset is None:
             self.first_offset = offset
         self._rows.append((offset, batch.timestamp, row))
         self._size += size
         self.count += 1
         if is_large:
-            yield from self._close(offset + 1)
+            yield from self._finish_batch(offset + 1)
 
-    def _note(self, batch: Batch, position: tuple[int, int]) -> None:
+    def _track_position(self, batch: Batch, position: tuple[int, int]) -> None:
         if self._last is None:
             self._timestamp = batch.timestamp
         self._last, self._position = batch, position
 
-    def _reach(self, end_offset: int) -> None:
+    def _extend_positions(self, end_offset: int) -> None:
         """Extend the position table to `end_offset`, using the current global-order position."""
         runs = self._runs
         if runs and runs[-1][1:] == self._position:
@@ -144,14 +144,14 @@ class BatchRewriter:
             return
         runs.append((end_offset, *self._position))
 
-    def _close(self, end_offset: int) -> Iterator[Batch]:
+    def _finish_batch(self, end_offset: int) -> Iterator[Batch]:
         """Yield the batch under construction, ending before `end_offset`."""
         base_offset, rows, last = self._base_offset, self._rows, self._last
         self._base_offset, self._rows, self._last, self._size = end_offset, [], None, 0
         if end_offset == base_offset:
             return
         assert last is not None
-        self._reach(end_offset)
+        self._extend_positions(end_offset)
         runs, self._runs = self._runs, []
         timestamp = rows[0][1] if rows else self._timestamp
         span = end_offset - base_offset
@@ -161,7 +161,7 @@ class BatchRewriter:
         _, index, number = runs[-1] if self._keeps_positions else (0, last.index, last.number)
         if self._keeps_positions and len(runs) > 1:
             codec, body = codec | CODEC_POSITIONS, with_positions(runs, base_offset, body)
-        yield self._out(
+        yield self._emit(
             build_batch(
                 body,
                 codec=codec,
@@ -177,7 +177,7 @@ class BatchRewriter:
             )
         )
 
-    def _out(self, batch: Batch) -> Batch:
+    def _emit(self, batch: Batch) -> Batch:
         self.chain = batch.digest()
         return batch
 

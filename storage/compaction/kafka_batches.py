@@ -14,7 +14,7 @@ from typing import Final
 from ..batches.batch import BODY_BYTES_MAX, Batch, build_batch
 from ..batches.codec import CODEC_KAFKA
 from ..batches.compression import cramjam, lz4, zstd
-from ..batches.kafka import KAFKA_HEADER_SIZE, build_kafka_batch, kept_kafka_batch, records_in
+from ..batches.kafka import KAFKA_HEADER_SIZE, build_kafka_batch, records_in, stored_kafka_batch
 from ..filesystem import Buffer
 from .bitmap import WrongBitmap
 
@@ -35,7 +35,7 @@ _PACK: Final[Mapping[int, Callable[[bytes], bytes]]] = MappingProxyType(
 )
 
 
-def kept_of(batch: Batch, bitmap: Buffer, base_offset: int, chain: bytes) -> Batch:
+def filter_kafka_batch(batch: Batch, bitmap: Buffer, base_offset: int, chain: bytes) -> Batch:
     """Return a Kafka batch of the records that `bitmap` keeps, at least one.
 
     The batch begins at `base_offset`, and so covers a hole in front of it. Raises WrongBitmap if
@@ -59,7 +59,7 @@ def kept_of(batch: Batch, bitmap: Buffer, base_offset: int, chain: bytes) -> Bat
 
 
 def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
-    batch = kept_kafka_batch(body)
+    batch = stored_kafka_batch(body)
     base_offset = batch.base_offset + hole
     if 0 not in bitmap:
         # Nothing is removed: only the base offset changes, which Kafka's checksum does not cover.

@@ -41,7 +41,7 @@ class Run(NamedTuple):
         return cls(segments[0].base_offset, segments[-1].next_offset, generation)
 
 
-class Made(NamedTuple):
+class MergedSegment(NamedTuple):
     """The result of a merge: the new segment."""
 
     size: int
@@ -57,7 +57,7 @@ class Merge:
     def __init__(self, log: Log, run: Run, *, keeps_positions: bool = False) -> None:
         """Create the new segment's temporary files. Raises OSError."""
         self.run = run
-        self.made: Made | None = None
+        self.made: MergedSegment | None = None
         """The result, once everything is written and durable."""
         self.records_before = 0
         """Number of input records read so far."""
@@ -91,12 +91,14 @@ class Merge:
         if written:
             self._writer.append(written)
         if is_last:
-            bridge = self._cursor.digest or self._bridge()
+            bridge = self._cursor.digest or self._next_chain_digest()
             self._writer.finish(self._rewriter.chain)
-            self.made = Made(self._writer.size, self._rewriter.count, self._rewriter.chain, bridge)
+            self.made = MergedSegment(
+                self._writer.size, self._rewriter.count, self._rewriter.chain, bridge
+            )
         return sum(batch.size for batch in batches)
 
-    def _bridge(self) -> bytes:
+    def _next_chain_digest(self) -> bytes:
         """Return the chain digest that the first batch after the merged segments must carry."""
         if self.run.end_offset == self._log.log_end_offset:
             return self._log.last_digest
@@ -112,7 +114,7 @@ class Merge:
         self._writer.abandon()
 
 
-def swap(log: Log, run: Run, made: Made, *, materializes: bool = False) -> None:
+def swap(log: Log, run: Run, made: MergedSegment, *, materializes: bool = False) -> None:
     """Replace the segments of `run` with the merged segment `made`.
 
     Set `materializes` if the new segment replaces a segment reference; see `Log.swap`.

@@ -33,7 +33,7 @@ class EvaluatedSegment(NamedTuple):
     """The estimated size of the kept records."""
 
     @property
-    def loses(self) -> bool:
+    def loses_records(self) -> bool:
         return 0 in self.bitmap
 
 
@@ -106,8 +106,8 @@ class Planner:
         Returns their size in bytes, and the merge to make before the next step, if one is due.
         Skips segments that were trimmed meanwhile. Raises DamagedBatch.
         """
-        if self._evaluating is None and not self._begin():
-            planned = self._close()
+        if self._evaluating is None and not self._next_segment():
+            planned = self._finish_merge()
             return (0, planned) if planned is not None else None
         segment = self._evaluating
         assert segment is not None
@@ -133,7 +133,7 @@ class Planner:
         self._evaluating, self._evaluated_until = None, end_offset
         return size, self._add(evaluated)
 
-    def _begin(self) -> bool:
+    def _next_segment(self) -> bool:
         """Move on to the next segment; return False if there is none."""
         for segment in self._log.sealed_segments():
             if segment.base_offset >= max(self._evaluated_until, self._log.first_offset):
@@ -147,10 +147,12 @@ class Planner:
     def _add(self, evaluated: EvaluatedSegment) -> PlannedMerge | None:
         """Add a segment to the pending merge; return the previous merge if the segment ends it."""
         # A segment that loses nothing and is over half full is not worth rewriting.
-        is_fine = not evaluated.loses and evaluated.size_bytes > self._segment_bytes_max // 2
+        is_fine = (
+            not evaluated.loses_records and evaluated.size_bytes > self._segment_bytes_max // 2
+        )
         planned = None
         if is_fine or not self._fits(evaluated):
-            planned = self._close()
+            planned = self._finish_merge()
         if not is_fine:
             self._open.append(evaluated)
         return planned
@@ -166,13 +168,13 @@ class Planner:
             and (len(together) == 1 or self._open[-1].segment.next_offset == last.base_offset)
         )
 
-    def _close(self) -> PlannedMerge | None:
+    def _finish_merge(self) -> PlannedMerge | None:
         """End the pending merge, and return it unless it gains too little to be worthwhile."""
         together, self._open = self._open, []
         sizes = [each.size_bytes for each in together]
         # Without this bound a large segment would be rewritten for each small one after it.
         merges = len(sizes) > 1 and 2 * max(sizes) <= sum(sizes)
-        if not merges and not any(each.loses for each in together):
+        if not merges and not any(each.loses_records for each in together):
             return None
         bitmap = b"".join(each.bitmap for each in together)
         return PlannedMerge([each.segment for each in together], bitmap)

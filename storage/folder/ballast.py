@@ -63,13 +63,13 @@ class BallastFiles(FileSystemWrapper):
             inodes = self.spare_inodes.counts()
             if inodes is not None and inodes.free < inodes.reserve * OPTIONAL_FLOOR:
                 raise OSError(errno.ENOSPC, "too few free inodes for an optional file", path)
-        return _BallastFile(self, self._with_name(partial(self._files.open, path, create=True)))
+        return _BallastFile(self, self._create_entry(partial(self._files.open, path, create=True)))
 
     def make_folder(self, path: str) -> None:
-        self._with_name(partial(self._files.make_folder, path))
+        self._create_entry(partial(self._files.make_folder, path))
 
     def rename(self, source: str, target: str) -> None:
-        self._with_name(partial(self._files.rename, source, target))
+        self._create_entry(partial(self._files.rename, source, target))
 
     def refill(self, reserve_bytes: int, deferred_bytes: int) -> int:
         """Grow the ballast towards its target size, and return its actual size.
@@ -105,7 +105,7 @@ class BallastFiles(FileSystemWrapper):
                 raise error
             os.truncate(self._path, left)
 
-    def _with_name(self, call: Callable[[], T]) -> T:
+    def _create_entry(self, call: Callable[[], T]) -> T:
         """Run a call that creates a directory entry; on a full disk, make room and retry.
 
         One step of the ballast is enough for a name, so a further failure is for lack of an inode.

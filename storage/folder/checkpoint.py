@@ -21,7 +21,7 @@ from typing import Protocol
 from crc32c import crc32c
 
 from ..errors import Damaged
-from ..filesystem import TEMPORARY_SUFFIX, File, FileSystem, replacing
+from ..filesystem import TEMPORARY_SUFFIX, File, FileSystem, replace_atomically
 
 _NAME = "checkpoint"
 _MAGIC = b"CUTECKP1"
@@ -64,7 +64,7 @@ def save(files: FileSystem, folder: str, sections: Iterable[bytes]) -> None:
     written one by one, a list's in larger pieces. Raises OSError; either checkpoint may be the
     valid one then.
     """
-    with replacing(files, path_in(folder)) as file:
+    with replace_atomically(files, path_in(folder)) as file:
         _write(file, sections)
 
 

@@ -27,7 +27,7 @@ from contextlib import closing
 import msgspec
 
 from ..errors import Damaged, WrongFormat
-from ..filesystem import OS_FILES, TEMPORARY_SUFFIX, FileSystem, Lock, replacing
+from ..filesystem import OS_FILES, TEMPORARY_SUFFIX, FileSystem, Lock, replace_atomically
 from .node_mark import (
     FORMAT,
     MARK_BYTES_MAX,
@@ -277,5 +277,5 @@ def _write_mark(files: FileSystem, path: str, mark: NodeMark) -> None:
 
 
 def _write(files: FileSystem, path: str, content: bytes) -> None:
-    with replacing(files, path) as file:
+    with replace_atomically(files, path) as file:
         file.write_at(0, [content])

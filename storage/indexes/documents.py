@@ -60,12 +60,12 @@ def scan(data: bytes, parts: Sequence[str]) -> Any:
     return (_Json if is_json else _Msgpack)(data, parts).document()
 
 
-def spelled_elements(data: bytes) -> list[bytes]:
+def raw_elements(data: bytes) -> list[bytes]:
     """Return a JSON array's scalars as bytes: strings unescaped, others as their source text.
 
     Raises ValueError.
     """
-    found = _Spelled(data, ["*"]).document()
+    found = _RawJson(data, ["*"]).document()
     if not isinstance(found, list):
         raise ValueError("expected a JSON array")
     return [each for each in found if each is not OPAQUE]
@@ -103,7 +103,7 @@ class _Json(_Scanner):
             if token == b"[" and self._enters_arrays:
                 return self._array(depth + 1)
         self._skip(token)
-        return _unescaped(token) if token.startswith(b'"') else self._word(token)
+        return _unescaped(token) if token.startswith(b'"') else self._parse_literal(token)
 
     def _object(self, depth: int) -> dict[str, Any]:
         members = {}
@@ -156,7 +156,7 @@ class _Json(_Scanner):
             unclosed += len(match[1]) if match[1] else -len(match[2])
         self._at = at + unclosed  # the last run of brackets may also close outer items
 
-    def _word(self, token: bytes) -> Any:
+    def _parse_literal(self, token: bytes) -> Any:
         match = _number(token)
         if match is None:
             return _WORDS.get(token, OPAQUE)
@@ -165,11 +165,11 @@ class _Json(_Scanner):
         return int(token) if len(token) <= _INT_DIGITS_MAX else Decimal(token.decode())
 
 
-class _Spelled(_Json):
+class _RawJson(_Json):
     def _numbers(self, run: bytes) -> list[Any]:
         return run.replace(b",", b" ").split()
 
-    def _word(self, token: bytes) -> Any:
+    def _parse_literal(self, token: bytes) -> Any:
         return token if token in _WORDS or _number(token) else OPAQUE
 
 

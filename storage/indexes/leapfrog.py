@@ -50,7 +50,7 @@ Items: TypeAlias = Sequence[Sequence[tuple[TreeView, Sequence[bytes]]]]
 """A query as an OR of ANDs of (index, encoded values) terms. No AND group is empty."""
 
 
-class Matched(NamedTuple):
+class MatchResult(NamedTuple):
     """The result of one look-up."""
 
     offsets: list[int]
@@ -67,7 +67,7 @@ def find_matches(
     seeks_max: int,
     is_reverse: bool = False,
     waits: bool = True,
-) -> Matched:
+) -> MatchResult:
     """Return the first matches among `offsets`, a range that every queried index must cover.
 
     Stops after `count_max` matches, or soon after `seeks_max` seeks. Blocks, unless all of
@@ -83,8 +83,8 @@ def find_matches(
             terms = [[_Term(search, view, values) for view, values in item] for item in items]
             ranks, reach = _leapfrog(search, terms, count_max, seeks_max)
     if is_reverse:
-        return Matched([-rank for rank in ranks], range(offsets.start, 1 - reach))
-    return Matched(ranks, range(reach, offsets.stop))
+        return MatchResult([-rank for rank in ranks], range(offsets.start, 1 - reach))
+    return MatchResult(ranks, range(reach, offsets.stop))
 
 
 class _Search:

@@ -7,7 +7,7 @@ import os
 import struct
 from typing import Final
 
-from ..filesystem import OS_FILES, share_owner
+from ..filesystem import OS_FILES, inherit_owner
 
 _MAGIC: Final = 0xBEEFC0DE
 _PAGE_BYTES: Final = min(mmap.PAGESIZE, 32768)
@@ -43,7 +43,7 @@ def _length(head: bytes, position: int) -> int | None:
     return int((last_page + 1) * page_size)
 
 
-def boot() -> str:
+def boot_id() -> str:
     """Return the machine's boot id; where there is none, a string that differs for each process."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
@@ -57,5 +57,5 @@ def write_durably(path: str, content: str) -> None:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-    share_owner(path)
+    inherit_owner(path)
     OS_FILES.sync_folder(os.path.dirname(path))

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from crc32c import crc32c
 from xxhash import xxh3_128_intdigest
 
-from ..filesystem import share_owner
+from ..filesystem import inherit_owner
 
 if TYPE_CHECKING:
     from rbloom import Bloom
@@ -90,7 +90,7 @@ class SegmentFilter:
         temporary = f"{path}.tmp"
         with open(temporary, "wb") as file:
             file.write(_MAGIC + _CRC.pack(crc32c(rest)) + rest)
-        share_owner(temporary)
+        inherit_owner(temporary)
         os.replace(temporary, path)
 
 

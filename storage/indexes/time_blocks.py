@@ -25,7 +25,7 @@ from crc32c import crc32c
 
 from ..batches.batch import BATCH_HEADER_SIZE, Batch
 from ..errors import CorruptBatch
-from ..filesystem import share_owner
+from ..filesystem import inherit_owner
 
 BLOCK_BYTES: Final = 256 << 10
 """Cost at which a block ends, after a whole batch: decompressed bytes, plus some per record."""
@@ -99,7 +99,7 @@ def _block(start: int, end: int, stamps: list[int]) -> Block:
     return Block(start, end, oldest, stamps[upper - 1], stamps[upper], newest)
 
 
-def joined(blocks: Sequence[Block]) -> Block:
+def merge_blocks(blocks: Sequence[Block]) -> Block:
     """Return one block for consecutive ones. It keeps the widest gap between their timestamps."""
     pairs = [pair for each in blocks for pair in (each[2:4], each[4:6]) if pair[0] <= pair[1]]
     start, end = blocks[0].start, blocks[-1].end
@@ -153,7 +153,7 @@ def save_blocks(path: str, identity: bytes, blocks: Iterable[Block]) -> None:
     temporary = f"{path}.tmp"
     with open(temporary, "wb") as file:
         file.write(_head(rest) + rest)
-    share_owner(temporary)
+    inherit_owner(temporary)
     os.replace(temporary, path)
 
 

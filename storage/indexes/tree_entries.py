@@ -30,7 +30,7 @@ class Hit(NamedTuple):
     offset: int
 
 
-class Found(NamedTuple):
+class TreeResult(NamedTuple):
     """The result of one search in the tree."""
 
     through: int
@@ -49,18 +49,18 @@ def find_entries(
     visits_max: int,
     through: int,
     is_reverse: bool,
-) -> Found:
+) -> TreeResult:
     """Return the entries with keys in `[start, end)`; see `ValueIndex.find` for the limits."""
     hits: list[Hit] = []
     last: Hit | None = None
     for number, key in enumerate(keys_between(cursor, start, end, is_reverse)):
         if len(hits) == count_max or number == visits_max:
-            return Found(through, hits, last)
+            return TreeResult(through, hits, last)
         offset = int.from_bytes(key[-OFFSET_SIZE:])
         last = _new(Hit, (key[:-OFFSET_SIZE], offset))
         if offset in offsets and offset < through:
             hits.append(last)
-    return Found(through, hits, None)
+    return TreeResult(through, hits, None)
 
 
 def keys_between(

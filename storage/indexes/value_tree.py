@@ -37,11 +37,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 import msgspec
 
 from ..errors import StorageError
-from ..filesystem import OS_FILES, make_folders, share_owner
-from .lmdb_file import boot, why_torn, write_durably
+from ..filesystem import OS_FILES, inherit_owner, make_folders
+from .lmdb_file import boot_id, why_torn, write_durably
 from .open_trees import OpenTrees
 from .tree_check import TreeCheck, TreeSum
-from .tree_entries import META_KEY, Found, find_entries
+from .tree_entries import META_KEY, TreeResult, find_entries
 
 if TYPE_CHECKING:
     import lmdb
@@ -144,7 +144,7 @@ class ValueIndex:
         trees = trees or OpenTrees(1)
         trees.make_room(may_sync=True)
         index = cls(folder, identity, origin, trees, durable=durable)
-        reason = index._why_not()
+        reason = index._why_unusable()
         if reason is None:
             try:
                 index._open(backfill=backfill)
@@ -175,7 +175,7 @@ class ValueIndex:
         finally:
             self._reading.release()
 
-    def _why_not(self) -> str | None:
+    def _why_unusable(self) -> str | None:
         """Return why the folder's files must not be opened, None if they may be."""
         data = f"{self._folder}/data.mdb"
         if not os.path.exists(data):
@@ -183,7 +183,7 @@ class ValueIndex:
         mark = f"{self._folder}/{_MARK}"
         if os.path.exists(mark):
             with open(mark) as file:
-                if file.read() != boot():
+                if file.read() != boot_id():
                     return "the machine restarted while the index was being built"
         return why_torn(data)
 
@@ -193,7 +193,7 @@ class ValueIndex:
             OS_FILES.sync_folder(os.path.dirname(self._folder))
         if backfill and self._durable:
             # The mark is durable before the first unsynced commit.
-            write_durably(f"{self._folder}/{_MARK}", boot())
+            write_durably(f"{self._folder}/{_MARK}", boot_id())
         self.is_backfilling = backfill or os.path.exists(f"{self._folder}/{_MARK}")
         self._map()
         with _translating_errors(), self._env.begin() as transaction:
@@ -207,7 +207,7 @@ class ValueIndex:
                 raise BadIndex("the file belongs to another index")
             self.through, self.witness, self.origin = meta.through, meta.witness, meta.origin
             self._sum = TreeSum(meta.entries, meta.digest)
-        self._show_commit()
+        self._publish_commit()
         # An earlier process, or an earlier `open`, may have left a back-fill's commits unsynced.
         self._is_unsynced = self.is_backfilling and self._durable and not is_empty
         self._trees.use(self)
@@ -274,7 +274,7 @@ class ValueIndex:
             yield
             self._renew_snapshot()
 
-    def _show_commit(self) -> None:
+    def _publish_commit(self) -> None:
         with self._reading, _translating_errors():
             self._renew_snapshot()
 
@@ -308,7 +308,7 @@ class ValueIndex:
                 mode=0o640,
             )
         for name in ("data.mdb", "lock.mdb"):
-            share_owner(f"{self._folder}/{name}")
+            inherit_owner(f"{self._folder}/{name}")
 
     def add(
         self,
@@ -337,7 +337,7 @@ class ValueIndex:
                 except lmdb.Error as error:
                     raise _failure(error) from error
             self.through, self.witness, self._sum = through, witness, total
-            self._show_commit()
+            self._publish_commit()
 
     def _meta(self, through: int, witness: Witness | None, total: TreeSum) -> bytes:
         return msgspec.msgpack.encode(
@@ -379,7 +379,7 @@ class ValueIndex:
         visits_max: int,
         is_reverse: bool = False,
         waits: bool = True,
-    ) -> Found:
+    ) -> TreeResult:
         """Return the entries with keys in `[start, end)`, descending if `is_reverse`.
 
         Only records in `offsets` and below `through` count: entries above it may be incomplete.
@@ -388,7 +388,7 @@ class ValueIndex:
         """
         with self.reading(waits=waits) as (cursor, through):
             if cursor is None:
-                return Found(0, [], None)
+                return TreeResult(0, [], None)
             return find_entries(
                 cursor, start, end, offsets, count_max, visits_max, through, is_reverse
             )

@@ -42,7 +42,7 @@ import msgspec
 from ...common.headers import HEADER_LIST, from_stored, pairs_of
 from ..batches.kafka import UNREADABLE
 from ..batches.record import StoredRecord
-from .documents import scan, spelled_elements
+from .documents import raw_elements, scan
 
 DECODED_BYTES_MAX: Final = 1 << 20
 """The size above which a document is scanned instead of fully decoded.
@@ -153,19 +153,19 @@ def source_of(on: str) -> Source:
     """
     kind, colon, rest = on.partition(":")
     if kind == "key" and not colon:
-        return Source(_key, _key_entries, needle=_counted)
+        return Source(_key, _key_entries, needle=_length_prefixed)
     if kind == "header" and rest.endswith("[]") and rest != "[]":
         return _source(partial(_header_elements, rest[:-2]), is_json=False, is_array=True)
     if kind == "header" and rest:
         return _source(partial(_header, rest), is_json=False, is_array=False)
     if kind == "value" and colon:
-        parts = _parts(rest)
-        source = _source(partial(_inside, parts), is_json=True, is_array=_EACH in parts)
+        parts = _pointer_parts(rest)
+        source = _source(partial(_values_at_pointer, parts), is_json=True, is_array=_EACH in parts)
         return source._replace(member=parts[0] if len(parts) == 1 and not source.is_array else None)
     raise ValueError("expected key, header:NAME, header:NAME[] or value:/json/pointer")
 
 
-def _counted(key: bytes) -> bytes:
+def _length_prefixed(key: bytes) -> bytes:
     """Prefix a key with the last byte of its msgpack length, so `k17` does not match `k170`."""
     return bytes([len(key) & 0xFF]) + key
 
@@ -194,7 +194,7 @@ def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
     ]
 
 
-def _missing(record: StoredRecord) -> Sequence[Value]:
+def _values_if_missing(record: StoredRecord) -> Sequence[Value]:
     """Return the values of a record that lacks the indexed field: UNKNOWN if a placeholder."""
     return (UNKNOWN,) if is_placeholder(record) else ()
 
@@ -206,12 +206,12 @@ def is_placeholder(record: StoredRecord) -> bool:
 
 def _key(record: StoredRecord) -> Sequence[Value]:
     key = record.key
-    return _missing(record) if key is None else (Value(TEXT, key),)
+    return _values_if_missing(record) if key is None else (Value(TEXT, key),)
 
 
 def _header(name: str, record: StoredRecord) -> Sequence[Value]:
     found = record.headers.get(name)
-    return _missing(record) if found is None else (Value(TEXT, found.encode()),)
+    return _values_if_missing(record) if found is None else (Value(TEXT, found.encode()),)
 
 
 def _header_elements(name: str, record: StoredRecord) -> Collection[Value]:
@@ -240,7 +240,7 @@ def _elements(header: str) -> list[bytes]:
         pass
     data = header.encode()
     try:
-        found = spelled_elements(data)
+        found = raw_elements(data)
     except ValueError:
         return [data]
     try:
@@ -250,7 +250,7 @@ def _elements(header: str) -> list[bytes]:
     return found
 
 
-def _parts(pointer: str) -> list[str]:
+def _pointer_parts(pointer: str) -> list[str]:
     if pointer and not pointer.startswith("/"):
         raise ValueError("a JSON pointer must begin with /")
     parts = pointer.split("/")[1:]
@@ -262,10 +262,10 @@ def _parts(pointer: str) -> list[str]:
     return [part.replace("~1", "/").replace("~0", "~") for part in parts]
 
 
-def _inside(parts: list[str], record: StoredRecord) -> Collection[Value]:
+def _values_at_pointer(parts: list[str], record: StoredRecord) -> Collection[Value]:
     data = record.value
     if not data:
-        return _missing(record)
+        return _values_if_missing(record)
     try:
         found = [_document(data, parts)]
     except ValueError:
@@ -342,14 +342,14 @@ def encode(value: Value) -> bytes:
     if rank == TEXT:
         return _TEXT_TAG + escaped(value.exact) + _END
     if rank == NUMBER:
-        return _number(value.exact)
+        return _encode_number(value.exact)
     return bytes([rank])
 
 
 def is_cut(value: Value) -> bool:
     """Return whether a value's index encoding may be truncated, and so shared with other values."""
     if value.rank == NUMBER:
-        return math.isinf(_nearest(value.exact))
+        return math.isinf(_nearest_float(value.exact))
     # A text is cut one byte earlier if an escaped zero byte follows.
     return value.rank == TEXT and len(escaped(value.exact)) >= TEXT_BYTES_MAX - 1
 
@@ -364,15 +364,15 @@ def escaped(data: bytes) -> bytes:
     return cut[:-1] if cut.endswith(b"\0") else cut
 
 
-def _nearest(number: int | float | Decimal) -> float:
+def _nearest_float(number: int | float | Decimal) -> float:
     try:
         return float(number) + 0.0  # one zero, not two
     except OverflowError:
         return math.inf if number > 0 else -math.inf
 
 
-def _number(number: int | float | Decimal) -> bytes:
-    near = _nearest(number)
+def _encode_number(number: int | float | Decimal) -> bytes:
+    near = _nearest_float(number)
     bits = _BITS.unpack(_FLOAT.pack(near))[0]
     # Flipping all bits of a negative float, and the sign of another, makes the bytes sort like it.
     head = _BITS.pack(bits ^ (2**64 - 1) if bits & _SIGN else bits | _SIGN)

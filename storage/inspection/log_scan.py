@@ -60,7 +60,7 @@ class LogScan:
         """
         if self.next_offset not in (None, base_offset):
             reason = f"expected a segment at offset {self.next_offset}, got one at {base_offset}"
-            yield self._lost(parts[0].path, 0, reason, is_damage=known_durable > 0)
+            yield self._loss_finding(parts[0].path, 0, reason, is_damage=known_durable > 0)
         if self.next_offset is None:
             self.digest = CHAIN_START if base_offset == 0 else None
         self.next_offset = base_offset
@@ -69,13 +69,17 @@ class LogScan:
                 yield from self._part(part)
             except CorruptBatch as error:
                 is_damage = part.start + error.position < known_durable
-                yield self._lost(part.path, error.position, error.reason, is_damage=is_damage)
+                yield self._loss_finding(
+                    part.path, error.position, error.reason, is_damage=is_damage
+                )
                 return
         if seam is None:
             return
         if self.digest != seam.digest:
             reason = "last batch does not match the digest recorded by compaction"
-            yield self._lost(parts[-1].path, parts[-1].start, reason, is_damage=known_durable > 0)
+            yield self._loss_finding(
+                parts[-1].path, parts[-1].start, reason, is_damage=known_durable > 0
+            )
         else:
             self.digest = seam.bridge
 
@@ -85,7 +89,7 @@ class LogScan:
         try:
             yield from self._part(part)
         except CorruptBatch as error:
-            yield self._lost(part.path, error.position, error.reason, is_damage=False)
+            yield self._loss_finding(part.path, error.position, error.reason, is_damage=False)
 
     def _part(self, part: FilePart) -> Iterator[LocatedBatch]:
         length = part.end - part.start
@@ -118,13 +122,13 @@ class LogScan:
             raise CorruptBatch(path, position, "batch does not continue the hash chain")
         self.next_offset, self.digest = batch.next_offset, batch.digest()
 
-    def _lost(self, path: str, position: int, reason: str, *, is_damage: bool) -> Finding:
+    def _loss_finding(self, path: str, position: int, reason: str, *, is_damage: bool) -> Finding:
         offset, self.next_offset, self.digest = self.next_offset, None, None
         return Finding(path, position, reason, is_damage=is_damage, offset=offset)
 
 
 class IndexCheck:
-    """A comparison of an offset index with its segment's batches, passed to `show` in order."""
+    """A check of an offset index against its segment's batches, given to `check_batch` in order."""
 
     def __init__(self, files: FileSystem, path: str, base_offset: int) -> None:
         """Read the index file. A missing one is not an error: it is built when needed."""
@@ -140,7 +144,7 @@ class IndexCheck:
         except ValueError as error:
             self._entries, self.fault = [], str(error)
 
-    def show(self, placed: LocatedBatch) -> None:
+    def check_batch(self, placed: LocatedBatch) -> None:
         if self._number == len(self._entries) or self.fault is not None:
             return
         offset, position = self._entries[self._number]
@@ -154,7 +158,7 @@ class IndexCheck:
         self.position = 8 * self._number
 
     def end(self) -> None:
-        """Set `fault` if index entries remain after all batches were passed to `show`."""
+        """Set `fault` if index entries remain after all batches were passed to `check_batch`."""
         if self._number < len(self._entries) and self.fault is None:
             self.fault = "an entry points past the end of the segment"
             self.position = 8 * self._number

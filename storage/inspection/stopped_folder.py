@@ -50,7 +50,7 @@ class StoppedFolder:
         """
         path = posixpath.normpath(path)
         if not files.exists(f"{path}/{FORMAT_NAME}"):
-            raise WrongFormat(path, _why_none(files, path))
+            raise WrongFormat(path, _why_not_data_folder(files, path))
         with ExitStack() as held:
             if files.exists(f"{path}/{LOCK_NAME}"):
                 held.callback(files.lock(f"{path}/{LOCK_NAME}").close)
@@ -109,7 +109,7 @@ class StoppedFolder:
         self.close()
 
 
-def _why_none(files: FileSystem, path: str) -> str:
+def _why_not_data_folder(files: FileSystem, path: str) -> str:
     inside = [name for name in files.listdir(path) if files.exists(f"{path}/{name}/{FORMAT_NAME}")]
     if inside:
         return f"not a data folder, but these subfolders are: {', '.join(inside)}"

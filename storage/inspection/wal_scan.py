@@ -85,7 +85,7 @@ class WalScan:
             position = segment.header_end
             replay = Replay(file, segment, self.image, following)
             for taken in replay.frames():
-                for frame in _singly(taken, replay.known_durable):
+                for frame in _single_frames(taken, replay.known_durable):
                     size = frame_size(len(frame.payload))
                     yield LocatedFrame(segment.path, position, size, frame)
                     position += size
@@ -102,7 +102,7 @@ class WalScan:
                 yield Finding(segment.path, position, reason, is_damage=False, index=due)
 
 
-def _singly(taken: list[Entry] | WalFrame, known_durable: int) -> list[WalFrame]:
+def _single_frames(taken: list[Entry] | WalFrame, known_durable: int) -> list[WalFrame]:
     if isinstance(taken, WalFrame):
         return [taken]
     return [

@@ -44,16 +44,16 @@ def find(segments: SegmentList) -> tuple[int, int]:
     names = without_replaced(files, folder, there, interval)
     segments.remove_others(names)
     # What an earlier process wrote may exist only in the page cache.
-    segments.note_names_changed()
+    segments.mark_folder_dirty()
     if not names:
         return 0, 0
     segments.active = recover_last(files, folder, names[-1], interval)
     sizes = stored_sizes(files, folder, names[:-1])
-    segments.note_sealed(names[:-1], sizes, names[-1].base_offset, {})
+    segments.register_sealed(names[:-1], sizes, names[-1].base_offset, {})
     return names[0].base_offset, segments.active.next_offset
 
 
-def take_known_durable(
+def load_known_durable(
     segments: SegmentList, known_durable: LogState, on_damage: OnDamage | None
 ) -> tuple[int, int]:
     """List the known-durable segments, remove all others; return the log start and end offset.
@@ -68,7 +68,7 @@ def take_known_durable(
     if any(size == 0 for _, size in named):
         # A snapshot brings no file for an empty segment. An earlier process may have made it, and
         # ended before its name was durable.
-        segments.note_names_changed()
+        segments.mark_folder_dirty()
     segments.remove_others(names)
     if names:
         segments.active = Segment.open(
@@ -81,7 +81,7 @@ def take_known_durable(
         )
         seams = {each.base_offset: each for each in known_durable.compacted}
         sealed = known_durable.segments[:-1]
-        segments.note_sealed(names[:-1], sealed, names[-1].base_offset, seams)
+        segments.register_sealed(names[:-1], sealed, names[-1].base_offset, seams)
     if on_damage is not None:
         for base_offset in filled:
             if base_offset < known_durable.log_end_offset:

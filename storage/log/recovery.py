@@ -68,16 +68,16 @@ def _end_offset(files: FileSystem, folder: str, name: SegmentName, interval: int
     try:
         try:
             entries = read_entries(files, hints) if files.exists(hints) else []
-            return _walked(store, name, entries[-1] if entries else START, interval)
+            return _scan_end_offset(store, name, entries[-1] if entries else START, interval)
         except (ValueError, CorruptBatch):
-            return _walked(store, name, START, interval)
+            return _scan_end_offset(store, name, START, interval)
     except CorruptBatch as error:
         raise Damaged(path, error.position, error.reason) from error
     finally:
         store.close()
 
 
-def _walked(store: Store, name: SegmentName, start: IndexEntry, interval: int) -> int:
+def _scan_end_offset(store: Store, name: SegmentName, start: IndexEntry, interval: int) -> int:
     walk = Walk(name.base_offset, start, interval)
     walk.run(store)
     return walk.next_offset
@@ -130,15 +130,15 @@ def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: in
         try:
             walk.run(store)
         except CorruptBatch as error:
-            _cut_tail(store, walk, error)
+            _truncate_tail(store, walk, error)
     except BaseException:
         store.close()
         raise
     return Segment.adopt(files, folder, name, interval, store=store, walk=walk)
 
 
-def _cut_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
-    good = _find_good(store, walk.position, walk.next_offset)
+def _truncate_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
+    good = _find_valid_batch(store, walk.position, walk.next_offset)
     if good is not None:
         reason = f"{error.reason}; a valid batch follows at byte {good}"
         raise Damaged(store.path, walk.position, reason) from error
@@ -147,11 +147,11 @@ def _cut_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
     store.cut(walk.position)
 
 
-def _find_good(store: Store, position: int, due_offset: int) -> int | None:
+def _find_valid_batch(store: Store, position: int, due_offset: int) -> int | None:
     """Return the position of the first valid batch from `position` on that fits this log.
 
-    A batch fits if its base offset is plausible after `due_offset`; see `_follows`. Returns None if
-    there is no such batch.
+    A batch fits if its base offset is plausible after `due_offset`; see `_is_valid_successor`.
+    Returns None if there is no such batch.
     """
     start = position
     while start + BATCH_HEADER_SIZE <= store.size:
@@ -159,7 +159,7 @@ def _find_good(store: Store, position: int, due_offset: int) -> int | None:
         mark = chunk.find(_MARK, _MARK_POSITION)
         while mark >= 0:
             candidate = start + mark - _MARK_POSITION
-            if _follows(store, candidate, due_offset, candidate - position):
+            if _is_valid_successor(store, candidate, due_offset, candidate - position):
                 return candidate
             mark = chunk.find(_MARK, mark + 1)
         # The next chunk begins early enough to include a marker that straddles the boundary.
@@ -167,7 +167,7 @@ def _find_good(store: Store, position: int, due_offset: int) -> int | None:
     return None
 
 
-def _follows(store: Store, position: int, due_offset: int, distance: int) -> bool:
+def _is_valid_successor(store: Store, position: int, due_offset: int, distance: int) -> bool:
     """Return whether `position` holds a valid batch whose offset fits `distance` corrupt bytes.
 
     A record takes more than a byte, so those bytes held fewer than `distance` offsets.

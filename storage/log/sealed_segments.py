@@ -60,10 +60,10 @@ class SealedSegments:
         """Return (base offset, bytes) of each segment."""
         return [(segment.base_offset, segment.size) for segment in self._known]
 
-    def known(self) -> list[SealedSegment]:
+    def all_segments(self) -> list[SealedSegment]:
         return self._known.copy()
 
-    def note(self, segment: SealedSegment) -> None:
+    def register(self, segment: SealedSegment) -> None:
         """Register a segment without opening it. Segments must be added in offset order."""
         self._known.append(segment)
         self.size_bytes += segment.size
@@ -71,7 +71,7 @@ class SealedSegments:
     def seal(self, segment: Segment) -> None:
         """Seal the segment that was active, and keep it open until it is synced."""
         segment.seal()
-        self.note(SealedSegment(segment.base_offset, segment.next_offset, segment.size))
+        self.register(SealedSegment(segment.base_offset, segment.next_offset, segment.size))
         self._unsynced[segment.base_offset] = segment
 
     def drop_below(self, offset: int, *, keeps_last: bool) -> bool:
@@ -125,7 +125,7 @@ class SealedSegments:
     def find(self, offset: int) -> Segment | None:
         """Return the sealed segment that holds `offset`, opened, if there is one."""
         known = self.holding(offset)
-        return self._opened(known) if known is not None else None
+        return self._open_segment(known) if known is not None else None
 
     def find_timestamp(self, timestamp: int, start: int, *, is_exact: bool = True) -> int | None:
         """Return the base offset of the first batch with a record at or after `timestamp` (ms).
@@ -136,7 +136,7 @@ class SealedSegments:
         for known in self._known[first:]:
             if self._newest.get(known.base_offset, timestamp) < timestamp:
                 continue
-            segment = self._opened(known)
+            segment = self._open_segment(known)
             found = segment.find_timestamp(timestamp, is_exact=is_exact)
             self._newest[known.base_offset] = segment.max_timestamp()
             if found is not None:
@@ -145,7 +145,7 @@ class SealedSegments:
 
     def last(self) -> Segment | None:
         """Return the newest sealed segment, opened, if there is one."""
-        return self._opened(self._known[-1]) if self._known else None
+        return self._open_segment(self._known[-1]) if self._known else None
 
     def sync(self, *, unsynced_max: int = 0) -> None:
         """Sync segments, oldest first, until at most `unsynced_max` are unsynced."""
@@ -162,7 +162,7 @@ class SealedSegments:
         for segment in segments:
             segment.close()
 
-    def _opened(self, known: SealedSegment) -> Segment:
+    def _open_segment(self, known: SealedSegment) -> Segment:
         base_offset = known.base_offset
         segment = self._unsynced.get(base_offset) or self._idle.get(self._folder, base_offset)
         if segment is None:

@@ -61,14 +61,14 @@ class SegmentList:
         return extents
 
     def names(self) -> list[SegmentName]:
-        names = [known.name for known in self.sealed.known()]
+        names = [known.name for known in self.sealed.all_segments()]
         if self.active is not None:
             names.append(SegmentName(self.active.base_offset))
         return names
 
     def compactable(self) -> list[SealedSegment]:
         """Return the segments that can be compacted, oldest first: all but the newest."""
-        known = self.sealed.known()
+        known = self.sealed.all_segments()
         return known[:-1] if self.active is None else known
 
     @property
@@ -90,24 +90,24 @@ class SegmentList:
     def append(self, batches: Sequence[Batch]) -> tuple[Segment, int]:
         """Write as many `batches` as fit into one segment; return the segment and their number."""
         segment = self._segment_for(batches[0])
-        count = self._fitting(segment, batches)
+        count = self._count_fitting(segment, batches)
         segment.append(batches[:count])
         return segment, count
 
     def _segment_for(self, batch: Batch) -> Segment:
         """Return the segment that `batch` goes into, a new one if it would exceed the limit."""
-        if self.active is not None and self._fitting(self.active, [batch]):
+        if self.active is not None and self._count_fitting(self.active, [batch]):
             return self.active
         return self.begin(batch.base_offset)
 
     def begin(self, base_offset: int) -> Segment:
         """Seal the active segment and return the next one."""
         self.seal_active()
-        self.note_names_changed()
+        self.mark_folder_dirty()
         self.active = Segment.create(self.files, self.folder, base_offset, self.interval_bytes)
         return self.active
 
-    def _fitting(self, segment: Segment, batches: Sequence[Batch]) -> int:
+    def _count_fitting(self, segment: Segment, batches: Sequence[Batch]) -> int:
         """Return how many of `batches` go into `segment`; one at least if it is empty."""
         size = segment.size
         for number, batch in enumerate(batches):
@@ -128,7 +128,7 @@ class SegmentList:
             if not self.unsynced_max:
                 self._sync_folders()
 
-    def note_sealed(
+    def register_sealed(
         self,
         names: Sequence[SegmentName],
         extents: Sequence[tuple[int, int]],
@@ -139,7 +139,7 @@ class SegmentList:
         next_offsets = [base for base, _ in extents[1:]] + [end_offset]
         for name, (base, size), next_offset in zip(names, extents, next_offsets, strict=False):
             segment = SealedSegment(base, next_offset, size, name.generation, seams.get(base))
-            self.sealed.note(segment)
+            self.sealed.register(segment)
 
     def drop_below(self, offset: int, *, keeps_newest: bool) -> None:
         """Drop the segments that end at or below `offset`, except the newest if `keeps_newest`."""
@@ -179,9 +179,9 @@ class SegmentList:
     def remove_others(self, keep: Sequence[SegmentName]) -> None:
         """Remove the files of all segments not in `keep`."""
         if remove_files(self.files, self.folder, self.files.listdir(self.folder), keep):
-            self.note_names_changed()
+            self.mark_folder_dirty()
 
-    def note_names_changed(self) -> None:
+    def mark_folder_dirty(self) -> None:
         if self.folder not in self.unsynced_folders:
             self.unsynced_folders.append(self.folder)
 

@@ -43,13 +43,13 @@ class BatchFinder:
 
         Raises the DamagedBatch that the step raised, or one before it.
         """
-        return self._guided(lambda: self._index.find(offset - self._base_offset), step)
+        return self._with_index_hint(lambda: self._index.find(offset - self._base_offset), step)
 
     def from_position(self, position: int, step: Callable[[IndexEntry], T]) -> T:
         """Call `step` with the last index entry at or before byte `position`; see `from_offset`."""
-        return self._guided(lambda: self._index.find_position(position), step)
+        return self._with_index_hint(lambda: self._index.find_position(position), step)
 
-    def hop_to(self, offset: int) -> Batch | None:
+    def skip_to(self, offset: int) -> Batch | None:
         """Return the batch that holds `offset`, skipping earlier batches without validating them.
 
         Returns None on any inconsistency.
@@ -82,7 +82,7 @@ class BatchFinder:
         if offset == self._base_offset:
             return 0, None
         following = IndexEntry(offset - self._base_offset, self._store.size)
-        walk = self._approach(following, lambda walk: walk.next_offset >= offset)
+        walk = self._scan_towards(following, lambda walk: walk.next_offset >= offset)
         if walk.next_offset != offset or walk.last is None:
             raise ValueError(f"no batch begins at offset {offset}")
         return walk.position, walk.last.digest()
@@ -140,23 +140,25 @@ class BatchFinder:
             reason = "missing or empty" if not found else "does not match the segment"
             self._replace_index(walk, self._index.doubt or reason)
 
-    def _guided(self, find: Callable[[], IndexEntry], step: Callable[[IndexEntry], T]) -> T:
+    def _with_index_hint(
+        self, find: Callable[[], IndexEntry], step: Callable[[IndexEntry], T]
+    ) -> T:
         while True:
             hint = find()
             try:
                 return step(hint)
             except DamagedBatch as damage:
                 # An error beyond the hinted batch cannot be caused by the hint.
-                if hint == START or damage.position > hint.position or self._is_right(hint):
+                if hint == START or damage.position > hint.position or self._is_valid_entry(hint):
                     raise
             self._correct_index(hint)
 
-    def _is_right(self, hint: IndexEntry) -> bool:
+    def _is_valid_entry(self, hint: IndexEntry) -> bool:
         """Return whether a batch should begin at `hint`. Raises DamagedBatch for earlier damage."""
-        walk = self._approach(hint, lambda walk: walk.position >= hint.position)
+        walk = self._scan_towards(hint, lambda walk: walk.position >= hint.position)
         return (walk.next_offset - self._base_offset, walk.position) == hint
 
-    def _approach(self, goal: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
+    def _scan_towards(self, goal: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
         """Scan batches from the last valid index entry before `goal` until `is_reached` is true."""
         entries = [
             entry

@@ -60,7 +60,7 @@ class DamagedRange:
             )
 
 
-def differing(
+def differing_ranges(
     batches: Sequence[Batch], position: int, store: Store
 ) -> Iterator[tuple[int, list[Buffer]]]:
     """Yield (position, buffers) for each stretch of `batches` that differs from the store."""

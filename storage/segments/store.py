@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 
 from ..batches.batch import BATCH_HEADER_SIZE, Batch, batch_size, parse_batch
 from ..errors import CorruptBatch, IncompleteBatch
-from ..filesystem import Buffer, File, FileSystem, read_around_bad_blocks, write_again
+from ..filesystem import Buffer, File, FileSystem, read_around_bad_blocks, rewrite_file
 
 SYNC_BYTES = 4 * 1024 * 1024
 """The number of unsynced bytes at which an append triggers an fsync.
@@ -110,7 +110,7 @@ class Store:
     def sync(self) -> None:
         """Make everything appended and truncated so far durable."""
         if self._is_dirty:
-            write_again(self._file, 0, min(self._doubtful_size, self.size))
+            rewrite_file(self._file, 0, min(self._doubtful_size, self.size))
             self._file.sync()
             self._doubtful_size = 0
             self._is_dirty = False

@@ -8,7 +8,7 @@ At most half of the descriptors have unsynced writes, so a read never waits for 
 further stores are deferred in memory until their `sync`. With more active streams than descriptors
 each stream therefore costs one fsync per checkpoint, not one per append.
 
-Within `syncing_together`, the fsyncs of many files run at the same time, so that the file system
+Within `batched_syncs`, the fsyncs of many files run at the same time, so that the file system
 can cover them with one commit of its journal.
 """
 
@@ -60,7 +60,7 @@ class StorePool(FileSystemWrapper):
         self.sync_cost = 0
         """A running measure of the fsyncs requested: one for each, plus one per `COST_BYTES`."""
         self.is_postponing = False
-        """True within `syncing_together`."""
+        """True within `batched_syncs`."""
         self._sync_threads = sync_threads
         self._postponed: dict[_PooledFile, File] = {}
         """Descriptors whose fsync is postponed; at most a quarter of all."""
@@ -112,7 +112,7 @@ class StorePool(FileSystemWrapper):
     def _sync_oldest(self) -> None:
         """Free descriptors for writing; in a large pool several, whose fsyncs run together."""
         oldest = [*islice(self._unsynced, self._open_max // 32 or 1)]
-        with self.syncing_together() if oldest[1:] and not self.is_postponing else nullcontext():
+        with self.batched_syncs() if oldest[1:] and not self.is_postponing else nullcontext():
             for store in oldest:
                 store.sync()
 
@@ -130,7 +130,7 @@ class StorePool(FileSystemWrapper):
                 file.close()
 
     @contextmanager
-    def syncing_together(self) -> Iterator[None]:
+    def batched_syncs(self) -> Iterator[None]:
         """Postpone the block's fsyncs of stores and folders; all are done when it ends.
 
         They complete in any order. After a failure nothing that the block synced is durable,
@@ -157,7 +157,7 @@ class StorePool(FileSystemWrapper):
             self._files.sync_folder(path)
 
     def postpone_sync(self, store: _PooledFile) -> None:
-        """Keep the store's open descriptor until `syncing_together` has synced it."""
+        """Keep the store's open descriptor until `batched_syncs` has synced it."""
         self.mark_synced(store)
         self._postponed[store] = self._synced.pop(store)
         if len(self._postponed) >= self._open_max // 4:
@@ -252,13 +252,13 @@ class _PooledFile:
                 self._deferred += buffer
             pool.deferred_bytes += length
             return
-        self._flushed(pool.writable(self)).write_at(position, buffers)
+        self._flush_deferred(pool.writable(self)).write_at(position, buffers)
         self.disk_size = max(self.disk_size, position + length)
 
     def truncate(self, size: int) -> None:
         if self._unsynced_from is None:
             self._unsynced_from = size
-        self._flushed(self._pool.writable(self)).truncate(size)
+        self._flush_deferred(self._pool.writable(self)).truncate(size)
         self.disk_size = size
 
     def sync(self) -> None:
@@ -271,7 +271,7 @@ class _PooledFile:
         self._unsynced_from = None
         pool.sync_cost += 1 + max(0, self.size() - start) // COST_BYTES
         try:
-            file = self._flushed(pool.descriptor(self))
+            file = self._flush_deferred(pool.descriptor(self))
             if pool.is_postponing:
                 pool.postpone_sync(self)
             else:
@@ -289,7 +289,7 @@ class _PooledFile:
         self._drop_deferred()
         self._pool.release(self)
 
-    def _flushed(self, file: File) -> File:
+    def _flush_deferred(self, file: File) -> File:
         """Write the deferred appends to `file`, and return it."""
         if self._deferred:
             file.write_at(self.disk_size, [self._deferred])

@@ -11,7 +11,7 @@ from .image import Change, Entries, HardState, Image, Reset, Truncate
 from .segment import SegmentHeader, WalWriter
 
 
-class _Written(NamedTuple):
+class _WrittenChange(NamedTuple):
     change: Change
     end_position: int
     locations: list[Location]
@@ -30,7 +30,7 @@ class Flush:
     write_s: float = 0.0
     """The duration of the write and its fdatasync in seconds, excluding any segment roll."""
     _header_end: int = 0
-    _written: list[_Written] = field(default_factory=list)
+    _written: list[_WrittenChange] = field(default_factory=list)
     _done: bool = False
 
     def run(self) -> None:
@@ -55,7 +55,7 @@ class Flush:
             raise
         self._done = True
 
-    def show(self, image: Image) -> None:
+    def apply_to(self, image: Image) -> None:
         """Apply this completed flush to `image`, the in-memory description of the WAL files."""
         assert self._done, "end_flush was called before run returned"
         if self._header is not None:
@@ -68,7 +68,7 @@ class Flush:
                 image.change(change, end_position)
 
 
-def _encode(encoder: WalFrameEncoder, change: Change) -> _Written:
+def _encode(encoder: WalFrameEncoder, change: Change) -> _WrittenChange:
     locations: list[Location] = []
     match change:
         case Entries(entries):
@@ -79,4 +79,4 @@ def _encode(encoder: WalFrameEncoder, change: Change) -> _Written:
             encoder.add(FrameKind.RESET, index, term)
         case HardState(term, vote):
             encoder.add(FrameKind.HARD_STATE, 0, term, encode_vote(vote))
-    return _Written(change, encoder.position, locations)
+    return _WrittenChange(change, encoder.position, locations)

@@ -13,13 +13,13 @@ import logging
 from contextlib import closing
 from itertools import pairwise
 
-from ..filesystem import FileSystem, write_again
+from ..filesystem import FileSystem, rewrite_file
 from .entry_cache import EntryCache
 from .frame import Entry, FrameKind
 from .image import Image
 from .locations import Locations
 from .replay import Replay, WalSegment, open_segment
-from .segment import WalWriter, give_up, list_segments, remove_unfinished
+from .segment import WalWriter, drop_segments, list_segments, remove_unfinished
 
 _logger = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class Recovery:
         if image.base_index <= after:
             # Files below a gap are left by an interrupted `drop_before`. But if entries after the
             # checkpoint are missing, they may be all there is to repair with.
-            give_up(self._files, self._folder, leftovers)
+            drop_segments(self._files, self._folder, leftovers)
         self._cache.evict(self._cache_bytes_max, self._cache.end)
         return image, writer
 
@@ -74,21 +74,21 @@ class Recovery:
 
     def _read_sealed(self, segment: WalSegment, following: WalSegment, image: Image) -> None:
         with closing(self._files.open(segment.path)) as file:
-            self._take(Replay(file, segment, image, following))
+            self._replay_segment(Replay(file, segment, image, following))
         following.check_follows(image)
 
     def _read_newest(self, segment: WalSegment, image: Image) -> WalWriter:
         file = self._files.open(segment.path)
         try:
             replay = Replay(file, segment, image, None)
-            torn_bytes, position = self._take(replay), image.position
+            torn_bytes, position = self._replay_segment(replay), image.position
             if torn_bytes:
                 file.truncate(position)
                 facts = {"path": segment.path, "position": position, "cut_bytes": torn_bytes}
                 _logger.info("truncated the end of the write-ahead log", extra=facts)
             # No frame marks these bytes as durable, and their fsync may have failed in the last
             # process.
-            write_again(file, replay.known_durable, position)
+            rewrite_file(file, replay.known_durable, position)
             file.sync()
             self._files.sync_folder(self._folder)
         except BaseException:
@@ -97,18 +97,18 @@ class Recovery:
         sequence = segment.header.sequence
         return WalWriter(self._files, self._folder, file, sequence, segment.seed, position)
 
-    def _take(self, replay: Replay) -> int:
+    def _replay_segment(self, replay: Replay) -> int:
         """Replay a segment into the entry cache; return the size of its torn tail in bytes."""
         for taken in replay.frames():
             if isinstance(taken, list):
-                self._remember(taken)
+                self._cache_entries(taken)
             elif taken.kind == FrameKind.TRUNCATE:
                 self._cache.truncate(taken.index)
             elif taken.kind == FrameKind.RESET:
                 self._cache.reset(taken.index + 1)
         return replay.torn_bytes()
 
-    def _remember(self, entries: list[Entry]) -> None:
+    def _cache_entries(self, entries: list[Entry]) -> None:
         self._cache.extend(entries)
         if self._cache.size_bytes > 2 * self._cache_bytes_max:
             self._cache.evict(self._cache_bytes_max, self._cache.end)

@@ -90,13 +90,13 @@ class Replay:
             frame = reader.next()
             if frame is None:
                 return
-            if not self._take(frame):
+            if not self._apply_frame(frame):
                 self._stray = frame
                 return
             is_entry = frame.kind == FrameKind.ENTRY
             yield [Entry(frame.payload, frame.index, frame.term)] if is_entry else frame
 
-    def _take(self, frame: WalFrame) -> bool:
+    def _apply_frame(self, frame: WalFrame) -> bool:
         """Apply `frame` to the image; return False if it is inconsistent with the log so far."""
         image, end_position = self._image, self._reader.position
         index, term = frame.index, frame.term

@@ -53,7 +53,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     extents: tuple[tuple[Number, Number, Number, Number], ...]
     """(first index, sequence, position, end position) of each extent."""
 
-    def is_sound(self) -> bool:
+    def is_valid(self) -> bool:
         """Return whether the header is consistent.
 
         The term runs and the extents must be in order and cover all entries, and the extents must
@@ -61,17 +61,17 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         """
         firsts = [first for first, *_ in self.extents]
         return (
-            _ascend([first for first, _ in self.runs])
+            _is_ascending([first for first, _ in self.runs])
             and bool(self.runs)
             and self.runs[0][0] <= self.base_index <= self.last_index
-            and _ascend([*firsts, self.last_index + 1])
+            and _is_ascending([*firsts, self.last_index + 1])
             and (firsts or [self.last_index + 1])[0] == self.base_index + 1
             and all(sequence < self.sequence for _, sequence, _, _ in self.extents)
             and all(position < end for *_, position, end in self.extents)
         )
 
 
-def _ascend(numbers: list[int]) -> bool:
+def _is_ascending(numbers: list[int]) -> bool:
     return all(low < high for low, high in pairwise(numbers))
 
 
@@ -109,7 +109,7 @@ def remove_unfinished(files: FileSystem, folder: str) -> None:
             files.remove(f"{folder}/{name}")
 
 
-def give_up(
+def drop_segments(
     files: FileSystem, folder: str, sequences: Sequence[int], spares_max: int = SPARES_MAX
 ) -> None:
     """Drop segments, oldest first: after a crash, recovery treats the files above a gap as the log.
@@ -171,7 +171,7 @@ def read_header(file: File, path: str) -> tuple[SegmentHeader, int, int]:
         raise Damaged(path, 0, f"cannot decode the segment header: {error}") from None
     if header.version != SEGMENT_VERSION:
         raise Damaged(path, 0, f"unknown segment version {header.version}")
-    if not header.is_sound():
+    if not header.is_valid():
         raise Damaged(path, 0, "segment header is inconsistent")
     return header, seed, reader.position
 

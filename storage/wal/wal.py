@@ -30,7 +30,7 @@ from .frame import PAYLOAD_BYTES_MAX, Entry, encode_vote, frame_size
 from .image import Change, Entries, HardState, Image, Reset, Truncate
 from .locations import Locations
 from .recovery import Recovery
-from .segment import SPARES_MAX, WalWriter, first_header, give_up, segment_path
+from .segment import SPARES_MAX, WalWriter, drop_segments, first_header, segment_path
 from .term_runs import TermRuns
 
 __all__ = ["Entry", "Flush", "Wal"]
@@ -132,13 +132,13 @@ class Wal:
             cache_bytes_max=cache_bytes_max,
         )
         try:
-            wal._fit(after, after_term)
+            wal._align_with_checkpoint(after, after_term)
         except BaseException:
             wal.close()
             raise
         return wal
 
-    def _fit(self, after: int, after_term: int) -> None:
+    def _align_with_checkpoint(self, after: int, after_term: int) -> None:
         if after < self._base_index:
             reason = f"entries {after + 1} to {self._base_index} are missing"
             raise Damaged(segment_path(self._folder, self._image.oldest), 0, reason)
@@ -277,7 +277,7 @@ class Wal:
         """Record that `flush.run` has returned. Raises Poisoned if it raised."""
         self._check_writer()
         assert flush is self._in_flight
-        flush.show(self._image)
+        flush.apply_to(self._image)
         self._in_flight = None
         self.durable_lsn = flush.lsn
         self.durable_index = max(self.durable_index, min(flush.last_index, self._untouched_index))
@@ -363,7 +363,7 @@ class Wal:
             self._base_index = image.base_index
             self._runs.forget_before(self._base_index)
         spares_max = SPARES_MAX if reuses else 0
-        return partial(give_up, self._files, self._folder, range(oldest, keep), spares_max)
+        return partial(drop_segments, self._files, self._folder, range(oldest, keep), spares_max)
 
     def close(self) -> None:
         """Close the files; changes that wait for a flush are lost."""

@@ -20,9 +20,9 @@ from typing import TypeAlias
 
 from ...replication.model.types import Receipt
 from ..sim.engine.checks.history import History, Operation, Outcome
-from .observations import Append, Observations, Read, Served, Violation
+from .observations import Append, Observations, Read, ServedRecords, Violation
 
-ByNode: TypeAlias = Mapping[str, Served]
+ByNode: TypeAlias = Mapping[str, ServedRecords]
 """The part of a stream that each node serves, by the node's name."""
 
 
@@ -33,15 +33,17 @@ def check_history(seen: Observations, contents: Mapping[str, ByNode], own: str) 
     """
     found: list[Violation] = []
     for stream, by_node in contents.items():
-        found += _of_appends(stream, seen.appends[stream], next(iter(by_node.values())))
-        found += _unequal(stream, by_node)
-    found += _never_sent(own, seen.appends[own], contents[own])
+        found += _append_violations(stream, seen.appends[stream], next(iter(by_node.values())))
+        found += _replica_differences(stream, by_node)
+    found += _phantom_records(own, seen.appends[own], contents[own])
     for stream, reads in seen.reads.items():
-        found += _of_reads(stream, seen.appends[stream], reads)
+        found += _read_violations(stream, seen.appends[stream], reads)
     return found
 
 
-def _of_appends(stream: str, appends: Sequence[Append], served: Served) -> list[Violation]:
+def _append_violations(
+    stream: str, appends: Sequence[Append], served: ServedRecords
+) -> list[Violation]:
     found: list[Violation] = []
     history = History()
     for number, each in enumerate(appends):
@@ -66,7 +68,9 @@ def _operation(number: int, stream: str, each: Append) -> Operation:
     return operation
 
 
-def _never_sent(stream: str, appends: Sequence[Append], by_node: ByNode) -> Iterator[Violation]:
+def _phantom_records(
+    stream: str, appends: Sequence[Append], by_node: ByNode
+) -> Iterator[Violation]:
     sent = {mark for each in appends for mark in each.marks}
     for node, served in by_node.items():
         for offset, mark in enumerate(served.marks, served.start):
@@ -74,7 +78,9 @@ def _never_sent(stream: str, appends: Sequence[Append], by_node: ByNode) -> Iter
                 yield Violation("never sent", f"{node} has a record at {offset} in {stream}")
 
 
-def _of_reads(stream: str, appends: Iterable[Append], reads: Iterable[Read]) -> Iterator[Violation]:
+def _read_violations(
+    stream: str, appends: Iterable[Append], reads: Iterable[Read]
+) -> Iterator[Violation]:
     """Yield a violation for each read that missed records it should have seen.
 
     A read must see all that its session had seen; a linearizable read, all that any client had.
@@ -97,7 +103,7 @@ def _of_reads(stream: str, appends: Iterable[Append], reads: Iterable[Read]) -> 
             yield Violation(kind, f"{text}, known was {newest[read.session]}")
 
 
-def _unequal(stream: str, by_node: ByNode) -> Iterator[Violation]:
+def _replica_differences(stream: str, by_node: ByNode) -> Iterator[Violation]:
     (first, right), *others = by_node.items()
     for node, served in others:
         if served != right:

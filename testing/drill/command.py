@@ -14,9 +14,9 @@ from typing import Final, TextIO
 
 import click
 
-from ...client.transport.endpoints import masked
+from ...client.transport.endpoints import mask_passwords
 from ...common.units import duration_text, parse_period_ms
-from ...node.cli.connect import ca_option, connected, json_option, token_option
+from ...node.cli.connect import ca_option, connected_client, json_option, token_option
 from ...node.cli.output import print_json
 from ...node.setting_values import Number
 from ..cluster import CuteCluster
@@ -102,7 +102,9 @@ def drill(
         work = workload_of(workload) if workload else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    plan = plan_of(_chosen(faults, is_gentle=server is not None), faults == "all", Random(seed))
+    plan = plan_of(
+        _chosen_faults(faults, is_gentle=server is not None), faults == "all", Random(seed)
+    )
 
     def on_event(event: Event) -> None:
         if not as_json:
@@ -115,7 +117,7 @@ def drill(
     if html is not None:
         again = {"--faults": faults, "--for": period, "--seed": str(seed)}
         again |= {"--workload": workload} if workload else {}
-        again |= {"--server": masked(server)} if server else {}
+        again |= {"--server": mask_passwords(server)} if server else {}
         html.write(page_of(report, shlex.join(["cute", "drill", *chain(*again.items())])))
     if as_json:
         print_json({"seed": seed, **report.to_dict()})
@@ -148,7 +150,7 @@ def _on_local_nodes(run: Callable[[Sequence[str], CuteCluster], Report]) -> Repo
 
 async def _nodes_of(server: str) -> list[str]:
     """Return the URLs of all nodes. Raises click.ClickException if any is unreachable."""
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         nodes = (await client.cluster()).nodes
     if away := [node.id for node in nodes if node.http is None or not node.connected]:
         raise click.ClickException(
@@ -157,7 +159,7 @@ async def _nodes_of(server: str) -> list[str]:
     return [node.http for node in nodes if node.http is not None]
 
 
-def _chosen(faults: str, *, is_gentle: bool) -> list[str]:
+def _chosen_faults(faults: str, *, is_gentle: bool) -> list[str]:
     """Return the faults asked for. Raises click.UsageError."""
     possible = {
         name: fault

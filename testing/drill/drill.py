@@ -20,8 +20,8 @@ from ..cluster import CuteCluster
 from .checks import ByNode, check_history
 from .faults import FAULTS
 from .load import Load
-from .observations import Observations, Served, Violation
-from .one_node import NotServed, served_by_each
+from .observations import Observations, ServedRecords, Violation
+from .one_node import NotServed, read_from_each
 from .workload import Workload, WorkloadFailed
 
 HOLD_S: Final = 1.5
@@ -130,50 +130,50 @@ class Drill:
         async with self.admin:
             await self.admin.create_stream(report.stream)
             try:
-                await self._play(plan, seconds)
+                await self._inject_faults(plan, seconds)
                 await self._check()
             finally:
-                await self._end_clients()
+                await self._stop_clients()
                 if self._cluster is None:
                     await self.admin.delete_stream(report.stream)
         report.missing = self._missing()
         return report
 
     async def restart_clients(self) -> None:
-        await self._end_clients()
+        await self._stop_clients()
         self._clients = [asyncio.create_task(self._load.run())]
         if self._workload is not None:
-            self._clients.append(asyncio.create_task(self._work(self._workload)))
+            self._clients.append(asyncio.create_task(self._run_workload(self._workload)))
 
-    async def _end_clients(self) -> None:
+    async def _stop_clients(self) -> None:
         for task in self._clients:
             task.cancel()
         for ended in await asyncio.gather(*self._clients, return_exceptions=True):
             if isinstance(ended, Exception):
                 raise ended
 
-    async def _work(self, workload: Workload) -> None:
+    async def _run_workload(self, workload: Workload) -> None:
         try:
             while True:
                 await workload(self._urls, self.report.seen)
                 self._has_done_its_part = True
                 await asyncio.sleep(AGAIN_S)
         except WorkloadFailed as error:
-            self._violate("workload failed", str(error))
+            self._add_violation("workload failed", str(error))
 
-    async def _play(self, plan: Iterator[str], seconds: float) -> None:
+    async def _inject_faults(self, plan: Iterator[str], seconds: float) -> None:
         await self.restart_clients()
         await self._resume("the drill began")
-        await self._workload_begins()
+        await self._wait_for_workload()
         end = self.report.seen.now() + seconds
         for name in plan:
             if self.report.seen.now() > end or self.report.violations:
                 break
-            await self._do(name)
-        await self._end_clients()
+            await self._inject(name)
+        await self._stop_clients()
         self.report.seconds = self.report.seen.now()
 
-    async def _workload_begins(self) -> None:
+    async def _wait_for_workload(self) -> None:
         """Wait for the workload's first acknowledgement: some start slowly, some never append."""
         with suppress(TimeoutError):
             async with asyncio.timeout(PROGRESS_S):
@@ -189,7 +189,7 @@ class Drill:
             for each in appends
         )
 
-    async def _do(self, name: str) -> None:
+    async def _inject(self, name: str) -> None:
         fault, seen = FAULTS[name], self.report.seen
         event = Event(name, seen.now())
         self.report.events.append(event)
@@ -206,7 +206,7 @@ class Drill:
         except (Forbidden, Unauthenticated):
             raise
         except (CuteError, TimeoutError) as error:
-            self._violate("unavailable", f"{name}: {error}")
+            self._add_violation("unavailable", f"{name}: {error}")
         await self._resume(f"{name} was over")
         gaps = seen.gaps(event.began_s, seen.now())
         event.gap_s = max(end - begin for begin, end in gaps)
@@ -216,9 +216,11 @@ class Drill:
         try:
             await self._load.goes_on(deadline_s=PROGRESS_S)
         except TimeoutError:
-            self._violate("unavailable", f"no write succeeded for {PROGRESS_S:g} s after {since}")
+            self._add_violation(
+                "unavailable", f"no write succeeded for {PROGRESS_S:g} s after {since}"
+            )
 
-    def _violate(self, kind: str, text: str) -> None:
+    def _add_violation(self, kind: str, text: str) -> None:
         self.report.violations.append(Violation(kind, text))
 
     async def _check(self) -> None:
@@ -226,25 +228,25 @@ class Drill:
             contents = await self._contents()
         except (CuteError, NotServed, aiohttp.ClientError, TimeoutError) as error:
             text = f"{type(error).__name__}: {error}"
-            self._violate("unavailable", f"cannot read the final contents: {text}")
+            self._add_violation("unavailable", f"cannot read the final contents: {text}")
         else:
             self.report.violations += check_history(self.report.seen, contents, self.report.stream)
 
     async def _contents(self) -> dict[str, ByNode]:
         """Read every node's copy of the streams that were appended to."""
         contents: dict[str, ByNode] = {}
-        for stream, start in self._starts().items():
+        for stream, start in self._start_offsets().items():
             try:
                 info = await self.admin.stream(stream)
             except UnknownStream:
-                contents[stream] = dict.fromkeys(self._urls, Served(start, []))
+                contents[stream] = dict.fromkeys(self._urls, ServedRecords(start, []))
                 continue
             if "compact" not in str(info.config.get("cleanup.policy")):
-                contents[stream] = await served_by_each(self.admin, self._urls, stream, start)
+                contents[stream] = await read_from_each(self.admin, self._urls, stream, start)
             # in a compacted stream, a missing record is not necessarily lost
         return contents
 
-    def _starts(self) -> dict[str, int]:
+    def _start_offsets(self) -> dict[str, int]:
         """Return the first offset to check in each stream, which may have much older records."""
         return {
             stream: 0 if self._cluster is not None else min(offsets)

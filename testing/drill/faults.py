@@ -18,7 +18,7 @@ CLOCK_SHIFT_S: Final = 3600
 RECHECK_S: Final = 0.2
 
 
-class Ground(Protocol):
+class FaultTarget(Protocol):
     """The interface through which a fault acts on the running drill."""
 
     chance: Random
@@ -31,7 +31,7 @@ class Ground(Protocol):
     async def restart_clients(self) -> None: ...
 
 
-Strike: TypeAlias = Callable[[Ground], Awaitable[list[str]]]
+Strike: TypeAlias = Callable[[FaultTarget], Awaitable[list[str]]]
 """A function that injects a fault, and returns the affected nodes."""
 
 
@@ -47,8 +47,8 @@ class Fault:
     """True if a person performs the fault; it is used only if requested by name."""
 
 
-def _to_leader(act: Callable[[CuteCluster, str], object]) -> Strike:
-    async def strike(ground: Ground) -> list[str]:
+def _on_leader(act: Callable[[CuteCluster, str], object]) -> Strike:
+    async def strike(ground: FaultTarget) -> list[str]:
         leader = await asyncio.to_thread(lambda: ground.cluster.leader)
         await asyncio.to_thread(act, ground.cluster, leader)
         return [leader]
@@ -56,8 +56,8 @@ def _to_leader(act: Callable[[CuteCluster, str], object]) -> Strike:
     return strike
 
 
-def _to_follower(act: Callable[[CuteCluster, str], object]) -> Strike:
-    async def strike(ground: Ground) -> list[str]:
+def _on_follower(act: Callable[[CuteCluster, str], object]) -> Strike:
+    async def strike(ground: FaultTarget) -> list[str]:
         leader = await asyncio.to_thread(lambda: ground.cluster.leader)
         node = ground.chance.choice([name for name in ground.cluster.nodes if name != leader])
         await asyncio.to_thread(act, ground.cluster, node)
@@ -66,17 +66,17 @@ def _to_follower(act: Callable[[CuteCluster, str], object]) -> Strike:
     return strike
 
 
-async def _kill_all(ground: Ground) -> list[str]:
+async def _kill_all(ground: FaultTarget) -> list[str]:
     for node in ground.cluster.nodes:
         await asyncio.to_thread(ground.cluster.kill, node)
     return ground.cluster.nodes
 
 
-async def _transfer(ground: Ground) -> list[str]:
+async def _transfer(ground: FaultTarget) -> list[str]:
     return [await ground.admin.transfer_leadership()]
 
 
-async def _drain(ground: Ground) -> list[str]:
+async def _drain(ground: FaultTarget) -> list[str]:
     leader = (await ground.admin.cluster()).leader
     assert leader is not None
     try:
@@ -86,7 +86,7 @@ async def _drain(ground: Ground) -> list[str]:
     return [leader]
 
 
-async def _restart_by_hand(ground: Ground) -> list[str]:
+async def _restart_by_hand(ground: FaultTarget) -> list[str]:
     """Prompt for a restart of the longest-running node, so that each gets its turn."""
     nodes = (await ground.admin.cluster()).nodes
     oldest = max(nodes, key=lambda node: node.uptime_ms or 0).id
@@ -100,7 +100,7 @@ async def _restart_by_hand(ground: Ground) -> list[str]:
             return [oldest]
 
 
-async def _restart_clients(ground: Ground) -> list[str]:
+async def _restart_clients(ground: FaultTarget) -> list[str]:
     await ground.restart_clients()
     return []
 
@@ -114,16 +114,16 @@ def _shift_clock(cluster: CuteCluster, node: str) -> None:
 
 
 FAULTS: Final = {
-    "kill-leader": Fault(_to_leader(CuteCluster.kill), "kill -9 the leader"),
-    "kill-follower": Fault(_to_follower(CuteCluster.kill), "kill -9 a follower"),
+    "kill-leader": Fault(_on_leader(CuteCluster.kill), "kill -9 the leader"),
+    "kill-follower": Fault(_on_follower(CuteCluster.kill), "kill -9 a follower"),
     "kill-all": Fault(_kill_all, "kill -9 all nodes", stops_writes=True),
-    "pause-leader": Fault(_to_leader(CuteCluster.pause), "the leader hangs"),
-    "pause-follower": Fault(_to_follower(CuteCluster.pause), "a follower hangs"),
-    "cut-off-leader": Fault(_to_leader(_cut_off), "the leader is isolated from other nodes"),
-    "cut-off-follower": Fault(_to_follower(_cut_off), "a follower is isolated from other nodes"),
-    "restart-leader": Fault(_to_leader(CuteCluster.restart), "the leader restarts gracefully"),
-    "wipe-follower": Fault(_to_follower(CuteCluster.wipe), "a follower loses its disk"),
-    "shift-clock": Fault(_to_leader(_shift_clock), "the leader's clock is an hour ahead"),
+    "pause-leader": Fault(_on_leader(CuteCluster.pause), "the leader hangs"),
+    "pause-follower": Fault(_on_follower(CuteCluster.pause), "a follower hangs"),
+    "cut-off-leader": Fault(_on_leader(_cut_off), "the leader is isolated from other nodes"),
+    "cut-off-follower": Fault(_on_follower(_cut_off), "a follower is isolated from other nodes"),
+    "restart-leader": Fault(_on_leader(CuteCluster.restart), "the leader restarts gracefully"),
+    "wipe-follower": Fault(_on_follower(CuteCluster.wipe), "a follower loses its disk"),
+    "shift-clock": Fault(_on_leader(_shift_clock), "the leader's clock is an hour ahead"),
     "transfer": Fault(_transfer, "leadership moves to another node", is_gentle=True),
     "drain": Fault(_drain, "the leader is drained for a moment", is_gentle=True),
     "restart-clients": Fault(_restart_clients, "all clients restart", is_gentle=True),

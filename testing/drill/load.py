@@ -100,7 +100,7 @@ class Load:
                 f"{url}/v1/streams/{self.stream}/records?timeout_ms=5000",
                 json={"records": [{"value": value.decode()}]},
             ) as response:
-                self._note_leader(response)
+                self._record_leader(response)
                 answer = await response.json(content_type=None)
         except aiohttp.ClientConnectorError:
             answer = {"side_effect": "none"}
@@ -111,7 +111,7 @@ class Load:
         elif answer["side_effect"] == "none":
             append.outcome = Outcome.REFUSED
 
-    def _note_leader(self, response: aiohttp.ClientResponse) -> None:
+    def _record_leader(self, response: aiohttp.ClientResponse) -> None:
         leader, term = response.headers.get("Cute-Leader"), response.headers.get("Cute-Term")
         if leader and term:
             self.seen.leaders.setdefault(int(term), (self.seen.now(), leader))

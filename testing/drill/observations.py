@@ -58,7 +58,7 @@ class Violation(NamedTuple):
     text: str
 
 
-class Served(NamedTuple):
+class ServedRecords(NamedTuple):
     """A stream's records as one node serves them, from an offset on."""
 
     start: int

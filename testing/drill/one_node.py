@@ -12,8 +12,8 @@ import msgspec
 import xxhash
 
 from ...client import AsyncClient
-from ...client.transport.trust import trust_in
-from .observations import HEADER, Served, mark_of
+from ...client.transport.trust import load_ca_context
+from .observations import HEADER, ServedRecords, mark_of
 
 RESPONSE_S: Final = 8.0
 READ_S: Final = 60.0
@@ -24,7 +24,7 @@ def http_session(timeout_s: float = RESPONSE_S) -> aiohttp.ClientSession:
     """Return a session that sends the token and trusts the CA that the command was given."""
     token, ca = os.environ.get("CUTE_TOKEN"), os.environ.get("CUTE_CA")
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, ssl=True if ca is None else trust_in(ca)),
+        connector=aiohttp.TCPConnector(limit=0, ssl=True if ca is None else load_ca_context(ca)),
         timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=2),
         headers={"Authorization": f"Bearer {token}"} if token else None,
     )
@@ -37,9 +37,9 @@ class NotServed(Exception):
         super().__init__(f"{status} {text}")
 
 
-async def served_by_each(
+async def read_from_each(
     client: AsyncClient, urls: Sequence[str], stream: str, start: int = 0
-) -> dict[str, Served]:
+) -> dict[str, ServedRecords]:
     """Return each node's copy of the stream, from `start` up to the current high watermark.
 
     Raises NotServed, and what the client's `read_page` raises.
@@ -48,13 +48,13 @@ async def served_by_each(
     first = max(start, page.log_start_offset)
     async with http_session(READ_S) as session:
         return {
-            url: await _served_by(session, url, stream, first, page.high_watermark) for url in urls
+            url: await _read_from(session, url, stream, first, page.high_watermark) for url in urls
         }
 
 
-async def _served_by(
+async def _read_from(
     session: aiohttp.ClientSession, url: str, stream: str, start: int, end: int
-) -> Served:
+) -> ServedRecords:
     marks: list[bytes] = []
     digest = xxhash.xxh3_128()
     while (offset := start + len(marks)) < end:
@@ -78,4 +78,4 @@ async def _served_by(
         for each in records:
             digest.update(msgspec.msgpack.encode(each))
             marks.append(mark_of(each["value"], each["key"], each["headers"].get(HEADER)))
-    return Served(start, marks, digest.digest())
+    return ServedRecords(start, marks, digest.digest())

@@ -77,16 +77,16 @@ async def _run_command(words: Sequence[str], urls: Sequence[str], seen: Observat
     assert process.stdout is not None
     try:
         async for line in process.stdout:
-            _note(line, seen)
+            _record_ack(line, seen)
         if code := await process.wait():
             raise WorkloadFailed(f"{shlex.join(words)} ended with exit code {code}")
     except ValueError as error:  # an overlong line
         raise WorkloadFailed(f"{shlex.join(words)}: {error}") from error
     finally:
-        await _end(process)
+        await _terminate(process)
 
 
-def _note(line: bytes, seen: Observations) -> None:
+def _record_ack(line: bytes, seen: Observations) -> None:
     """Record a line `{"stream": …, "offset": …, "value": …}` as an acknowledged append.
 
     The line may also have a `"key"`. Any other output of the command is not checked.
@@ -102,7 +102,7 @@ def _note(line: bytes, seen: Observations) -> None:
     seen.append(stream, Append([mark_of(value, key)], -inf)).acknowledged(offset, seen.now())
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _terminate(process: asyncio.subprocess.Process) -> None:
     """Terminate the process and its process group; use SIGKILL after `STOP_S` at the latest."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGTERM)

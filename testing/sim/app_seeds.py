@@ -11,7 +11,7 @@ from typing import Final
 import xxhash
 
 from ...node.cli.output import print_json
-from .campaign import confirmed, played
+from .campaign import played, rerun_to_confirm
 from .plan import Outcome, Plan, Verdict
 
 LINES_SHOWN: Final = 200
@@ -39,7 +39,7 @@ class Tally:
             self.failed.append(outcome.seed)
 
 
-def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tuple[Tally, Outcome]:
+def run_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tuple[Tally, Outcome]:
     """Run the seeds; return their totals, and the outcome to display.
 
     That outcome is of the first seed that did not pass, or of the first seed if all passed. The
@@ -59,7 +59,7 @@ def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tup
                 reported_at = time.monotonic()
                 print(f"{tally.seeds:,} of {len(seeds):,} seeds", file=sys.stderr, flush=True)
     assert shown is not None
-    return tally, confirmed(plan, shown) if tally.failed or len(seeds) > 1 else shown
+    return tally, rerun_to_confirm(plan, shown) if tally.failed or len(seeds) > 1 else shown
 
 
 def report(tally: Tally, shown: Outcome, again: str, *, history: bool, as_json: bool) -> int:

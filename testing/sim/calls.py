@@ -31,7 +31,7 @@ in_flight: Final[dict[int, list[str]]] = {}
 """Calls that have no outcome yet, by process id."""
 
 
-class _Brief(reprlib.Repr):
+class _ShortRepr(reprlib.Repr):
     def __init__(self) -> None:
         super().__init__()
         self.maxstring = self.maxother = 50
@@ -61,7 +61,7 @@ def _kind(value: object) -> str:
     return repr(value) if isinstance(value, float | bool) else type(value).__name__
 
 
-_brief: Final = _Brief().repr
+_brief: Final = _ShortRepr().repr
 
 
 def _log(text: str) -> None:
@@ -99,7 +99,9 @@ def _call_of(name: str) -> Callable[..., str]:
     return words
 
 
-def _taking(take: Callable[[Any], Record | Job | None]) -> Callable[[Any], Record | Job | None]:
+def _traced_take(
+    take: Callable[[Any], Record | Job | None],
+) -> Callable[[Any], Record | Job | None]:
     @wraps(take)
     def traced(source: Consumer | Worker) -> Record | Job | None:
         item = take(source)
@@ -133,9 +135,9 @@ def install() -> None:
             "_send_with_retries",
             _traced(SendWindow._send_with_retries, lambda *_: "the producer's batch"),
         ),
-        (Consumer, "__aenter__", _traced(Consumer.__aenter__, _consuming)),
-        (Consumer, "take", _taking(Consumer.take)),
-        (Worker, "take", _taking(Worker.take)),
+        (Consumer, "__aenter__", _traced(Consumer.__aenter__, _describe_consumer)),
+        (Consumer, "take", _traced_take(Consumer.take)),
+        (Worker, "take", _traced_take(Worker.take)),
     ]
     for owner, name, value in replaced:
         setattr(owner, name, value)
@@ -144,5 +146,5 @@ def install() -> None:
     logging.lastResort.setFormatter(_LogLines())
 
 
-def _consuming(consumer: Consumer) -> str:
+def _describe_consumer(consumer: Consumer) -> str:
     return f"consume({consumer._stream!r}, group={consumer._group!r})"

@@ -20,10 +20,10 @@ import msgspec
 from .plan import Outcome, Plan, Verdict
 
 AHEAD: Final = 4
-"""Number of seeds queued for each worker process (`Player`)."""
+"""Number of seeds queued for each worker process (`SeedWorker`)."""
 
 
-class Player:
+class SeedWorker:
     """A worker process that runs `player.py`, which simulates seeds one after another."""
 
     def __init__(self, plan: Plan) -> None:
@@ -60,18 +60,18 @@ class Player:
 def played(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, None, None]:
     """Yield the outcome of each seed, in their order."""
     with ExitStack() as stack:
-        players = [stack.enter_context(closing(Player(plan))) for _ in range(jobs)]
-        asked: deque[tuple[Player, int]] = deque()
+        players = [stack.enter_context(closing(SeedWorker(plan))) for _ in range(jobs)]
+        asked: deque[tuple[SeedWorker, int]] = deque()
         for player, seed in zip(cycle(players), seeds):
             player.ask(seed)
             asked.append((player, seed))
             if len(asked) >= AHEAD * jobs:
-                yield Player.outcome(*asked.popleft())
+                yield SeedWorker.outcome(*asked.popleft())
         while asked:
-            yield Player.outcome(*asked.popleft())
+            yield SeedWorker.outcome(*asked.popleft())
 
 
-def confirmed(plan: Plan, first: Outcome) -> Outcome:
+def rerun_to_confirm(plan: Plan, first: Outcome) -> Outcome:
     """Run a seed again in another interpreter; return an ERROR if the two runs differ."""
     (second,) = played(plan, [first.seed], 1)
     if (second.verdict, second.trace) == (first.verdict, first.trace):

@@ -11,7 +11,7 @@ from ...client.async_client import AsyncClient
 from ...client.errors import CuteError, UnknownStream
 from ...client.sync_client import Client
 from .nodes import Cluster
-from .programs import Program, is_own, own_line
+from .programs import Program, is_user_code, user_code_line
 from .scenario import Check
 from .system.kernel import NotSimulated, kernel
 
@@ -33,7 +33,7 @@ def failure_of(check: Check, error: BaseException | None) -> str:
         code = getattr(check.function, "__code__", None)
         line = f" in line {code.co_firstlineno}" if code is not None else ""
         return f"{check.name}{line} returned False"
-    return f"{check.name}{own_line(error)}: {describe_error(error)}"
+    return f"{check.name}{user_code_line(error)}: {describe_error(error)}"
 
 
 def describe_error(error: BaseException) -> str:
@@ -43,7 +43,9 @@ def describe_error(error: BaseException) -> str:
     """
     if not isinstance(error, AssertionError):
         return f"{type(error).__name__}: {error}"
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
+    frames = [
+        each for each in traceback.extract_tb(error.__traceback__) if is_user_code(each.filename)
+    ]
     return str(error) or (frames[-1].line if frames else None) or "AssertionError"
 
 

@@ -16,7 +16,7 @@ import click
 from ...common.units import duration_text, parse_period_ms
 from ...node.cli.output import print_json, print_table
 from ...node.setting_values import Number
-from .app_seeds import play_seeds, report
+from .app_seeds import report, run_seeds
 from .engine.modes import MODES
 from .engine.runner import Result, simulate
 from .plan import FAULTS, USUAL_FAULTS, Plan
@@ -134,7 +134,7 @@ def sim(
                 "--mode and --trace cannot be used with --app: see --faults, --history"
             )
         seeds = range(first, first + count) if seed is None else range(seed, seed + 1)
-        found = play_seeds(_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
+        found = run_seeds(_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
         again = ["cute", "sim", *(["--app", app] if app else ["--mode", WHOLE])]
         again += [*(["--faults", faults] if faults else []), *(["--for", period] if period else [])]
         return report(*found, shlex.join(again), history=history, as_json=as_json)
@@ -148,7 +148,7 @@ def sim(
     started = time.monotonic()
     tallies = {name: Tally() for name in modes}
     plays = [(modes[number % len(modes)], first + number // len(modes)) for number in range(count)]
-    for played, (name, result) in enumerate(_played(plays, jobs), 1):
+    for played, (name, result) in enumerate(_run_all(plays, jobs), 1):
         tallies[name].add(result)
         if played % PROGRESS_SEEDS == 0:
             print(f"{played:,} of {count:,} seeds", file=sys.stderr, flush=True)
@@ -178,7 +178,7 @@ def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
     return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 
-def _played(plays: list[tuple[str, int]], jobs: int) -> Iterator[tuple[str, Result]]:
+def _run_all(plays: list[tuple[str, int]], jobs: int) -> Iterator[tuple[str, Result]]:
     if jobs == 1:
         for name, seed in plays:
             yield name, simulate(name, seed)

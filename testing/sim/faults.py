@@ -55,7 +55,7 @@ class Faults:
         """Schedule faults of the kinds in `names` for the next `seconds`; some may end later."""
         chance = self._chance
         self._begin_until = kernel.scheduler.now + seconds
-        kernel.scheduler.at(self._begin_until, self._spare_programs)
+        kernel.scheduler.at(self._begin_until, self._cancel_program_faults)
         of_programs = [kind for kind in names if kind.endswith(("-program", "-clients"))]
         of_nodes = [kind for kind in names if kind not in (*of_programs, *LASTING_FAULTS)]
         if lasting := [kind for kind in names if kind in LASTING_FAULTS]:
@@ -71,7 +71,7 @@ class Faults:
     def _plan_next(self, kinds: list[str], gap_s: float) -> None:
         def strike_and_continue() -> None:
             if kernel.scheduler.now < self._begin_until:
-                self._strike_soon(self._chance.choice(kinds))
+                self._inject_soon(self._chance.choice(kinds))
                 self._plan_next(kinds, gap_s)
 
         kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_continue)
@@ -83,7 +83,7 @@ class Faults:
             self._replace_soon(kind, cluster.wipe_all)
         elif kind == "restore" and (restore := cluster.backup()):
             self._replace_soon(kind, restore)
-        elif kind == "lose-node" and cluster.is_whole():
+        elif kind == "lose-node" and cluster.is_healthy():
             node = self._chance.choice(cluster.nodes)
             node.is_lost = True
             node.kill(power=self._chance.random() < 0.5)
@@ -105,16 +105,16 @@ class Faults:
 
         kernel.scheduler.at(at, strike)
 
-    def _strike_soon(self, kind: str) -> None:
+    def _inject_soon(self, kind: str) -> None:
         """Inject a fault now, or during the next fsync, which random timing would rarely hit."""
-        strike = partial(self._strike, kind)
+        strike = partial(self._inject, kind)
         if self._chance.random() < 0.5:
             strike()
         else:
             aim = partial(kernel.scheduler.after, self._chance.random() * AIM_S, strike)
             self._cluster.on_sync.append(aim)
 
-    def _strike(self, kind: str) -> None:
+    def _inject(self, kind: str) -> None:
         if kernel.scheduler.now >= self._begin_until:
             return
         chance, nodes = self._chance, self._cluster.nodes
@@ -122,16 +122,16 @@ class Faults:
         act, _, whom = kind.rpartition("-")
         leader = self._cluster.leader()
         if whom in ("program", "clients"):
-            self._strike_programs(kind, span_s)
+            self._inject_into_programs(kind, span_s)
         elif whom == "all":
-            self._strike_nodes(kind, act, nodes, span_s)
+            self._inject_into_nodes(kind, act, nodes, span_s)
         elif whom == "follower":
             follower = chance.choice([node for node in nodes if node is not leader])
-            self._strike_nodes(kind, act, [follower], span_s)
+            self._inject_into_nodes(kind, act, [follower], span_s)
         elif leader is not None:
-            self._strike_nodes(kind, act or kind, [leader], span_s)
+            self._inject_into_nodes(kind, act or kind, [leader], span_s)
 
-    def _strike_nodes(self, kind: str, act: str, nodes: list[Node], span_s: float) -> None:
+    def _inject_into_nodes(self, kind: str, act: str, nodes: list[Node], span_s: float) -> None:
         node, until = nodes[0], kernel.scheduler.now + span_s
         lasting = f" for {span_s:.1f} s"
         if act in ("kill", "power"):
@@ -147,13 +147,13 @@ class Faults:
         elif act == "shift":
             node.machine.wall_shift_s = CLOCK_SHIFT_S
             kernel.scheduler.at(until, partial(setattr, node.machine, "wall_shift_s", 0.0))
-        elif act == "wipe" and self._cluster.is_whole():  # two lost disks are a lost majority
+        elif act == "wipe" and self._cluster.is_healthy():  # two lost disks are a lost majority
             node.wipe()
             kernel.scheduler.at(until, node.start)
         elif act == "drain":
-            self._operate(partial(_drain, node.id, span_s))
+            self._run_operation(partial(_drain, node.id, span_s))
         elif act == "transfer":
-            self._operate(AsyncClient.transfer_leadership)
+            self._run_operation(AsyncClient.transfer_leadership)
             lasting = ""
         elif act == "restart" and node.restart():
             lasting = ""
@@ -161,7 +161,7 @@ class Faults:
             return
         self._log(f"{kind}: {', '.join(each.id for each in nodes)}{lasting}", until)
 
-    def _operate(self, act: Callable[[AsyncClient], Awaitable[object]]) -> None:
+    def _run_operation(self, act: Callable[[AsyncClient], Awaitable[object]]) -> None:
         async def operate() -> None:
             async with AsyncClient(self._cluster.urls, token=self._cluster.root_token) as log:
                 with suppress(CuteError):  # another fault came in between
@@ -169,7 +169,7 @@ class Faults:
 
         self._operator.spawn(lambda: asyncio.run(operate()))
 
-    def _strike_programs(self, kind: str, span_s: float) -> None:
+    def _inject_into_programs(self, kind: str, span_s: float) -> None:
         chance = self._chance
         is_gentle = kind == "cut-off-program"
         running = [each for each in self._programs if each.process and (each.crashes or is_gentle)]
@@ -190,7 +190,7 @@ class Faults:
                 strike = partial(self._pause, program, chance.choice((span_s, span_s, long_s)))
             # Usually just after an effect, when the program has not yet recorded it.
             effects = chance.choice((0, 1, 1, 2, 3, 5))
-            program.process.doom(strike, effects, int(2 ** chance.uniform(0, 4)) - 1)
+            program.process.schedule_fault(strike, effects, int(2 ** chance.uniform(0, 4)) - 1)
 
     def _kill(self, kind: str, program: Program) -> None:
         self.count += 1
@@ -200,7 +200,7 @@ class Faults:
         process = program.process
         assert process is not None
         process.paused_until = kernel.scheduler.now + span_s
-        text = f"pause-program: {program.name} for {span_s:.1f} s{process.whereabouts()}"
+        text = f"pause-program: {program.name} for {span_s:.1f} s{process.describe_location()}"
         self._log(text, process.paused_until)
 
     def _cut(self, kind: str, machine: Machine, nodes: list[Node], span_s: float) -> None:
@@ -210,10 +210,10 @@ class Faults:
         names = ", ".join(sorted(node.id for node in nodes))
         self._log(f"{kind}: {machine.name} from {names} for {span_s:.1f} s", until)
 
-    def _spare_programs(self) -> None:
+    def _cancel_program_faults(self) -> None:
         for program in self._programs:
             if program.process is not None:
-                program.process.doom(None)
+                program.process.schedule_fault(None)
 
     def _log(self, text: str, until: float) -> None:
         self.count += 1

@@ -25,11 +25,11 @@ from ...node.logs import facts_of
 from ...replication.config import ReplicaConfig
 from ...replication.engine.forced_recovery import force
 from ...replication.replica import Replica
-from ...replication.runtime import mapped, memory
+from ...replication.runtime import mapped_reads, memory
 from ...storage.filesystem import FileSystem
 from .engine.world.disk import SimDisk
 from .system import tcp
-from .system.chance import real_thread_time
+from .system.determinism import real_thread_time
 from .system.kernel import Fiber, Process, kernel
 from .system.process_state import send_signal
 
@@ -62,7 +62,7 @@ class Disk(SimDisk):
         disk._root = deepcopy(self._root)
         return disk
 
-    def changing(self, path: str, *, takes_space: bool = False) -> None:
+    def before_change(self, path: str, *, takes_space: bool = False) -> None:
         if kernel.process is kernel.outside:  # a restore, while no node runs
             return
         if not takes_space:
@@ -142,7 +142,7 @@ class _StallLog(logging.LoggerAdapter[logging.Logger]):
     """The stall monitor's logger. Stalls are real, so they must not affect the simulation."""
 
     def log(self, *args: Any, **kwargs: Any) -> None:
-        with kernel.process.taking_no_time():
+        with kernel.process.frozen_time():
             super().log(*args, **kwargs)
 
 
@@ -230,10 +230,10 @@ class Cluster:
     def backup(self) -> Callable[[], None] | None:
         """Copy the leader's disk, and return a function that restores the cluster from the copy.
 
-        Returns None if there is no leader, or if `is_whole` is false.
+        Returns None if there is no leader, or if `is_healthy` is false.
         """
         node = self.leader()
-        if node is None or node.replica is None or not self.is_whole():
+        if node is None or node.replica is None or not self.is_healthy():
             return None
         config, disk, cluster_id = node.config, node.disk.copy(), node.replica.status.cluster_id
 
@@ -259,7 +259,7 @@ class Cluster:
         }
         return terms[max(terms)] if terms else None
 
-    def is_whole(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether every node is ready and is a member with its current disk id."""
         for node in self.nodes:
             if node.replica is None or not node.replica.status.ready:
@@ -302,6 +302,6 @@ def install() -> None:
     vars(node_module).update(Replica=_Replica)
     stall_log = _StallLog(event_loop.logger)
     vars(event_loop).update(thread_time=_loop_cpu_s, monotonic=_loop_cpu_s, logger=stall_log)
-    vars(memory).update(_resident_bytes=lambda: 0, give_back=lambda: None)
-    vars(mapped).update(page_faults=lambda: 0)
+    vars(memory).update(_resident_bytes=lambda: 0, release_free_memory=lambda: None)
+    vars(mapped_reads).update(page_faults=lambda: 0)
     os.environ.pop("NOTIFY_SOCKET", None)

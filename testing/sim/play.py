@@ -18,7 +18,7 @@ from .checker import Checker, describe_error, failure_of
 from .faults import Faults
 from .nodes import Cluster
 from .plan import FAULTS, Outcome, Plan, Verdict
-from .programs import RESTART_S, is_own, own_line, own_modules
+from .programs import RESTART_S, is_user_code, user_code_line, user_modules
 from .scenario import Check, Sim
 from .system import tcp
 from .system.kernel import CannotWait, NotSimulated, Process, kernel
@@ -35,7 +35,7 @@ STUCK_S: Final = 60
 _ADDRESS: Final = re.compile(r"0x[0-9a-f]{8,}")
 
 
-class Play:
+class SeedRun:
     """One run of one seed: the cluster, the scenario's programs, the faults and the history.
 
     A run ends by calling `report` with its outcome, which does not return.
@@ -59,14 +59,14 @@ class Play:
 
     def run(self) -> NoReturn:
         kernel.on_log = self._log
-        kernel.on_refusal = lambda refusal: self._refused(str(refusal))
+        kernel.on_refusal = lambda refusal: self._on_unsimulated_call(str(refusal))
         os.environ.pop("CUTE_TOKEN", None)  # a real cluster's; its length alone would alter packets
         os.environ["CUTE_SERVER"] = ",".join(self._cluster.urls)
         self._load()
         scheduler = kernel.scheduler
         for node in self._cluster.nodes:
             scheduler.after(kernel.chance.uniform(0.0, 0.3), node.start)
-        while not self._cluster.is_whole():
+        while not self._cluster.is_healthy():
             if scheduler.now > START_S:
                 self._node_failed("the cluster did not start")
             scheduler.run_until(scheduler.now + 0.1)
@@ -99,7 +99,7 @@ class Play:
             module.simulate(sim)
         except (Exception, SystemExit) as error:
             self._end(
-                Verdict.ERROR, f"the scenario fails{own_line(error)}: {describe_error(error)}"
+                Verdict.ERROR, f"the scenario fails{user_code_line(error)}: {describe_error(error)}"
             )
         if unknown := [each for each in sim.faults if each not in FAULTS]:
             self._end(
@@ -110,7 +110,7 @@ class Play:
             self._end(Verdict.ERROR, "the scenario has no program: call sim.run or sim.program")
         if not sim._always and not sim._eventually:
             self._end(Verdict.VACUOUS, "nothing is checked: call sim.eventually or sim.always")
-        self.scenario_modules = own_modules()
+        self.scenario_modules = user_modules()
         self._instant_checks = [
             check for check in sim._always if not (check.takes_log or check.is_async)
         ]
@@ -121,7 +121,7 @@ class Play:
         try:
             failure = checker.run(lambda: self._faults.have_ended)
         except NotSimulated as refusal:
-            self._end(Verdict.ERROR, f"a check{own_line(refusal)}: {refusal}")
+            self._end(Verdict.ERROR, f"a check{user_code_line(refusal)}: {refusal}")
         errors = "".join(
             f"\n{each.name} keeps ending with {each.last_error}"
             for each in sim._programs
@@ -147,20 +147,20 @@ class Play:
 
     def on_error(self, who: str, error: BaseException) -> None:
         verdict = Verdict.ERROR if isinstance(error, NotSimulated) else Verdict.FAIL
-        self._end(verdict, f"{who}{own_line(error)}: {describe_error(error)}")
+        self._end(verdict, f"{who}{user_code_line(error)}: {describe_error(error)}")
 
     def _node_failed(self, what: str) -> NoReturn:
         self._end(Verdict.FAIL, f"a bug in Cute Logger, please report it: {what}")
 
-    def _refused(self, what: str, frame: FrameType | None = None) -> NoReturn:
-        frames = [each for each in traceback.extract_stack(frame) if is_own(each.filename)]
+    def _on_unsimulated_call(self, what: str, frame: FrameType | None = None) -> NoReturn:
+        frames = [each for each in traceback.extract_stack(frame) if is_user_code(each.filename)]
         at = f" at {os.path.basename(frames[-1].filename)}:{frames[-1].lineno}" if frames else ""
         self._end(Verdict.ERROR, f"{kernel.process.machine.name}{at}: {what}")
 
     def check_progress(self, _: int, frame: FrameType | None) -> None:
         """Handle the real-time alarm: end the run if no step ran since the previous alarm."""
         if self._steps_seen == kernel.scheduler.steps:
-            self._refused(
+            self._on_unsimulated_call(
                 f"has not waited for {STUCK_S} s of real time, so nothing else can run: "
                 "sleep in loops, and do not block in C libraries",
                 frame,

@@ -22,8 +22,8 @@ from shutil import rmtree
 from typing import Final, NoReturn
 
 from .plan import Outcome, Plan, Verdict
-from .system import chance
-from .system.install import install, refuse_the_rest
+from .system import determinism
+from .system.install import block_unsimulated, install
 from .system.kernel import kernel
 
 WARM_UP_S: Final = 3.0
@@ -41,9 +41,9 @@ def main() -> None:
     gc.disable()  # the timing of collections would depend on more than the seed
     try:
         _prepare(plan)
-        _warm_up(json.loads(_play_in_fork(plan, 0, scratch, WARM_UP_S))["imported"])
+        _warm_up(json.loads(_run_in_fork(plan, 0, scratch, WARM_UP_S))["imported"])
         for line in seeds:
-            outcomes.write(_play_in_fork(plan, int(line), scratch) + b"\n")
+            outcomes.write(_run_in_fork(plan, int(line), scratch) + b"\n")
     except Exception:
         traceback.print_exc(file=errors)
     _exit(0)  # the libraries' exit hooks expect a real system
@@ -51,7 +51,7 @@ def main() -> None:
 
 def _prepare(plan: Plan) -> None:
     install()
-    chance.reseed(0)
+    determinism.reseed(0)
     from . import calls
 
     calls.install()
@@ -69,22 +69,22 @@ def _warm_up(imported: list[str]) -> None:
     """Import the libraries that seed 0 needed; importing them takes longer than a seed."""
     from importlib.util import find_spec
 
-    from .programs import is_own
+    from .programs import is_user_code
 
     for name in imported:
         with suppress(Exception):  # then the seeds meet it, too
             package = find_spec(name.partition(".")[0])
-            if package is not None and package.has_location and not is_own(package.origin):
+            if package is not None and package.has_location and not is_user_code(package.origin):
                 import_module(name)
 
 
-def _play_in_fork(plan: Plan, seed: int, scratch: str, until_s: float = math.inf) -> bytes:
+def _run_in_fork(plan: Plan, seed: int, scratch: str, until_s: float = math.inf) -> bytes:
     """Return the seed's outcome as JSON; the run is stopped at the virtual time `until_s`."""
     os.makedirs(f"{scratch}/files")
     reading, writing = os.pipe()
     child = os.fork()
     if not child:
-        _play(plan, seed, scratch, writing, until_s)
+        _run_seed(plan, seed, scratch, writing, until_s)
     os.close(writing)
     with open(reading, "rb") as pipe:
         answer = pipe.read()
@@ -94,8 +94,8 @@ def _play_in_fork(plan: Plan, seed: int, scratch: str, until_s: float = math.inf
     return answer or json.dumps(asdict(crash)).encode()
 
 
-def _play(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) -> NoReturn:
-    from .play import STUCK_S, Play
+def _run_seed(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) -> NoReturn:
+    from .play import STUCK_S, SeedRun
 
     imported: list[str] = []
 
@@ -107,9 +107,9 @@ def _play(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) -> N
     try:
         os.chdir(f"{scratch}/files")
         tempfile.tempdir = os.getcwd()
-        chance.reseed(seed)
-        refuse_the_rest(imported)
-        play = Play(plan, seed, report)
+        determinism.reseed(seed)
+        block_unsimulated(imported)
+        play = SeedRun(plan, seed, report)
         _handle(signal.SIGALRM, play.check_progress)
         _set_timer(signal.ITIMER_REAL, STUCK_S, STUCK_S)
         kernel.scheduler.at(until_s, lambda: report(Outcome(seed, Verdict.VACUOUS)))

@@ -33,27 +33,29 @@ _LIBRARIES: Final = (
 
 
 @cache
-def is_own(path: str | None) -> bool:
+def is_user_code(path: str | None) -> bool:
     """Return whether a file is the user's: not Python's, a library's or this package's."""
     return path is not None and not path.startswith(_LIBRARIES) and "site-packages" not in path
 
 
-def own_modules() -> dict[str, ModuleType]:
+def user_modules() -> dict[str, ModuleType]:
     return {
         name: module
         for name, module in sys.modules.items()
-        if type(module) is ModuleType and is_own(vars(module).get("__file__"))
+        if type(module) is ModuleType and is_user_code(vars(module).get("__file__"))
     }
 
 
-def own_line(error: BaseException) -> str:
+def user_code_line(error: BaseException) -> str:
     """Return the traceback's innermost line of user code, as ` at FILE:LINE`; empty if none."""
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
+    frames = [
+        each for each in traceback.extract_tb(error.__traceback__) if is_user_code(each.filename)
+    ]
     return f" at {os.path.basename(frames[-1].filename)}:{frames[-1].lineno}" if frames else ""
 
 
 class Observer(Protocol):
-    """The interface through which programs report to the running simulation (`Play`)."""
+    """The interface through which programs report to the running simulation (`SeedRun`)."""
 
     scenario_modules: dict[str, ModuleType]
     """The user's modules that are loaded while no program runs."""
@@ -103,7 +105,7 @@ class Program:
         process, self.process = self.process, None
         if process is not None:
             what = "loses power" if power else "is killed"
-            kernel.log(f"{fault}: {self.name} {what}{process.whereabouts()}", "FAULT")
+            kernel.log(f"{fault}: {self.name} {what}{process.describe_location()}", "FAULT")
             process.end(power=power)
             kernel.scheduler.after(kernel.chance.choice((0.1, 0.5, 2.0)), self.start)
 
@@ -121,7 +123,9 @@ class ProgramProcess(Process):
         self._argv = list(program.argv or [program.name])
         self._producing: set[sync_client.Client] = set()
 
-    def doom(self, strike: Callable[[], None] | None, effects: int = 0, turns: int = 0) -> None:
+    def schedule_fault(
+        self, strike: Callable[[], None] | None, effects: int = 0, turns: int = 0
+    ) -> None:
         """Schedule the fault `strike` for this process; None cancels a scheduled fault.
 
         It fires once the process has made `effects` more externally visible changes (`on_effect`),
@@ -131,7 +135,7 @@ class ProgramProcess(Process):
 
     def run(self) -> None:
         status = 0
-        for step in (self.program.main, _leave):
+        for step in (self.program.main, _run_exit_hooks):
             try:
                 step()
             except SystemExit as leaving:
@@ -139,7 +143,7 @@ class ProgramProcess(Process):
                     kernel.log(leaving.code)
                 status = int(bool(leaving.code))
             except BaseException as error:
-                self.program.last_error = f"{type(error).__name__}{own_line(error)}: {error}"
+                self.program.last_error = f"{type(error).__name__}{user_code_line(error)}: {error}"
                 self.program.last_error_at = kernel.scheduler.now
                 kernel.log(f"raises {self.program.last_error}")
                 if isinstance(error, AssertionError | NotSimulated):
@@ -179,12 +183,12 @@ class ProgramProcess(Process):
         sync_client._producing = self._producing
         super().take_turn(fiber)
         self._argv, sys.argv = sys.argv, argv
-        names = self._modules if len(modules) == count else {"__main__", *own_modules()}
+        names = self._modules if len(modules) == count else {"__main__", *user_modules()}
         self._modules = {name: modules.pop(name) for name in names}
         modules.update(shared, __main__=main)
         observer.after_turn()
 
-    def whereabouts(self) -> str:
+    def describe_location(self) -> str:
         """Describe where in user code the process is waiting, and any client call in flight."""
         frames = dict.fromkeys(
             f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
@@ -196,29 +200,29 @@ class ProgramProcess(Process):
         return at + (f", during {calls[0]}" if calls else "")
 
 
-def _leave() -> None:
+def _run_exit_hooks() -> None:
     """Run the exit hooks: the program's, and those that the client registered at its import."""
     run_exit_hooks()
-    sync_client._send_the_rest()
+    sync_client._flush_remaining()
     producer._log_unclosed()
 
 
 def _waiting_frames(fiber: Fiber) -> Iterator[FrameType]:
     """Yield the innermost frame of user code in a thread, or in each of its asyncio tasks."""
     frame = fiber.gr_frame
-    while frame is not None and not is_own(frame.f_code.co_filename):
+    while frame is not None and not is_user_code(frame.f_code.co_filename):
         if frame.f_code is asyncio.BaseEventLoop.run_forever.__code__:
             for task in asyncio.all_tasks(frame.f_locals["self"]):
-                yield from [*_own_frames(task.get_coro())][-1:]
+                yield from [*_user_frames(task.get_coro())][-1:]
             return
         frame = frame.f_back
     if frame is not None:
         yield frame
 
 
-def _own_frames(coroutine: Any) -> Iterator[FrameType]:
+def _user_frames(coroutine: Any) -> Iterator[FrameType]:
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if is_own(frame.f_code.co_filename):
+        if is_user_code(frame.f_code.co_filename):
             yield frame
         coroutine = coroutine.cr_await
 

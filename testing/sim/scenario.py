@@ -157,7 +157,7 @@ class Sim:
         if asyncio._get_running_loop() is not None:
             return _outside(act)
         kernel.sleep(kernel.delay_s(OUTSIDE_S))
-        result = _acted(act)
+        result = _run_action(act)
         kernel.sleep(kernel.delay_s(OUTSIDE_S))
         return result
 
@@ -185,13 +185,13 @@ class Sim:
             self._programs.append(program)
 
 
-def _acted(act: Callable[[], T]) -> T:
+def _run_action(act: Callable[[], T]) -> T:
     kernel.process.on_effect()
     return act()
 
 
 async def _outside(act: Callable[[], T]) -> T:
     await asyncio.sleep(kernel.delay_s(OUTSIDE_S))
-    result = _acted(act)
+    result = _run_action(act)
     await asyncio.sleep(kernel.delay_s(OUTSIDE_S))
     return result

@@ -20,7 +20,7 @@ from cute_logger.client.protocol.batches import (
     row_of,
     row_size,
 )
-from cute_logger.client.protocol.wire import MalformedAnswer
+from cute_logger.client.protocol.wire import MalformedResponse
 from cute_logger.client.record import Record
 from cute_logger.storage import Record as StoredLike
 from cute_logger.storage import build_batch, encode_records
@@ -195,7 +195,7 @@ MALFORMED: dict[str, Callable[[], bytes]] = {
 
 @pytest.mark.parametrize("name", MALFORMED)
 def test_malformed_batch_raises_an_error(name: str) -> None:
-    with pytest.raises(MalformedAnswer):
+    with pytest.raises(MalformedResponse):
         records_in(MALFORMED[name](), EVERYTHING)
 
 
@@ -203,5 +203,5 @@ def test_malformed_batch_raises_an_error(name: str) -> None:
 def test_decompression_bomb_raises_an_error(codec: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_format, "BODY_BYTES_MAX", 10_000)
     _, bomb = pack(codec, bytes(1 << 20))
-    with pytest.raises(MalformedAnswer, match="not exactly one compressed frame"):
+    with pytest.raises(MalformedResponse, match="not exactly one compressed frame"):
         records_in(forged(bomb, codec=codec), EVERYTHING)

@@ -13,23 +13,23 @@ def test_nodes_come_in_the_order_given() -> None:
 
 def test_the_node_that_answered_last_is_asked_first() -> None:
     endpoints = Endpoints([A, B, C])
-    endpoints.answered(B, "n1")
+    endpoints.record_response(B, "n1")
     assert endpoints.candidates(leader_first=False) == [B, A, C]
 
 
 def test_node_without_a_leader_is_tried_last() -> None:
     """Such a node may have been removed, and still answers reads."""
     endpoints = Endpoints([A, B])
-    endpoints.answered(A, None)
+    endpoints.record_response(A, None)
     assert endpoints.candidates(leader_first=False) == [B, A]
-    endpoints.is_there(A, now=1.0)
+    endpoints.is_reachable(A, now=1.0)
     assert endpoints.candidates(leader_first=False) == [A, B]
 
 
 def test_writes_go_to_the_leader_once_its_address_is_known() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A), ("n3", C)], leader="n3")
-    endpoints.is_there(C, now=0.0)
+    endpoints.is_reachable(C, now=0.0)
     assert endpoints.candidates(leader_first=True)[0] == C
     assert endpoints.candidates(leader_first=False) == [A, C, B]
 
@@ -37,63 +37,63 @@ def test_writes_go_to_the_leader_once_its_address_is_known() -> None:
 def test_leader_is_learned_from_any_response() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A), ("n2", B)], leader="n1")
-    endpoints.answered(A, leader="n2")
+    endpoints.record_response(A, leader="n2")
     assert endpoints.candidates(leader_first=True)[0] == B
 
 
 def test_failing_node_is_skipped_until_it_responds() -> None:
     endpoints = Endpoints([A, B])
-    endpoints.due(now=9.0)
-    endpoints.failed(A, now=10.0)
+    endpoints.urls_to_probe(now=9.0)
+    endpoints.record_failure(A, now=10.0)
     assert endpoints.candidates(leader_first=False) == [B]
-    assert endpoints.due(now=10.5) == []
-    endpoints.is_there(A, now=10.6)  # it was asked before it failed
+    assert endpoints.urls_to_probe(now=10.5) == []
+    endpoints.is_reachable(A, now=10.6)  # it was asked before it failed
     assert endpoints.candidates(leader_first=False) == [B]
-    assert endpoints.due(now=11.5) == [A]
-    endpoints.is_there(A, now=11.6)
+    assert endpoints.urls_to_probe(now=11.5) == [A]
+    endpoints.is_reachable(A, now=11.6)
     assert endpoints.candidates(leader_first=False) == [A, B]
 
 
 def test_probes_of_a_failed_node_back_off() -> None:
     endpoints, asked = Endpoints([A, B]), []
-    endpoints.failed(A, now=0.0)
+    endpoints.record_failure(A, now=0.0)
     for now in range(100):
-        if A in endpoints.due(now):
+        if A in endpoints.urls_to_probe(now):
             asked.append(now)
-            endpoints.is_still_away(A, now)
+            endpoints.is_still_avoided(A, now)
     assert asked == [1, 3, 7, 15, 31, 61, 91]
 
 
 def test_failed_node_is_probed_sooner_when_the_others_cannot_serve() -> None:
     endpoints = Endpoints([A, B])
     for now in range(0, 40, 10):
-        endpoints.failed(A, now)
-    assert A not in endpoints.due(now=33.0)
-    endpoints.declined(B, now=33.0)
-    assert A in endpoints.due(now=34.0)
+        endpoints.record_failure(A, now)
+    assert A not in endpoints.urls_to_probe(now=33.0)
+    endpoints.record_refusal(B, now=33.0)
+    assert A in endpoints.urls_to_probe(now=34.0)
 
 
 def test_all_nodes_are_candidates_when_all_have_failed() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n3", C)], None)
-    endpoints.failed(A, now=1.0)
-    endpoints.failed(B, now=0.0)
+    endpoints.record_failure(A, now=1.0)
+    endpoints.record_failure(B, now=0.0)
     assert endpoints.candidates(leader_first=False) == [C, B, A]
 
 
 def test_simultaneous_failures_count_once() -> None:
     endpoints = Endpoints([A, B])
     for _ in range(64):
-        endpoints.failed(A, now=10.0)
-    assert A in endpoints.due(now=11.0)
+        endpoints.record_failure(A, now=10.0)
+    assert A in endpoints.urls_to_probe(now=11.0)
 
 
 def test_term_is_recorded_only_with_a_known_leader() -> None:
     endpoints = Endpoints([A, B])
-    endpoints.answered(A, None, term=4)
+    endpoints.record_response(A, None, term=4)
     assert endpoints.term == 0
-    endpoints.answered(A, "n1", term=4)
-    endpoints.answered(B, "n2", term=3)
+    endpoints.record_response(A, "n1", term=4)
+    endpoints.record_response(B, "n2", term=3)
     assert endpoints.term == 4
     endpoints.learn([("n1", A)], leader="n1", term=5)
     assert endpoints.term == 5
@@ -102,7 +102,7 @@ def test_term_is_recorded_only_with_a_known_leader() -> None:
 def test_a_dead_leader_is_not_asked_first() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A)], leader="n1")
-    endpoints.failed(A, now=1.0)
+    endpoints.record_failure(A, now=1.0)
     assert endpoints.candidates(leader_first=True) == [B]
 
 
@@ -118,11 +118,11 @@ def test_discovered_address_is_not_used_until_probed() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n1", A), ("n2", B)], leader="n2")
     assert endpoints.candidates(leader_first=True) == [A]
-    assert not endpoints.is_leader_in_reach
-    assert B in endpoints.due(now=0.0)
-    endpoints.is_there(B, now=0.1)
+    assert not endpoints.is_leader_reachable
+    assert B in endpoints.urls_to_probe(now=0.0)
+    endpoints.is_reachable(B, now=0.1)
     assert endpoints.candidates(leader_first=True) == [B, A]
-    assert endpoints.is_leader_in_reach
+    assert endpoints.is_leader_reachable
 
 
 def test_removed_node_does_not_restore_stale_membership() -> None:
@@ -148,12 +148,12 @@ def test_membership_is_refreshed_periodically_and_sooner_after_errors() -> None:
     endpoints.learn([("n1", A)], "n1")
 
     def asks(*moments: float) -> list[float]:
-        return [now for now in moments if A in endpoints.due(now)]
+        return [now for now in moments if A in endpoints.urls_to_probe(now)]
 
     assert asks(100.0, 101.0, 129.0, 130.0, 131.0) == [100.0, 130.0]
-    endpoints.declined(A, now=131.0)
+    endpoints.record_refusal(A, now=131.0)
     assert asks(132.0, 136.0, 142.0, 166.0) == [136.0, 166.0]
-    endpoints.answered(A, "n2")  # whose address nobody has told
+    endpoints.record_response(A, "n2")  # whose address nobody has told
     assert asks(167.0, 171.0, 176.0) == [171.0, 176.0]
 
 
@@ -162,7 +162,7 @@ def test_https_only_client_never_uses_plain_http() -> None:
     secret = "https://a:1"
     endpoints = Endpoints([secret])
     endpoints.learn([("n1", A), ("n2", B), ("n3", "https://c:1")], "n2")
-    endpoints.leads("n2", B)
+    endpoints.set_leader("n2", B)
     assert endpoints.urls == [secret, "https://c:1"]
     assert not endpoints.may_lead(secret), "it is to pass appends on"
     mixed = Endpoints([secret, A])
@@ -205,41 +205,41 @@ def test_reads_go_to_a_near_node_and_writes_to_the_leader() -> None:
     far, near = "http://far:1", "http://near:1"
     endpoints = Endpoints([far, near])
     endpoints.learn([("n1", far), ("n4", near)], "n1")
-    endpoints.answered(far, "n1")
-    assert set(endpoints.due(0.0)) == {far, near}
-    endpoints.measured(near, 0.002)
+    endpoints.record_response(far, "n1")
+    assert set(endpoints.urls_to_probe(0.0)) == {far, near}
+    endpoints.record_latency(near, 0.002)
     for _ in range(2):
-        endpoints.measured(far, 0.2)
+        endpoints.record_latency(far, 0.2)
         assert endpoints.candidates(leader_first=False) == [far, near], "it may have been busy"
-        assert endpoints.due(1.0) == [far]
-    endpoints.measured(far, 0.2)
-    assert endpoints.due(1.0) == []
+        assert endpoints.urls_to_probe(1.0) == [far]
+    endpoints.record_latency(far, 0.2)
+    assert endpoints.urls_to_probe(1.0) == []
     assert endpoints.candidates(leader_first=False) == [near, far]
     assert endpoints.candidates(leader_first=True) == [far, near]
-    assert (endpoints.has_nearer(far), endpoints.has_nearer(near)) == (True, False)
-    endpoints.declined(near, 2.0)
+    assert (endpoints.has_nearer_node(far), endpoints.has_nearer_node(near)) == (True, False)
+    endpoints.record_refusal(near, 2.0)
     assert endpoints.candidates(leader_first=False) == [far, near], "it is too far behind"
 
 
 def test_nearby_node_gets_no_reads_until_it_has_caught_up() -> None:
     far, near = "http://far:1", "http://near:1"
     endpoints = Endpoints([near, far])
-    endpoints.due(0.0)
+    endpoints.urls_to_probe(0.0)
     for _ in range(3):
-        endpoints.measured(near, 0.002, behind_ms=300_000)
-        endpoints.measured(far, 0.2)
-    endpoints.answered(near, "n1")
+        endpoints.record_latency(near, 0.002, behind_ms=300_000)
+        endpoints.record_latency(far, 0.2)
+    endpoints.record_response(near, "n1")
     assert endpoints.candidates(leader_first=False) == [far, near]
-    assert not endpoints.has_nearer(far)
-    assert all(near in endpoints.due(now) for now in (30.0, 60.0))
-    endpoints.measured(near, 0.002, behind_ms=200)
+    assert not endpoints.has_nearer_node(far)
+    assert all(near in endpoints.urls_to_probe(now) for now in (30.0, 60.0))
+    endpoints.record_latency(near, 0.002, behind_ms=200)
     assert endpoints.candidates(leader_first=False) == [near, far]
 
 
 def test_one_fast_response_marks_a_node_as_near() -> None:
     busy, other = "http://busy:1", "http://other:1"
     endpoints = Endpoints([busy, other])
-    endpoints.measured(other, 0.002)
+    endpoints.record_latency(other, 0.002)
     for taken_s in (0.3, 0.003, 0.3):
-        endpoints.measured(busy, taken_s)
+        endpoints.record_latency(busy, taken_s)
     assert endpoints.candidates(leader_first=False) == [busy, other]

@@ -14,9 +14,9 @@ from cute_logger.client.protocol.frames import (
     Frame,
     MalformedFrame,
     append_frame,
-    frames_in,
+    split_frames,
 )
-from cute_logger.client.transport.failures import NoAnswer, NotSent
+from cute_logger.client.transport.failures import NoResponse, NotSent
 from cute_logger.client.transport.framed_pool import FramedAppend, FramedPool
 from support.door import APPEND, DoorEnd, ScriptedDoor, problem, receipt
 from support.door import Frame as Came
@@ -72,16 +72,16 @@ def test_frames_are_split_at_their_boundaries() -> None:
     first = b"\x06\x00\x00\x00" + b"\x01\x00\x00\x00" + b"\x03" + b"a"
     second = b"\x05\x00\x00\x00" + b"\x02\x00\x00\x00" + b"\x04"
     for end in range(len(second)):
-        whole, rest = frames_in(first + second[:end])
+        whole, rest = split_frames(first + second[:end])
         assert whole == [Frame(1, 3, b"a")]
         assert rest == second[:end]
-    assert frames_in(first + second) == ([Frame(1, 3, b"a"), Frame(2, 4, b"")], b"")
+    assert split_frames(first + second) == ([Frame(1, 3, b"a"), Frame(2, 4, b"")], b"")
 
 
 @pytest.mark.parametrize("size", [0, 4, (17 << 20) + 1])
 def test_malformed_frame_is_refused(size: int) -> None:
     with pytest.raises(MalformedFrame):
-        frames_in(size.to_bytes(4, "little") + bytes(5))
+        split_frames(size.to_bytes(4, "little") + bytes(5))
 
 
 async def test_many_appends_share_one_connection(pool) -> None:
@@ -117,7 +117,7 @@ async def test_broken_connection_leaves_all_sent_requests_unanswered(pool) -> No
     async with ScriptedDoor(third_time) as node:
         asked = [ask(pool, node.url) for _ in range(3)]
         outcomes = await asyncio.gather(*asked, return_exceptions=True)
-        assert [type(each) for each in outcomes] == [NoAnswer] * 3
+        assert [type(each) for each in outcomes] == [NoResponse] * 3
         node._play = answer
         assert await ask(pool, node.url) is not None
         assert node.connections == 2
@@ -127,7 +127,7 @@ async def test_a_lost_connection_leaves_nothing_to_the_garbage_collector(pool) -
     """The garbage collector runs rarely, and batches and buffers are large."""
 
     async def lose() -> weakref.ref[object]:
-        connection = await pool.opened(node.url, None, 5)
+        connection = await pool.connection_to(node.url, None, 5)
         pages = connection.follow(node.url, "orders", None, None, None)
         append = connection.append(APPEND_TO_ORDERS.head(400), b"batch", 5)
         await asyncio.gather(pages.page(5), append, return_exceptions=True)
@@ -147,8 +147,10 @@ async def test_a_lost_connection_leaves_nothing_to_the_garbage_collector(pool) -
 
 async def test_request_times_out_without_a_response(pool) -> None:
     async with ScriptedDoor(silence) as node:
-        assert await pool.opened(node.url, None, 5.0)  # which may take longer than the answer has
-        with pytest.raises(NoAnswer):
+        assert await pool.connection_to(
+            node.url, None, 5.0
+        )  # which may take longer than the answer has
+        with pytest.raises(NoResponse):
             await ask(pool, node.url, timeout_s=0.05)
 
 
@@ -158,9 +160,9 @@ async def test_silent_connection_is_abandoned(pool, monkeypatch) -> None:
         long = asyncio.ensure_future(ask(pool, node.url))
         while not node.appends:
             await asyncio.sleep(0.005)
-        with pytest.raises(NoAnswer):
+        with pytest.raises(NoResponse):
             await ask(pool, node.url, timeout_s=0.05)
-        with pytest.raises(NoAnswer):
+        with pytest.raises(NoResponse):
             await long
         node._play = answer
         assert await ask(pool, node.url) is not None
@@ -173,8 +175,10 @@ async def test_late_response_is_discarded(pool) -> None:
             end.send(*(receipt(each.request_id, each.request_id) for each in node.appends))
 
     async with ScriptedDoor(late) as node:
-        assert await pool.opened(node.url, None, 5.0)  # which may take longer than the answer has
-        with pytest.raises(NoAnswer):
+        assert await pool.connection_to(
+            node.url, None, 5.0
+        )  # which may take longer than the answer has
+        with pytest.raises(NoResponse):
             await ask(pool, node.url, timeout_s=0.05)
         second = await ask(pool, node.url)
     assert second is not None
@@ -196,12 +200,14 @@ async def test_node_that_stops_reading_gets_no_more_appends(pool) -> None:
             )
             for _ in range(12)
         ]
-        assert await pool.opened(node.url, None, 5.0)  # or the first one may have no time left
+        assert await pool.connection_to(
+            node.url, None, 5.0
+        )  # or the first one may have no time left
         outcomes = await asyncio.gather(*asked, return_exceptions=True)
         stuck.set()
     kinds = [type(each) for each in outcomes]
-    assert set(kinds) == {NoAnswer, NotSent}
-    assert kinds[0] is NoAnswer
+    assert set(kinds) == {NoResponse, NotSent}
+    assert kinds[0] is NoResponse
     assert kinds[-1] is NotSent
 
 
@@ -263,10 +269,10 @@ async def test_framed_append_is_retried_after_a_lost_response() -> None:
 
 async def test_appends_on_one_connection_time_out_each_at_its_own_time(pool) -> None:
     async with ScriptedDoor(silence) as node:
-        assert await pool.opened(node.url, None, 5.0)
+        assert await pool.connection_to(node.url, None, 5.0)
         long, *short = (asyncio.ensure_future(ask(pool, node.url, s)) for s in (600, 0.1, 0.02))
         async with asyncio.timeout(60):
             outcomes = await asyncio.gather(*short, return_exceptions=True)
-        assert [type(each) for each in outcomes] == [NoAnswer] * 2
+        assert [type(each) for each in outcomes] == [NoResponse] * 2
         long.cancel()
         await asyncio.gather(long, return_exceptions=True)

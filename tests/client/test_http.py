@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client.transport import connecting, http
-from cute_logger.client.transport.failures import NoAnswer, NotSent
-from cute_logger.client.transport.http import HttpAnswer, HttpPool
-from cute_logger.client.transport.trust import trust_in
+from cute_logger.client.transport.failures import NoResponse, NotSent
+from cute_logger.client.transport.http import HttpPool, HttpResponse
+from cute_logger.client.transport.trust import load_ca_context
 from support.certificates import certified, files_of
 
 HEAD = b"HTTP/1.1 200 OK\r\ncute-node: n1\r\n"
@@ -26,14 +26,14 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 @asynccontextmanager
 async def asking(
     serve: Serve, certificates: Path | None = None
-) -> AsyncIterator[Callable[..., Awaitable[HttpAnswer]]]:
+) -> AsyncIterator[Callable[..., Awaitable[HttpResponse]]]:
     """Yield a function that sends a request to a server, which runs `serve` on each connection. The
     server uses TLS if `certificates` names a folder."""
     secured, trust = None, None
     if certificates is not None:
         certified(certificates, "n1")
         files = files_of(certificates, "n1")
-        secured, trust = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), trust_in(files.ca)
+        secured, trust = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), load_ca_context(files.ca)
         secured.load_cert_chain(files.cert, files.key)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -119,7 +119,7 @@ async def test_truncated_body_is_no_response() -> None:
         writer.write(HEAD + b"content-length: 200000\r\n\r\n" + bytes(199_999))
 
     async with asking(serve) as ask:
-        with pytest.raises(NoAnswer, match="incomplete"):
+        with pytest.raises(NoResponse, match="incomplete"):
             await ask()
 
 
@@ -186,7 +186,7 @@ async def test_closed_idle_connection_is_retried_only_for_reads() -> None:
     async with asking(serve) as ask:
         await ask()
         assert (await ask()).status == 200
-        with pytest.raises(NoAnswer):
+        with pytest.raises(NoResponse):
             await ask("POST")
     assert [request[:4] for request in requests] == [b"GET ", b"GET ", b"GET ", b"POST"]
 
@@ -202,7 +202,7 @@ async def test_silent_connection_times_out_and_is_closed() -> None:
 
     async with asking(serve) as ask:
         await ask()  # to connect may take longer than the next answer has
-        with pytest.raises(NoAnswer, match=r"within 0\.1 s"):
+        with pytest.raises(NoResponse, match=r"within 0\.1 s"):
             await ask(timeout_s=0.1)
         async with asyncio.timeout(60):
             await ended.wait()
@@ -214,7 +214,7 @@ async def test_response_header_size_is_limited() -> None:
         await reader.read()
 
     async with asking(serve) as ask:
-        with pytest.raises(NoAnswer, match="HTTP"):
+        with pytest.raises(NoResponse, match="HTTP"):
             await ask()
 
 

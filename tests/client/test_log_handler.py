@@ -226,7 +226,7 @@ def test_json_format_keeps_any_extra_and_the_handler_creates_its_stream(
     logger.addHandler(handler)
     extra = {"cart": {"pears": 2}, "level": 7, "ratio": float("nan"), "kind": int}
     logger.error("no %s: \ud800", "apples", extra=extra, exc_info=KeyError("pears"))
-    handler._lose(3, "the send buffer is full")
+    handler._count_lost(3, "the send buffer is full")
     handler.close()
     record, gap = cute_cluster.client().read("app", consistency="linearizable")
     line = record.json()

@@ -13,8 +13,8 @@ from msgspec import inspect
 
 from cute_logger import ClusterInfo, Lease, NodeInfo, Receipt
 from cute_logger.client.models import cluster, groups, indexes, jobs, streams, tokens
-from cute_logger.client.protocol.wire import MalformedAnswer
-from cute_logger.node.http.bodies import Form
+from cute_logger.client.protocol.wire import MalformedResponse
+from cute_logger.node.http.bodies import BodyTypes
 from cute_logger.node.http.routes import ROUTES
 
 _STREAM = "/v1/streams/{stream}"
@@ -91,7 +91,7 @@ def sample(answer: Answer, *, nulls: bool = False, **unknown: object) -> dict[st
 
     (kind,) = (each.returns for each in ROUTES if f"{each.method} {each.path}" == answer.route)
     body: dict[str, Any] = value_of(
-        inspect.type_info(kind.msgpack if isinstance(kind, Form) else kind)
+        inspect.type_info(kind.msgpack if isinstance(kind, BodyTypes) else kind)
     )
     return body
 
@@ -137,7 +137,7 @@ def test_a_newer_nodes_stream_settings_may_be_of_any_type() -> None:
 @each_answer
 @pytest.mark.parametrize("body", [None, [], "text", b"bytes", {}, {"\ud800": 1}], ids=ascii)
 def test_body_that_is_not_the_expected_response_is_malformed(answer: Answer, body: object) -> None:
-    with pytest.raises(MalformedAnswer):
+    with pytest.raises(MalformedResponse):
         answer.decode(body)
 
 
@@ -145,7 +145,7 @@ def test_body_that_is_not_the_expected_response_is_malformed(answer: Answer, bod
 def test_a_field_of_another_type_is_malformed(answer: Answer) -> None:
     body = sample(answer)
     for name in [answer.listed_in] if answer.listed_in else body.keys() - answer.untaken:
-        with pytest.raises(MalformedAnswer):
+        with pytest.raises(MalformedResponse):
             answer.decode(body | {name: [[]]})
 
 
@@ -207,7 +207,7 @@ def test_responses_share_no_mutable_default() -> None:
 
 
 def test_a_cluster_without_its_nodes_is_malformed() -> None:
-    with pytest.raises(MalformedAnswer, match="nodes"):
+    with pytest.raises(MalformedResponse, match="nodes"):
         cluster.cluster_from({key: each for key, each in FIRST_CLUSTER.items() if key != "nodes"})
 
 

@@ -15,9 +15,9 @@ from cute_logger.client.errors import (
 from cute_logger.client.transport.retry import (
     Attempts,
     Backoff,
-    is_worth_repeating,
+    is_retryable,
     pause_s,
-    settled,
+    refusal_or_unknown,
 )
 
 
@@ -57,29 +57,29 @@ def test_throttling_is_honoured_immediately() -> None:
 
 
 def test_only_retryable_failures_are_retried() -> None:
-    assert is_worth_repeating(NoLeader("?"))
-    assert is_worth_repeating(OutcomeUnknown("?"))
-    assert not is_worth_repeating(UnknownStream("?", retryable=True))
+    assert is_retryable(NoLeader("?"))
+    assert is_retryable(OutcomeUnknown("?"))
+    assert not is_retryable(UnknownStream("?", retryable=True))
 
 
 def test_a_refusal_of_the_only_attempt_is_final() -> None:
     refusal = UnknownStream("?")
-    assert settled(refusal, unanswered=False) is refusal
+    assert refusal_or_unknown(refusal, unanswered=False) is refusal
 
 
 @pytest.mark.parametrize("kind", [UnknownStream, ProducerExpired, NoLeader])
 def test_refusal_after_an_unanswered_attempt_is_an_unknown_outcome(kind: type[Refused]) -> None:
-    assert isinstance(settled(kind("?"), unanswered=True), OutcomeUnknown)
+    assert isinstance(refusal_or_unknown(kind("?"), unanswered=True), OutcomeUnknown)
 
 
 def test_refusal_that_applies_to_every_attempt_resolves_the_unanswered_one() -> None:
     refusal = RecordTooLarge("?")
-    assert settled(refusal, unanswered=True) is refusal
+    assert refusal_or_unknown(refusal, unanswered=True) is refusal
 
 
 def test_failed_offset_condition_is_final_once_the_stream_is_past_it() -> None:
     behind = ConditionFailed("?", facts={"actual": 8})
     ahead = ConditionFailed("?", facts={"actual": 3})
 
-    assert settled(behind, unanswered=True, if_offset=7) is behind
-    assert isinstance(settled(ahead, unanswered=True, if_offset=7), OutcomeUnknown)
+    assert refusal_or_unknown(behind, unanswered=True, if_offset=7) is behind
+    assert isinstance(refusal_or_unknown(ahead, unanswered=True, if_offset=7), OutcomeUnknown)

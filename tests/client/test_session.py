@@ -7,8 +7,8 @@ from cute_logger.client.transport.session import Session
 
 def test_session_switches_to_a_replacement_cluster_once() -> None:
     session = Session()
-    assert session.hear("old", 1.0)
-    assert not session.hear("new", 3.0)
+    assert session.record_response("old", 1.0)
+    assert not session.record_response("new", 3.0)
     assert session.follow_cluster(since=2.0)
     assert session.cluster == "new"
     # Its nodes end before they are asked again: that is a reason to wait, not to begin anew.

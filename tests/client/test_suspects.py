@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger.client import Record
 from cute_logger.client.work import worker as worker_module
-from cute_logger.client.work.exchange import Exchange, Report, Taken
+from cute_logger.client.work.exchange import Exchange, Report, WorkResponse
 from cute_logger.client.work.worker import Worker
 from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, TakenJobs
 from cute_logger.replication.state.commands import OfferJobs, WorkJobs
@@ -83,8 +83,8 @@ class Process:
 
     async def say(
         self, said: Iterable[Report], *, take: int = 0, is_ahead: bool = False, **_: Any
-    ) -> Taken:
-        """Stand in for `Exchange.say`."""
+    ) -> WorkResponse:
+        """Stand in for `Exchange.send_reports`."""
         await self.some_time()
         taken = self.cluster.work(said, take, is_ahead=is_ahead and bool(self.knows_ahead))
         self.knows_ahead = True
@@ -94,7 +94,7 @@ class Process:
             for offset, attempt in taken.jobs
             if offset not in self.cluster.dead
         ]
-        return Taken(taken.lease or 0, jobs, taken.lost, taken.suspects or [], [])
+        return WorkResponse(taken.lease or 0, jobs, taken.lost, taken.suspects or [], [])
 
     async def some_time(self) -> None:
         for _ in range(self.cluster.rng.randrange(4)):

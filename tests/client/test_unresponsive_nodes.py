@@ -17,7 +17,7 @@ from cute_logger.client.transport.leader_watch import (
     WAITED_S,
     View,
     Waiting,
-    reason_to_leave,
+    reason_to_abandon,
 )
 from support.scripted_node import Plays, ScriptedNode
 
@@ -29,7 +29,7 @@ def waiting(*, term: int = 3, writes: bool = True, since: float = 100.0) -> Wait
 
 
 def leaves(view: View, *, heard_at: float = 0.0, now: float = 100.0, **attempt: Any) -> bool:
-    return reason_to_leave(waiting(**attempt), view, heard_at, now) is not None
+    return reason_to_abandon(waiting(**attempt), view, heard_at, now) is not None
 
 
 def test_another_leader_of_a_newer_term_ends_the_wait_at_once() -> None:
@@ -68,10 +68,10 @@ def test_node_may_delay_a_long_poll() -> None:
 
 def test_overdue_read_is_abandoned_if_the_leader_also_lost_the_node() -> None:
     page = replace(waiting(writes=False), is_held=True)
-    assert reason_to_leave(page, View(B, 3, B, [A]), 0.0, page.since)
-    assert not reason_to_leave(page, View(B, 3, B), 0.0, page.since)
-    assert not reason_to_leave(page, View(B, 3, None, [A]), 0.0, page.since)
-    assert not reason_to_leave(waiting(writes=False), View(B, 3, B, [A]), 0.0, page.since)
+    assert reason_to_abandon(page, View(B, 3, B, [A]), 0.0, page.since)
+    assert not reason_to_abandon(page, View(B, 3, B), 0.0, page.since)
+    assert not reason_to_abandon(page, View(B, 3, None, [A]), 0.0, page.since)
+    assert not reason_to_abandon(waiting(writes=False), View(B, 3, B, [A]), 0.0, page.since)
 
 
 @pytest.fixture

@@ -45,7 +45,7 @@ def test_binary_data_is_sent_as_base64() -> None:
 
 @pytest.mark.parametrize("shape", [{"value": 5}, {"value_b64": "?"}, {"value_b64": 5}, []])
 def test_malformed_record_raises_an_error(shape: object) -> None:
-    with pytest.raises(wire.MalformedAnswer):
+    with pytest.raises(wire.MalformedResponse):
         wire.record_from(shape)  # type: ignore[arg-type]
 
 
@@ -54,7 +54,7 @@ def test_malformed_record_raises_an_error(shape: object) -> None:
     [("application/json", b"{"), ("application/msgpack", b"\x91"), ("text/html", b"<p>")],
 )
 def test_malformed_body_raises_an_error(content_type: str, body: bytes) -> None:
-    with pytest.raises(wire.MalformedAnswer):
+    with pytest.raises(wire.MalformedResponse):
         wire.decode_body(content_type, body)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from cute_logger.client.transport.trust import trust_in, trust_now
+from cute_logger.client.transport.trust import current_tls_context, load_ca_context
 from cute_logger.common.tls.certificates import BadCertificate, Certificates
 from cute_logger.node.cli.certs.authority import opened
 from support.certificates import HOST, certified, files_of
@@ -53,7 +53,7 @@ def test_node_client_and_certs_command_read_the_files(
         lambda: copies.append(copy := temporary(dir=tmp_path, delete=False)) or copy,
     )
     assert not Certificates(files, "n1", HOST).current.fault
-    assert len(trust_in(ca).get_ca_certs()) == 2
+    assert len(load_ca_context(ca).get_ca_certs()) == 2
     assert opened(tmp_path / "own")[0].certificate == authority.certificate
     assert not any(b"PRIVATE" in Path(copy.name).read_bytes() for copy in copies)
 
@@ -63,10 +63,10 @@ def test_running_client_trusts_an_added_ca_unless_it_is_commented_out(tmp_path: 
         certified(tmp_path / name)
     a, b, c = ((tmp_path / name / "ca.pem").read_bytes() for name in "abc")
     (ca := tmp_path / "ca.pem").write_bytes(a)
-    trust = trust_in(ca)
+    trust = load_ca_context(ca)
     ca.write_bytes(a + b"# " + b + FORMS["spaces"](c))
     os.utime(ca, ns=(1, 1))
-    assert len(trust_now(trust).get_ca_certs()) == 2
+    assert len(current_tls_context(trust).get_ca_certs()) == 2
 
 
 @pytest.mark.parametrize("layout", ["PKCS8", "TraditionalOpenSSL"])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.client.transport.trust import trust_in
+from cute_logger.client.transport.trust import load_ca_context
 from cute_logger.common.plain_text import PIECE_BYTES, NoPlainText, plain
 from cute_logger.node.cli.certs.authority import Authority
 
@@ -87,7 +87,7 @@ def test_certificates_load_from_any_file_encoding(tmp_path: Path) -> None:
     text = Authority.new().files["ca.pem"].decode()
     for encoding in "utf-8-sig", "utf-16":
         (tmp_path / "ca.pem").write_bytes(text.replace("\n", "\r\n").encode(encoding))
-        assert len(trust_in(tmp_path / "ca.pem").get_ca_certs()) == 1
+        assert len(load_ca_context(tmp_path / "ca.pem").get_ca_certs()) == 1
 
 
 def test_a_certificate_may_come_through_a_pipe() -> None:
@@ -95,5 +95,5 @@ def test_a_certificate_may_come_through_a_pipe() -> None:
     reader, writer = os.pipe()
     os.write(writer, Authority.new().files["ca.pem"])
     os.close(writer)
-    assert len(trust_in(f"/dev/fd/{reader}").get_ca_certs()) == 1
+    assert len(load_ca_context(f"/dev/fd/{reader}").get_ca_certs()) == 1
     os.close(reader)

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cute_logger.common.units import (
-    about_duration,
-    about_size,
+    approx_duration,
+    approx_size,
     duration_text,
     parse_count,
     parse_duration_ms,
@@ -146,8 +146,8 @@ def test_exact_formatting_round_trips(number) -> None:
 
 @given(NUMBERS)
 def test_rounded_formatting_parses_back_within_its_precision(number) -> None:
-    assert parse_size(about_size(number)) == pytest.approx(number, rel=0.005)
-    assert parse_duration_ms(about_duration(number)) == pytest.approx(number, rel=0.005)
+    assert parse_size(approx_size(number)) == pytest.approx(number, rel=0.005)
+    assert parse_duration_ms(approx_duration(number)) == pytest.approx(number, rel=0.005)
 
 
 def test_units_page_matches_the_parser() -> None:

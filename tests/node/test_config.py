@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from cute_logger.node.cli.node_command import node
 from cute_logger.node.config import SETTINGS, ConfigError, NodeConfig
-from cute_logger.node.config_sources import changed_texts, load_config
+from cute_logger.node.config_sources import load_config, non_default_settings
 from cute_logger.node.replica_settings import replica_config
 from cute_logger.node.stream_settings import complete_stream_config
 from cute_logger.replication.config import Limits, Timing
@@ -213,7 +213,7 @@ def test_duration_with_capital_m_is_accepted_with_a_warning(tmp_path, caplog) ->
     (told,) = caplog.messages
     assert "checkpoint_period" in told
     assert "interpreted as minutes" in told
-    assert changed_texts(config) == ["wal_segment_bytes=8000000", "checkpoint_period=360s"]
+    assert non_default_settings(config) == ["wal_segment_bytes=8000000", "checkpoint_period=360s"]
 
 
 @pytest.mark.parametrize("setting", ["checkpoint_period", "wal_segment_bytes", "http"])

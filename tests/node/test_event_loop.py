@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from cute_logger.node import event_loop
-from cute_logger.node.event_loop import Stalls, new_event_loop, stalls
-from cute_logger.node.http.handlers.metrics import _event_loop
+from cute_logger.node.event_loop import StallStats, new_event_loop, stalls
+from cute_logger.node.http.handlers.metrics import _event_loop_metrics
 
 
 class Clocks:
@@ -38,7 +38,7 @@ def runner(clocks) -> Iterator[asyncio.Runner]:
         yield runner
 
 
-async def one_iteration(*callbacks) -> Stalls:
+async def one_iteration(*callbacks) -> StallStats:
     for callback in callbacks:
         asyncio.get_running_loop().call_soon(callback)
     await asyncio.sleep(0)
@@ -52,7 +52,9 @@ def test_stall_names_the_coroutine_and_shows_in_the_metrics(runner, clocks, capl
         clocks.compute(0.25)
 
     async def scrape() -> dict[str, float]:
-        return {sample.name: sample.value for each in _event_loop() for sample in each.samples}
+        return {
+            sample.name: sample.value for each in _event_loop_metrics() for sample in each.samples
+        }
 
     runner.run(busy())
     assert caplog.messages == [
@@ -69,7 +71,7 @@ def test_callbacks_of_one_iteration_add_up(runner, clocks, caplog) -> None:
         clocks.compute(0.0625)
 
     callbacks = [small, partial(clocks.compute, 0.125), partial(clocks.wait, 5), small]
-    assert runner.run(one_iteration(*callbacks)) == Stalls(longest_s=0.25, count=1)
+    assert runner.run(one_iteration(*callbacks)) == StallStats(longest_s=0.25, count=1)
     assert caplog.messages == [
         "event loop stalled for 250 ms of CPU time, 125 ms of it in Clocks.compute"
     ]
@@ -92,14 +94,14 @@ def test_waiting_and_work_outside_the_loop_are_not_stalls(runner, clocks, caplog
         measured = runner.run(
             one_iteration(partial(clocks.wait, 5), partial(clocks.compute, 0.125))
         )
-    assert measured == Stalls(longest_s=0.125, count=0)
+    assert measured == StallStats(longest_s=0.125, count=0)
     assert caplog.messages == []
 
 
 def test_warnings_are_rate_limited_except_for_a_new_maximum(runner, clocks, caplog) -> None:
     for seconds in (0.5, 0.25, 0.5, 1, 0.25):
         measured = runner.run(one_iteration(partial(clocks.compute, seconds)))
-    assert measured == Stalls(longest_s=1, count=5)
+    assert measured == StallStats(longest_s=1, count=5)
     clocks.wait(event_loop.QUIET_S)
     runner.run(one_iteration(partial(clocks.compute, 0.25)))
     assert [each.args[0] for each in caplog.records] == [500, 1000, 250]

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from cute_logger.client import AsyncClient, NoMatch, Record
-from cute_logger.common.contains import contains_of
-from cute_logger.replication.runtime import mapped
-from cute_logger.replication.streams.search import fetched, scan
+from cute_logger.common.contains import contains_filter
+from cute_logger.replication.runtime import mapped_reads
+from cute_logger.replication.streams.search import record_loader, scan
 
 EVENTS = 20
 CONDITION_CALLS_MAX = 110
@@ -40,7 +40,7 @@ async def fill(node, log: AsyncClient, count: int = EVENTS) -> None:
 
 @pytest.fixture
 async def log(node, monkeypatch) -> AsyncIterator[AsyncClient]:
-    monkeypatch.setattr(mapped, "page_faults", lambda: 0)
+    monkeypatch.setattr(mapped_reads, "page_faults", lambda: 0)
     async with AsyncClient([node.config.http_url]) as client:
         yield client
 
@@ -81,8 +81,8 @@ async def test_known_matches_do_not_leak_into_other_searches(node, log) -> None:
 
 
 def test_known_matches_are_bounded(monkeypatch) -> None:
-    monkeypatch.setattr(fetched, "KNOWN_MAX", 100)
-    known = fetched.KnownMatches()
+    monkeypatch.setattr(record_loader, "KNOWN_MAX", 100)
+    known = record_loader.KnownMatches()
     for search in range(1000):
         known.keep(search, {7: 0})
     assert 0 < sum(len(known.get(search, [7])) for search in range(1000)) <= 20
@@ -90,10 +90,10 @@ def test_known_matches_are_bounded(monkeypatch) -> None:
 
 async def test_known_matches_do_not_keep_the_texts_of_searches(node, log) -> None:
     await fill(node, log)
-    contains_of.cache_clear()  # the nodes of earlier tests may refer to a cached one
+    contains_filter.cache_clear()  # the nodes of earlier tests may refer to a cached one
     assert len(await by_tag(log, contains="x")) == EVENTS
-    text = weakref.ref(contains_of("x", False))
-    contains_of.cache_clear()
+    text = weakref.ref(contains_filter("x", False))
+    contains_filter.cache_clear()
     await by_tag(log)  # the connection may still refer to its last request
     gc.collect()
     assert text() is None

@@ -9,7 +9,14 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.logs import LINES_KEPT, QUIET_S, LastLines, LoopErrors, RateLimit, facts_of
+from cute_logger.node.logs import (
+    LINES_KEPT,
+    QUIET_S,
+    LoopErrors,
+    RateLimit,
+    RecentLogHandler,
+    facts_of,
+)
 
 NO_FILE = {"exception": OSError(errno.EMFILE, "too many open files"), "socket": object()}
 
@@ -85,7 +92,7 @@ def test_errors_caused_by_unknown_clients_are_rate_limited_with_a_count() -> Non
 
 
 def test_frequent_events_do_not_displace_rare_ones() -> None:
-    lines = LastLines()
+    lines = RecentLogHandler()
     for number in range(3 * LINES_KEPT):
         routine = ("retention removed records", "audit event")[number % 2]
         lines.emit(

@@ -195,7 +195,7 @@ async def test_stream_rm_lists_the_matches_and_needs_consent(node, log, monkeypa
         await remove()
     with pytest.raises(click.UsageError, match="names partitions"):
         await remove("*@1", is_sure=True)
-    monkeypatch.setattr(streams_command, "can_ask", lambda: True)
+    monkeypatch.setattr(streams_command, "can_prompt", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
     with pytest.raises(click.Abort):
         await remove()
@@ -223,7 +223,7 @@ async def test_stream_rm_keeps_streams_that_were_created_after_its_listing(
         return listed
 
     monkeypatch.setattr(type(log), "streams", lambda _: list_and_then_create())
-    monkeypatch.setattr(streams_command, "can_ask", lambda: True)
+    monkeypatch.setattr(streams_command, "can_prompt", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     options = {"is_sure": False, "is_dry": False, "as_json": False}
     status = await streams_command._remove_all(log, "chat-*", **options)

@@ -219,7 +219,9 @@ async def test_restarted_node_waits_for_its_certificate_files(
     (folder / "n1-key.pem").unlink()
 
     def prepared() -> Awaitable[Any]:
-        return node_module._prepared(config, lambda: config, asyncio.Event(), ServiceManager({}))
+        return node_module._create_context(
+            config, lambda: config, asyncio.Event(), ServiceManager({})
+        )
 
     with pytest.raises(ConfigError, match=r"n1-key\.pem cannot be read"):
         await prepared()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import Limits, Timing
-from cute_logger.replication.streams.snapshots import neighbours
+from cute_logger.replication.streams.snapshots import source_choice
 from support.replicas import PATIENT, Cluster, MakeCluster
 
 
@@ -16,7 +16,7 @@ async def make_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[MakeCluster]:
     # On a busy machine the leader can seem far away, and a follower would serve its snapshot.
-    monkeypatch.setattr(neighbours, "FAR_S", math.inf)
+    monkeypatch.setattr(source_choice, "FAR_S", math.inf)
     clusters: list[Cluster] = []
 
     async def make(

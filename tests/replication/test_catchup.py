@@ -164,12 +164,12 @@ async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     stream and its stream's trimmed segments. Data that is found locally is not fetched."""
     step, source_of = RunWork.step, catchup.Catchup._source_of
     settling: list[Any] = []
-    kept_back: list[catchup.Ask] = []
+    kept_back: list[catchup.ByteRange] = []
 
     def step_if_allowed(work: RunWork) -> tuple[int, Outcome]:
         return step(work) if work._files in settling else (0, Outcome.WAITS)
 
-    def keep_segments_back(self: catchup.Catchup, ask: catchup.Ask) -> str | None:
+    def keep_segments_back(self: catchup.Catchup, ask: catchup.ByteRange) -> str | None:
         if ask.stream_id is None:
             return source_of(self, ask)
         kept_back.append(ask)
@@ -194,7 +194,7 @@ async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     await log_is_given_up(cluster, known)
 
     with monkeypatch.context() as patch:
-        patch.setattr(catchup.Catchup, "offered", lambda *_: None)
+        patch.setattr(catchup.Catchup, "on_offer", lambda *_: None)
         patch.setattr(checkpoints, "WRITE_DELAY_S", 600)  # until the files are compared
         await cluster.start(away)
         engine = cluster.running[away]._engine

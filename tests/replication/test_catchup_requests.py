@@ -21,7 +21,7 @@ from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.snapshots import catchup
 from cute_logger.replication.streams.snapshots.catchup import PIECES_IN_FLIGHT, Catchup
-from cute_logger.replication.streams.snapshots.neighbours import Distant, Neighbours
+from cute_logger.replication.streams.snapshots.source_choice import PeerDistance, SourceChooser
 from cute_logger.replication.streams.snapshots.staging import Staging
 from cute_logger.replication.transport.fetcher import PIECE_BYTES, RESPONSE_S, Pause
 from cute_logger.storage.filesystem import OS_FILES
@@ -45,7 +45,7 @@ class Fetch:
             lambda: None,
             bytes_per_s,
         )
-        self.catchup.offered("n1", OFFER)
+        self.catchup.on_offer("n1", OFFER)
 
     def _send(self, peer: str, message: Message) -> None:
         assert isinstance(message, SnapshotRead)
@@ -53,7 +53,7 @@ class Fetch:
 
     def answer(self, asked: SnapshotRead) -> None:
         data = bytes([asked.position // PIECE_BYTES]) * asked.length
-        self.catchup.arrived("n1", SnapshotData(asked.request, data))
+        self.catchup.on_data("n1", SnapshotData(asked.request, data))
 
 
 @pytest.fixture
@@ -89,13 +89,13 @@ def test_lost_fetch_request_is_retried(folder: DataFolder, times: list[float]) -
     first = list(fetch.asked)
     fetch.answer(first[1])
     times.append(times[-1] + RESPONSE_S + 0.1)
-    fetch.catchup.offered("n1", OFFER)
+    fetch.catchup.on_offer("n1", OFFER)
     assert fetch.asked[PIECES_IN_FLIGHT:] == [first[0], *first[2:]]
 
 
 def test_short_response_ends_the_fetch(folder: DataFolder, times: list[float]) -> None:
     fetch = Fetch(folder, 1 << 40)
-    fetch.catchup.arrived("n1", SnapshotData(fetch.asked[0].request, b"short"))
+    fetch.catchup.on_data("n1", SnapshotData(fetch.asked[0].request, b"short"))
     assert fetch.catchup.index is None
 
 
@@ -133,7 +133,10 @@ def small_fetch(folder: DataFolder, count: int) -> tuple[Fetch, list[int]]:
     fetch, written = Fetch(folder, 1 << 80), list[int]()
     fetch.asked.clear()
     wanted = (
-        (lambda position, data, stream=stream: written.append(stream), catchup.Ask(stream, 0, 0, 1))
+        (
+            lambda position, data, stream=stream: written.append(stream),
+            catchup.ByteRange(stream, 0, 0, 1),
+        )
         for stream in range(count)
     )
     fetch.steps = fetch.catchup._receive(wanted)
@@ -157,13 +160,13 @@ def test_all_requests_move_to_the_leader_when_a_neighbour_fails(
     folder: DataFolder, times: list[float]
 ) -> None:
     fetch, written = small_fetch(folder, 100)
-    peers = {"n1": Distant(0.1, None), "n3": Distant(0.001, Reach(OFFER.index, None, {}))}
-    fetch.catchup._neighbours = Neighbours("n2", lambda: peers)
+    peers = {"n1": PeerDistance(0.1, None), "n3": PeerDistance(0.001, Reach(OFFER.index, None, {}))}
+    fetch.catchup._neighbours = SourceChooser("n2", lambda: peers)
     fetch.catchup._fetcher.begin(fetch.steps)
     assert [each.index for each in fetch.asked] == [NO_SNAPSHOT] * 100
-    fetch.catchup.arrived("n3", SnapshotData(fetch.asked[5].request, b"x"))
+    fetch.catchup.on_data("n3", SnapshotData(fetch.asked[5].request, b"x"))
     times.append(times[-1] + RESPONSE_S + 0.1)
-    fetch.catchup.offered("n1", OFFER)
+    fetch.catchup.on_offer("n1", OFFER)
     again = fetch.asked[100:]
     assert [(each.index, each.stream_id) for each in again] == [
         (OFFER.index, stream) for stream in range(100) if stream != 5
@@ -180,10 +183,12 @@ def test_busy_fetch_keeps_the_snapshot_unless_its_disk_is_full(
     """Verifying a large snapshot takes longer than the leader keeps an unread snapshot."""
     fetch = Fetch(folder, 1 << 80)
     fetch.catchup._room_bytes = lambda: 0
-    waiting = fetch.catchup._room_for(1) if is_full else (each for each in [Pause(float("inf"))])
+    waiting = (
+        fetch.catchup._wait_for_space(1) if is_full else (each for each in [Pause(float("inf"))])
+    )
     fetch.catchup._fetcher.begin(waiting)
     fetch.asked.clear()
     times.append(times[-1] + catchup.KEEP_ALIVE_S)
     for _ in range(3):
-        fetch.catchup.offered("n1", OFFER)
+        fetch.catchup.on_offer("n1", OFFER)
     assert [each.index for each in fetch.asked] == ([] if is_full else [OFFER.index])

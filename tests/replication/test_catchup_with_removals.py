@@ -71,11 +71,11 @@ async def fetch(
     await leader.writes.append(append_of(b"hello", stream="chat"), timeout_s=60)
     await fill(cluster, 0, 100)
     await log_is_given_up(cluster, known)
-    fetch, waiting = Fetch(cluster, leader, caplog), list[catchup.Ask]()
+    fetch, waiting = Fetch(cluster, leader, caplog), list[catchup.ByteRange]()
     await fetch.checkpoint()
     source_of = catchup.Catchup._source_of
 
-    def unless_paused(self: catchup.Catchup, ask: catchup.Ask) -> str | None:
+    def unless_paused(self: catchup.Catchup, ask: catchup.ByteRange) -> str | None:
         if ask.stream_id is not None and fetch.is_paused:
             return waiting.append(ask)
         return source_of(self, ask)

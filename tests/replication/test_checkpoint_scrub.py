@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.streams.repair.scrub import CheckpointScrub
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder import checkpoint
@@ -30,20 +30,20 @@ def flip(path: Path, position: int) -> None:
     path.write_bytes(data)
 
 
-def one_round(folder: Path, measures: Measures, between: Callable[[], None]) -> tuple[int, int]:
+def one_round(folder: Path, measures: Counters, between: Callable[[], None]) -> tuple[int, int]:
     """Return the bytes read in one round, and the number of requests for a new checkpoint."""
     renewals: list[None] = []
     scrub = CheckpointScrub(OS_FILES, str(folder), measures, lambda: renewals.append(None))
     scrub.begin()
     read = 0
-    while (size := scrub.stepped(scrub.step())) is not None:
+    while (size := scrub.on_step(scrub.step())) is not None:
         read += size
         between()
     return read, len(renewals)
 
 
 def test_intact_checkpoint_is_read_to_its_end(folder: Path) -> None:
-    read, renewals = one_round(folder, Measures(), lambda: None)
+    read, renewals = one_round(folder, Counters(), lambda: None)
     assert read > sum(map(len, SECTIONS))
     assert not renewals
 
@@ -52,14 +52,14 @@ def test_any_flipped_bit_is_noticed(folder: Path) -> None:
     path = folder / "checkpoint"
     for position in range(path.stat().st_size):
         flip(path, position)
-        measures = Measures()
+        measures = Counters()
         assert one_round(folder, measures, lambda: None)[1] == 1, position
         assert measures.damaged_checkpoints == 1
         flip(path, position)
 
 
 def test_checkpoint_replaced_during_the_scrub_is_not_damage(folder: Path) -> None:
-    measures = Measures()
+    measures = Counters()
 
     def replace() -> None:
         checkpoint.save(OS_FILES, str(folder), [b"of another state"])
@@ -69,7 +69,7 @@ def test_checkpoint_replaced_during_the_scrub_is_not_damage(folder: Path) -> Non
 
 
 def test_missing_checkpoint_is_not_damage(tmp_path: Path) -> None:
-    assert one_round(tmp_path, Measures(), lambda: None) == (0, 0)
+    assert one_round(tmp_path, Counters(), lambda: None) == (0, 0)
 
 
 async def test_running_node_rewrites_a_damaged_checkpoint(make_cluster: MakeCluster) -> None:

@@ -66,7 +66,7 @@ def test_no_step_of_a_checkpoint_touches_many_streams(monkeypatch: pytest.Monkey
             return original(path, **options)
 
         monkeypatch.setattr(node.disk, name, noting)
-    node.persistence.renew()
+    node.persistence.start_checkpoint()
     node.apply(DeleteStream(name, 1) for name in node.names[1:])
     node.persistence.checkpoint(lambda: None)
     while node.runtime.run_job():
@@ -98,20 +98,20 @@ def test_changes_between_steps_do_not_reach_the_checkpoint(
 
 def test_segment_trimmed_during_a_checkpoint_is_removed_by_the_next() -> None:
     node = Node(1)
-    node.persistence.renew()
+    node.persistence.start_checkpoint()
     node.apply([TrimStream("s0", 1, 1)])
     node.persistence.write_now()
     node.runtime.run_jobs()
     folder = node.node.folder.stream_folder(1)
     assert node.disk.listdir(folder)
-    node.persistence.renew()
+    node.persistence.start_checkpoint()
     node.runtime.run_jobs()
     assert not node.disk.listdir(folder)
 
 
 def test_log_is_captured_before_compaction_may_change_it() -> None:
     node = Node(2)
-    node.persistence.renew()
+    node.persistence.start_checkpoint()
     log = node.node.stream_files.log_to_change(2)
     assert log is not None
     log.trim(1, keeps_newest=False)  # like a swap, it drops a segment that the checkpoint lists
@@ -124,7 +124,7 @@ def test_failed_fsync_ends_a_checkpoint_with_its_error() -> None:
     node.persistence.write_now()
     node.runtime.run_jobs()
     node.disk.fail_after, node.disk.loses_on_failure = 1, True
-    node.persistence.renew()
+    node.persistence.start_checkpoint()
     with pytest.raises(OSError, match="Input/output error"):
         node.runtime.run_jobs()
     with pytest.raises(OSError, match="Input/output error"):

@@ -44,7 +44,7 @@ class World:
     def hear(self, **offsets_ms: int) -> None:
         for peer, offset_ms in offsets_ms.items():
             for _ in range(2):
-                self.clocks.heard(peer, self.true_ms + offset_ms)
+                self.clocks.record_reading(peer, self.true_ms + offset_ms)
 
     @property
     def error_ms(self) -> int:
@@ -78,7 +78,7 @@ def test_clock_error_is_measured_against_the_majority(
     world.hear(**{f"n{number}": each for number, each in enumerate(others_ms, 2)})
     world.offset_ms = own_ms
     assert world.error_ms == error_ms
-    assert world.clocks.is_off == (own_ms != error_ms)
+    assert world.clocks.is_skewed == (own_ms != error_ms)
 
 
 def test_clock_offsets_are_reported_per_node(world: World) -> None:
@@ -89,17 +89,17 @@ def test_clock_offsets_are_reported_per_node(world: World) -> None:
 def test_delayed_message_is_not_clock_skew(world: World) -> None:
     world.hear(n2=0, n3=0)
     for peer in ("n2", "n3"):
-        world.clocks.heard(peer, world.true_ms - 30_000)
-    assert not world.clocks.is_off
+        world.clocks.record_reading(peer, world.true_ms - 30_000)
+    assert not world.clocks.is_skewed
 
 
 def test_silent_and_removed_nodes_do_not_count(world: World) -> None:
     world.hear(n2=DAY_MS, n3=DAY_MS, n9=DAY_MS)
     assert set(world.clocks.offsets_ms()) == {"n1", "n2", "n3"}
-    assert world.clocks.is_off
+    assert world.clocks.is_skewed
     world.now += FORGET_S + 1
     world.clocks.poll(world.now)
-    assert not world.clocks.is_off
+    assert not world.clocks.is_skewed
 
 
 def test_log_time_passes_with_the_monotonic_clock(world: World) -> None:

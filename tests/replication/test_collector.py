@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from cute_logger.replication.runtime import collector
+from cute_logger.replication.runtime import gc_tuning
 
 # In a process of its own, since freezing affects all objects.
 PROGRAM = """
@@ -35,4 +35,4 @@ assert is_collected(THAW_S_MIN=0)
 
 
 def test_frozen_cycles_are_collected_once_the_process_has_grown() -> None:
-    subprocess.run([sys.executable, "-c", PROGRAM, collector.__file__], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", PROGRAM, gc_tuning.__file__], check=True, timeout=60)

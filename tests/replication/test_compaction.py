@@ -25,12 +25,12 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.compacted_run import CompactedRun
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.retention import kept_from
+from cute_logger.replication.state.retention import retention_start
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.compaction import compactor
 from cute_logger.replication.streams.compaction.merging import RunWork
-from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.compaction.bitmap import pack_bitmap
@@ -90,20 +90,20 @@ def run(*bases: int, end: int, size: int = 150, records: int = 5) -> CompactedRu
 def test_when_compaction_is_due(
     config: dict[str, Any], cleaned_until: int, now_ms: int, end_offset: int | None
 ) -> None:
-    found = pass_over(stream(cleaned_until, **config), now_ms)
+    found = pass_for_stream(stream(cleaned_until, **config), now_ms)
     assert (found.end_offset if found is not None else None) == end_offset
 
 
 def test_tombstone_retention_starts_at_the_pass_that_removed_its_target() -> None:
     made = stream(delete_retention_ms=1600)
-    made.cleaned(10, 5_000)
+    made.mark_cleaned(10, 5_000)
     assert made.tombstones_below(6_599) == 0
     assert made.tombstones_below(6_600) == 10
-    made.cleaned(20, 5_050)
-    made.cleaned(25, 5_100)
+    made.mark_cleaned(20, 5_050)
+    made.mark_cleaned(25, 5_100)
     assert made.tombstones_below(6_650) == 10, "noted with the next one only: kept too long"
     assert made.tombstones_below(6_700) == 25
-    made.cleaned(30, 9_000)
+    made.mark_cleaned(30, 9_000)
     assert made.cleanings == [(25, 5_100), (30, 9_000)]
 
 
@@ -154,12 +154,12 @@ def test_oldest_offset_skips_records_removed_by_compaction() -> None:
 def test_retention_counts_the_records_that_are_left() -> None:
     made = stream(cleanup_policy="compact,delete", retention_records=20)
     assert made.segments.replace(run(0, 10, end=20, records=1))
-    assert kept_from(made, 1000) == 20
+    assert retention_start(made, 1000) == 20
     made.config["retention.records"] = 21
-    assert kept_from(made, 1000) == 0
+    assert retention_start(made, 1000) == 0
     made.config["cleanup.policy"] = "compact"
     made.config["retention.records"] = 0
-    assert kept_from(made, 1000) == 0
+    assert retention_start(made, 1000) == 0
 
 
 @pytest.fixture
@@ -279,7 +279,7 @@ async def until_compacted(cluster: Cluster, tmp_path: Path) -> None:
         infos = [node.reads.stream("t") for node in cluster.running.values()]
         machines = [node._engine.machine for node in cluster.running.values()]
         return (
-            all(pass_over(machine.streams["t"], 0) is None for machine in machines)
+            all(pass_for_stream(machine.streams["t"], 0) is None for machine in machines)
             and len(first) == infos[0].segments
             and sum(map(len, first.values())) == infos[0].bytes
             and infos[0].segments <= 5
@@ -410,7 +410,7 @@ async def test_a_follower_whose_merge_fails_fetches_the_segment(
     def failing(work: RunWork, merge: object) -> int:
         raise RecursionError
 
-    monkeypatch.setattr(RunWork, "_make", failing)  # the leader has its segment already
+    monkeypatch.setattr(RunWork, "_step_merge", failing)  # the leader has its segment already
     cluster = await make_cluster(3, FAST)
     await (await cluster.leader()).writes.create_stream("t", COMPACT, timeout_s=60)
     for _ in range(5):
@@ -426,15 +426,17 @@ async def test_idle_node_removes_segments_that_it_replaced_after_its_last_checkp
     leader = await cluster.leader()
     slow = next(node for node in cluster.running.values() if node is not leader)
     machine, leaders = slow._engine.machine, leader._engine.machine
-    do_run = compactor.Compactor._do_run
+    do_run = compactor.Compactor._step_run
     with monkeypatch.context() as delayed:
         delayed.setattr(
-            compactor.Compactor, "_do_run", lambda self: self._machine is machine or do_run(self)
+            compactor.Compactor, "_step_run", lambda self: self._machine is machine or do_run(self)
         )
         await leader.writes.create_stream("t", COMPACT, timeout_s=60)
         for number in range(20):
             await append(cluster, number % 4, b"%d " % number * 60)
-        await until(lambda: pass_over(leaders.streams["t"], 0) is None, "the leader to compact")
+        await until(
+            lambda: pass_for_stream(leaders.streams["t"], 0) is None, "the leader to compact"
+        )
         await until(lambda: machine.applied_index == leaders.applied_index, "the last entry")
         assert machine.backlog.compactions
         saved = asyncio.Event()

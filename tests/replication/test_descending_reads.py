@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.replication.streams.search.downward import Descent
+from cute_logger.replication.streams.search.reverse_reader import ReverseReader
 from cute_logger.storage import Batch, Record, build_batch, encode_records
 
 
@@ -57,7 +57,7 @@ async def test_each_batch_is_read_once_the_newest_first(
     low = data.draw(st.integers(0, top))
     bytes_max = data.draw(st.sampled_from([1, 1_000, 10_000]))
     record_bytes = data.draw(st.sampled_from([1, 100, 10_000]))
-    descent, found = Descent(log.read, top, record_bytes), []
+    descent, found = ReverseReader(log.read, top, record_bytes), []
     while below := await descent.next(low, bytes_max):
         found += below
         assert descent.at <= below[-1].base_offset
@@ -70,7 +70,7 @@ async def test_long_descending_read_takes_few_reads() -> None:
     small = [(0, 1, 100)] * 3_000
     for batches, reads_max in ((small, 15), ([*small, (0, 1, 100_000), *small], 40)):
         log = Log(batches)
-        descent = Descent(log.read, log.end, 205)
+        descent = ReverseReader(log.read, log.end, 205)
         while await descent.next(0, 64 * 1024):
             pass
         assert log.reads < reads_max
@@ -78,6 +78,6 @@ async def test_long_descending_read_takes_few_reads() -> None:
 
 async def test_no_more_records_are_read_than_requested() -> None:
     log = Log([(0, 1, 10)] * 100)
-    descent = Descent(log.read, log.end, 205)
+    descent = ReverseReader(log.read, log.end, 205)
     await descent.next(0, 1 << 20, 5)
     assert len(await descent.next(0, 1 << 20, 5)) == 5

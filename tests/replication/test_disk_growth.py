@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.state.retention import growth_ends
+from cute_logger.replication.state.retention import growth_limits
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.disk.forecast import HOUR_S, Forecast
@@ -24,11 +24,11 @@ def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., float | None]:
         now, free_gb = 0.0, 10_000
         monkeypatch.setattr(clock, "now", lambda: now)
         forecast = Forecast(lambda: ends)
-        forecast.see(free_gb * GB)
+        forecast.add_sample(free_gb * GB)
         for hour, gb in enumerate(taken_gb, 1):
             now, free_gb = hour * HOUR_S, free_gb - gb
-            forecast.see(free_gb * GB)
-        gone_in_s = forecast.gone_in_s(300 * GB)
+            forecast.add_sample(free_gb * GB)
+        gone_in_s = forecast.full_in_s(300 * GB)
         return None if gone_in_s is None else gone_in_s / HOUR_S
 
     return after
@@ -85,7 +85,7 @@ def stream(hours: int, **config: int) -> Stream:
 def test_growth_ends_when_retention_starts_to_apply(
     config: dict[str, int], left_hours: int
 ) -> None:
-    ((end_s, pace),) = growth_ends([stream(10, **config)], 10 * HOUR_MS)
+    ((end_s, pace),) = growth_limits([stream(10, **config)], 10 * HOUR_MS)
     assert end_s / HOUR_S == pytest.approx(left_hours, abs=0.01)
     assert pace * HOUR_S == pytest.approx(GB, rel=0.01)
 
@@ -97,5 +97,5 @@ def test_streams_without_a_predictable_end_of_growth_are_omitted() -> None:
     compacted.config["cleanup.policy"] = "compact"
     empty = Stream(2, "empty", {"retention.ms": HOUR_MS})
     quiet = stream(10, retention_ms=48 * HOUR_MS)
-    assert not [*growth_ends([held, endless, compacted, empty], 10 * HOUR_MS)]
-    assert not [*growth_ends([quiet], 20 * HOUR_MS)]
+    assert not [*growth_limits([held, endless, compacted, empty], 10 * HOUR_MS)]
+    assert not [*growth_limits([quiet], 20 * HOUR_MS)]

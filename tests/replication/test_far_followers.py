@@ -11,11 +11,11 @@ from cute_logger.replication.raft import leading
 from cute_logger.replication.raft.messages import Reach
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.streams.snapshots.neighbours import (
+from cute_logger.replication.streams.snapshots.source_choice import (
     PATIENCE_S,
     SHUN_S,
-    Distant,
-    Neighbours,
+    PeerDistance,
+    SourceChooser,
 )
 from support.replicas import Cluster, MakeCluster, append_of
 from support.waiting import until
@@ -57,24 +57,27 @@ def test_snapshot_source_prefers_or_waits_for_a_nearby_node(
 ) -> None:
     now = [0.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
-    peers = {"n4": Distant(0.2, Reach(99, None, {})), "n5": Distant(0.19, Reach(99, None, {}))}
-    near = Neighbours("n2", lambda: peers)
+    peers = {
+        "n4": PeerDistance(0.2, Reach(99, None, {})),
+        "n5": PeerDistance(0.19, Reach(99, None, {})),
+    }
+    near = SourceChooser("n2", lambda: peers)
     assert near.source("n4", 50) == "n4", "n5 is as far"
-    peers["n3"] = Distant(0.001, Reach(0, 1_000, {}))
+    peers["n3"] = PeerDistance(0.001, Reach(0, 1_000, {}))
     assert near.source("n4", 50) == "n4", "n3 waits for this node"
-    peers["n1"] = Distant(0.001, Reach(0, 1_000, {}))
+    peers["n1"] = PeerDistance(0.001, Reach(0, 1_000, {}))
     assert near.source("n4", 50) is None
     now[0] += PATIENCE_S
     assert near.source("n4", 50) == "n4", "n1 is stuck"
-    peers["n1"] = Distant(0.001, Reach(0, 2_000, {}))
+    peers["n1"] = PeerDistance(0.001, Reach(0, 2_000, {}))
     assert near.source("n4", 50) is None
-    peers["n1"] = Distant(0.001, Reach(50, None, {}))
+    peers["n1"] = PeerDistance(0.001, Reach(50, None, {}))
     assert near.source("n4", 50) == "n1"
     near.failed("n1")
     assert near.source("n4", 50) == "n4"
     now[0] += SHUN_S
     assert near.source("n4", 50) == "n1"
-    peers["n4"] = Distant(0.005, None)
+    peers["n4"] = PeerDistance(0.005, None)
     assert near.source("n4", 50) == "n4", "the leader is near enough"
 
 

@@ -15,14 +15,14 @@ import msgspec
 import pytest
 
 from cute_logger.replication.config import Limits, ReplicaConfig
-from cute_logger.replication.engine.fenced_folder import fence_in, overrule, rejoin
+from cute_logger.replication.engine.fenced_folder import overrule, read_fence, rejoin
 from cute_logger.replication.engine.forced_recovery import NotConfirmed, force, rebootstrap
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.raft.fence import apply_succession
-from cute_logger.replication.raft.members import Config, Member, Members, succeeding
+from cute_logger.replication.raft.members import Config, Member, Members, with_succession
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, Refusal, encode_frame
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.transport.admission import why_refused
@@ -41,7 +41,7 @@ TAKEN_OVER = Succession("old", "new", "n4", "disk of n4", 10, 1)
 def members_of(cluster_id: str, succession: Succession | None = None) -> Members:
     config = Config.of(Member(name, name, 0, disk_id=f"disk of {name}") for name in ("n1", "n4"))
     members = Members("n1", "disk of n1", config)
-    members.add(1, succeeding(config, succession))
+    members.add(1, with_succession(config, succession))
     members.cluster_id = cluster_id
     return members
 
@@ -67,7 +67,7 @@ def test_only_a_member_naming_this_cluster_can_fence_it(peer: str, changes: dict
 def test_cluster_fences_only_its_predecessors() -> None:
     members = members_of("newest", TAKEN_OVER)
     again = Succession("new", "newest", "n1", "disk of n1", 20, 2)
-    members.add(2, succeeding(members.newest.without("n4").put(Member("n5", "n5", 0)), again))
+    members.add(2, with_succession(members.newest.without("n4").put(Member("n5", "n5", 0)), again))
 
     def told(cluster_id: str) -> Succession | None:
         hello = Hello(PROTOCOL, "n2", cluster_id, None, "d", ("n2", 0), 1, "n1", NEWEST_LEVEL)
@@ -171,12 +171,12 @@ async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: M
         rejoin(n1)
     with pytest.raises(NotConfirmed, match="is fenced by"):
         overrule(n1, old)
-    assert fence_in(n1).new_cluster_id == new.status.cluster_id
+    assert read_fence(n1).new_cluster_id == new.status.cluster_id
     assert (rejoin(n1, discards=True).discarded, rejoin(n3).discarded) == ({"s": 1}, {})
     with pytest.raises(NotConfirmed, match="is already assigned to cluster"):
         rejoin(n1, discards=True)
     cluster.initial_members.append("n4")
-    new._engine.background.persistence.renew()
+    new._engine.background.persistence.start_checkpoint()
     for name in ("n1", "n3"):
         await cluster.start(name)
         fetching = cluster.running[name]._engine.background.snapshots._catchup
@@ -307,7 +307,7 @@ async def test_rejoin_saves_unshared_records_and_replaces_no_other_file(
     refused = await cute_here("recover", "rejoin", folder, "--save", str(target))
     assert (refused.code, "s.jsonl has other records" in refused.stderr) == (1, True)
     assert (target / "s.jsonl").read_text() == "of another node\n"
-    assert fence_in(folder).old_cluster_id == old
+    assert read_fence(folder).old_cluster_id == old
 
     (target / "s.jsonl").unlink()
     done = await cute_here("recover", "rejoin", folder, "--save", str(target))
@@ -324,7 +324,7 @@ async def test_rejoin_saves_unshared_records_and_replaces_no_other_file(
         "clicks.jsonl": [("clicks", 0, "clicks"), ("clicks@2", 0, "clicks@2")],
     }
     with pytest.raises(NotConfirmed, match="is already assigned to cluster"):
-        fence_in(folder)
+        read_fence(folder)
 
 
 async def test_rejoin_saves_records_of_trimmed_and_recreated_streams(

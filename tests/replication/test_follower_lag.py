@@ -126,6 +126,6 @@ def test_long_partition_keeps_lag_tracking_bounded_and_precise(
     assert len(lag._marks) < MARKS_MAX
     core.is_leader = True
     for state.acked in (1, 1_000, 100_000, 172_000, 172_790):
-        true_s, behind = state.commit - state.acked - 1, lag.behind("n4")
+        true_s, behind = state.commit - state.acked - 1, lag.lag_of("n4")
         assert behind is not None
         assert true_s <= behind.ms / 1000 <= true_s * (1 + 2 * PRECISION)

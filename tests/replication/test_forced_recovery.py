@@ -12,7 +12,7 @@ from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import EVENTS, NotConfirmed, Recovery, force
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow
-from cute_logger.replication.raft.members import Config, Member, rebootstrapped
+from cute_logger.replication.raft.members import Config, Member, bootstrap_members
 from cute_logger.replication.streams.inspection.survey import Survey, survey
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
@@ -137,7 +137,7 @@ def test_learners_and_drained_nodes_keep_their_roles() -> None:
         ]
     )
     addresses = {name: (name, 2) for name in ("n1", "n2", "n3", "n4")}
-    after = rebootstrapped(before, addresses, "n1", "new")
+    after = bootstrap_members(before, addresses, "n1", "new")
     assert after.members == (
         Member("n1", "n1", 2, disk_id="new"),
         Member("n2", "n2", 2, is_voter=False, becomes_voter=True, is_drained=True),

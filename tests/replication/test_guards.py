@@ -11,9 +11,9 @@ import pytest
 import xxhash
 from msgspec.structs import replace
 
-from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
+from cute_logger.replication.engine.batcher import Batcher, Entry, PendingCommand
 from cute_logger.replication.engine.guards import Guard, UnlessDuplicate, Verdict
-from cute_logger.replication.engine.matching import BUDGET, Excluded, Matcher, Table
+from cute_logger.replication.engine.matching import BUDGET, ConditionTable, ExcludedRecords, Matcher
 from cute_logger.replication.errors import ConditionFailed, DiskFull
 from cute_logger.replication.state.commands import (
     AddPartitions,
@@ -70,7 +70,7 @@ class Leader:
         if guarded:
             watch = watch_of(self.machine.streams["s"], value, checked_to, source)
             guard = Guard(command, [watch], self.machine, knows_all=lambda: self.knows_all)
-        self.queue.add(Pending(command, 100, outcome.append, guard))
+        self.queue.add(PendingCommand(command, 100, outcome.append, guard))
         return outcome
 
     def propose(self) -> int:
@@ -224,7 +224,7 @@ def refuse(leader: Leader, command: AppendBatch) -> list[Any]:
     guard = UnlessDuplicate(
         command, lambda: full, leader.machine, knows_all=lambda: leader.knows_all
     )
-    leader.queue.add(Pending(command, 100, outcome.append, guard))
+    leader.queue.add(PendingCommand(command, 100, outcome.append, guard))
     return outcome
 
 
@@ -445,10 +445,12 @@ def test_table_agrees_with_the_queries_themselves() -> None:
     for _ in range(100):
         records = [record(offset) for offset in range(5)]
         conditions = [
-            Excluded(Query([[term() for _ in range(dice.randrange(4))] for _ in "12"]), start)
+            ExcludedRecords(
+                Query([[term() for _ in range(dice.randrange(4))] for _ in "12"]), start
+            )
             for start in range(6)
         ]
-        assert Table(conditions).match(records)[0] == {
+        assert ConditionTable(conditions).match(records)[0] == {
             each: found.offset
             for each in conditions
             for found in reversed(records[each.start :])

@@ -59,7 +59,7 @@ async def start(places: dict[str, tuple[str, int]], folder: Path) -> AsyncIterat
     async def start_one(name: str) -> Inbox:
         certificates = Certificates(files_of(folder, name), name, HOST)
         node = Peers(name, places[name], places[name], None, certificates)
-        node.follow(Members(name, f"disk of {name}", initial_members))
+        node.set_members(Members(name, f"disk of {name}", initial_members))
         started.append(node)
         inbox = Inbox()
         await node.start(inbox)

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from cute_logger.replication.errors import UnknownKey
 from cute_logger.replication.streams.indexes import rebuild, steps
 from cute_logger.replication.streams.indexes import tree_content as index_contents
-from cute_logger.replication.streams.search.terms import Asked, Terms
+from cute_logger.replication.streams.search.terms import SearchRequest, Terms
 from cute_logger.storage.batches.record import Record, StoredRecord
 from cute_logger.storage.indexes.values import encode, source_of
 from support.indexed import Indexed
@@ -37,15 +37,15 @@ records = st.builds(
 )
 terms = st.sampled_from(TERMS)
 asked = st.one_of(
-    st.builds(Asked, eq=terms, is_descending=st.booleans()),
-    st.builds(Asked, prefix=terms, is_descending=st.booleans()),
-    st.builds(Asked, ge=terms, lt=terms, is_descending=st.booleans()),
-    st.builds(Asked, ge=terms, is_descending=st.booleans()),
-    st.builds(Asked, lt=terms, is_descending=st.booleans()),
+    st.builds(SearchRequest, eq=terms, is_descending=st.booleans()),
+    st.builds(SearchRequest, prefix=terms, is_descending=st.booleans()),
+    st.builds(SearchRequest, ge=terms, lt=terms, is_descending=st.booleans()),
+    st.builds(SearchRequest, ge=terms, is_descending=st.booleans()),
+    st.builds(SearchRequest, lt=terms, is_descending=st.booleans()),
 )
 
 
-def expected(records: list[StoredRecord], on: str, asked: Asked) -> list[int]:
+def expected(records: list[StoredRecord], on: str, asked: SearchRequest) -> list[int]:
     wanted = Terms(asked, source_of(on))
     first = max if asked.is_descending else min
     found: list[Any] = [
@@ -132,7 +132,7 @@ class IndexMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.indexes)
     @rule(data=st.data(), asked=asked, limit=st.integers(1, 9))
-    def search(self, data: st.DataObject, asked: Asked, limit: int) -> None:
+    def search(self, data: st.DataObject, asked: SearchRequest, limit: int) -> None:
         name = data.draw(st.sampled_from(sorted(self.indexes)))
         kind, on = self.indexes[name]
         if kind == "btree" or asked.eq is not None:

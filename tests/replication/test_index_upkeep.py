@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.errors import Unreadable
-from cute_logger.replication.model.types import AskedTerm
+from cute_logger.replication.model.types import RequestedTerm
 from cute_logger.replication.state.commands import DeleteStream
 from cute_logger.replication.streams.indexes import indexer
 from cute_logger.replication.streams.indexes.filter_content import FilterContent
 from cute_logger.replication.streams.indexes.tree_content import TreeContent, find_source
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches import codec
 from cute_logger.storage.batches.codec import CODEC_ZSTD
 from cute_logger.storage.batches.record import Record, StoredRecord
@@ -49,11 +49,11 @@ def record(value: Any, key: str | None = None) -> Record:
 
 
 def find(node: Indexed, value: Any, index: str = "i") -> list[int]:
-    return node.find(index, Asked(eq=json.dumps(value).encode()), limit=1000)
+    return node.find(index, SearchRequest(eq=json.dumps(value).encode()), limit=1000)
 
 
 def first_match(node: Indexed, value: str, after: int = -1) -> int | None:
-    return node.first_match([[AskedTerm("i", [(value.encode(), "text")])]], after)
+    return node.first_match([[RequestedTerm("i", [(value.encode(), "text")])]], after)
 
 
 def state(node: Indexed, index: str = "i") -> str:
@@ -79,13 +79,13 @@ def restart(node: Indexed) -> None:
 
 def count_parses(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the offset of each record that a `value:` source parses."""
-    offsets, inside = [], values._inside
+    offsets, inside = [], values._values_at_pointer
 
     def counting(parts: list[str], record: StoredRecord) -> Any:
         offsets.append(record.offset)
         return inside(parts, record)
 
-    monkeypatch.setattr(values, "_inside", counting)
+    monkeypatch.setattr(values, "_values_at_pointer", counting)
     return offsets
 
 
@@ -126,7 +126,7 @@ def test_step_is_bounded_by_decompressed_bytes(
         node.turn()
         assert len(unpacked) <= 2
         unpacked.clear()
-    assert (state(node), node.find("i", Asked(eq=b"19"))) == ("ready", [19])
+    assert (state(node), node.find("i", SearchRequest(eq=b"19"))) == ("ready", [19])
 
 
 @KINDS
@@ -140,7 +140,7 @@ def test_values_of_one_large_array_are_not_all_held(node: Indexed, kind: str, on
     tracemalloc.start()
     try:
         node.turn(10)
-        assert (state(node), node.find("i", Asked(eq=b"b"))) == ("ready", [0])
+        assert (state(node), node.find("i", SearchRequest(eq=b"b"))) == ("ready", [0])
         assert tracemalloc.get_traced_memory()[1] < 100 * len(elements)
     finally:
         tracemalloc.stop()
@@ -171,7 +171,7 @@ def test_filter_is_sized_by_the_records_that_compaction_left(node: Indexed) -> N
     node.compact(before_swap=node.settle)
     node.settle()
     assert size(node) < 200
-    assert node.find("i", Asked(eq=b"3")) == [9_993]
+    assert node.find("i", SearchRequest(eq=b"3")) == [9_993]
 
 
 def test_filter_grows_with_the_distinct_elements_of_arrays(node: Indexed) -> None:
@@ -271,7 +271,7 @@ def test_tree_of_a_compacted_stream_stays_small_and_right(
             node.append(record(f"{number}+{turn}", "k0"))
             node.turn()
             assert first_match(node, f"{number}+{turn}") == offset
-            assert len(node.find("i", Asked(prefix=b"%d" % number), limit=100)) == 11 + turn
+            assert len(node.find("i", SearchRequest(prefix=b"%d" % number), limit=100)) == 11 + turn
             assert state(node) == "ready"
         node.settle()
         sizes.append(size(node))
@@ -308,7 +308,7 @@ def test_filters_are_removed_with_their_segments(node: Indexed) -> None:
 @pytest.fixture
 def failures(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Make the value "poison" raise in `value:` sources; the list gets each such offset."""
-    offsets, inside = [], values._inside
+    offsets, inside = [], values._values_at_pointer
 
     def failing(parts: list[str], record: StoredRecord) -> Any:
         if b"poison" in (record.value or b""):
@@ -316,7 +316,7 @@ def failures(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             raise RuntimeError("unexpected")
         return inside(parts, record)
 
-    monkeypatch.setattr(values, "_inside", failing)
+    monkeypatch.setattr(values, "_values_at_pointer", failing)
     return offsets
 
 
@@ -364,10 +364,10 @@ def test_tree_that_is_stuck_still_forgets_removed_values(
         ("btree", ValueIndex, "add", MemoryError),
         ("btree", ValueIndex, "add", BadIndex),
         ("btree", TreeContent, "plan", KeyError),
-        ("btree", TreeContent, "digested", KeyError),
+        ("btree", TreeContent, "on_processed", KeyError),
         ("bloom", SegmentFilter, "_add_layer", MemoryError),
         ("bloom", SegmentFilter, "save", ValueError),
-        ("bloom", FilterContent, "digested", KeyError),
+        ("bloom", FilterContent, "on_processed", KeyError),
     ],
 )
 def test_error_in_any_step_is_retried_with_backoff(
@@ -433,7 +433,7 @@ def test_entries_from_a_search_survive_an_error_of_the_indexer(node: Indexed) ->
     node.append(record("newest"))
     assert find(node, "newest") == [3]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(TreeContent, "_gather", lambda *_: 1 / 0)
+        patch.setattr(TreeContent, "_buffer_entries", lambda *_: 1 / 0)
         node.turn()
     node.settle()
     assert node.measures.derived_work_errors["index"] == 1

@@ -15,16 +15,16 @@ from cute_logger.replication.streams.indexes.tree_content import (
     CHECK_PAUSE_S,
     PART_ENTRIES,
     TreeContent,
-    in_parts,
+    split_entries,
 )
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import NoRoom, ValueIndex
 from cute_logger.storage.indexes.values import encode, text
 from support.indexed import Indexed
 
-ONE = Asked(eq=b"k1")
+ONE = SearchRequest(eq=b"k1")
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def test_runs_are_merged_in_parts(count: int, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("cute_logger.replication.streams.indexes.tree_content.PART_ENTRIES", 50)
     entries = [b"%04d" % (number * 7919 % 1009) for number in range(count)]
     runs = [sorted(entries[start : start + 30]) for start in range(0, count, 30)]
-    parts = list(in_parts(runs))
+    parts = list(split_entries(runs))
     assert [is_last for _, is_last in parts] == [False] * (len(parts) - 1) + [True]
     assert [entry for part, _ in parts for entry in part] == sorted(entries)
     assert max(len(part) for part, _ in parts) <= 100
@@ -71,7 +71,7 @@ def test_merge_parts_of_short_runs_are_bounded(length: int) -> None:
     """LMDB keeps the pages of its largest transaction; one with half of the entries used 300 MB."""
     rng = Random(length)
     runs = [sorted(rng.randbytes(8) for _ in range(length)) for _ in range(300_000 // length)]
-    assert max(len(part) for part, _ in in_parts(runs)) <= 2 * PART_ENTRIES
+    assert max(len(part) for part, _ in split_entries(runs)) <= 2 * PART_ENTRIES
 
 
 def test_indexer_follows_appends(node: Indexed) -> None:
@@ -230,7 +230,7 @@ def test_a_damaged_filter_is_built_again(node: Indexed, tmp_path: Path) -> None:
     node.crash()
     node.open()
     node.settle()
-    nobody = Asked(eq=b"nobody")
+    nobody = SearchRequest(eq=b"nobody")
     assert node.find("j", nobody, limit=50) == []
     node.settle()
     before = node.searches.counts.skipped

@@ -181,7 +181,7 @@ def test_kafkas_producers_write_to_any_number_of_streams(
     lower(monkeypatch, "producer_streams", 1)
     holder = register(applied, is_kafka=True)
     assert [send(applied, (*holder, 0), stream=name).count for name in "st"] == [1, 1]
-    assert applied.machine.producers.widest() == (0, 0), "nobody is warned of a limit"
+    assert applied.machine.producers.most_streams() == (0, 0), "nobody is warned of a limit"
 
 
 def test_a_name_fences_and_only_its_holder_can_renew_it(applied: Applied) -> None:

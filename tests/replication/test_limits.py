@@ -104,6 +104,6 @@ def test_most_lagging_group_is_tracked_regardless_of_the_others(
     hindmost._KNOWN, hindmost._KNOWN_MAX = 2, 4
     for group, offset in steps:
         positions[group] = Position(offset)
-        hindmost.note(group, offset)
+        hindmost.update(group, offset)
         offsets = [each.offset for each in positions.values() if each.offset is not None]
         assert hindmost.offset(positions, ()) == min(offsets, default=None)

@@ -28,7 +28,7 @@ def hello(node: str, members_index: int) -> Hello:
 
 def test_leader_omitted_only_by_an_uncommitted_member_list_is_accepted(members: Members) -> None:
     """That leader would overwrite the uncommitted list, but cannot if it is rejected."""
-    members.hear("n2", 2, ("n0", "n1", "n2"))
+    members.record_peer_config("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 2), members) is None
     before = members.changes
     members.mark_applied(7)
@@ -62,7 +62,7 @@ def test_node_cannot_vouch_for_its_own_membership(members: Members) -> None:
 
 
 def test_node_vouched_for_by_another_member_is_accepted(members: Members) -> None:
-    members.hear("n2", 8, ("n1", "n2", "n9"))
+    members.record_peer_config("n2", 8, ("n1", "n2", "n9"))
     assert why_refused(hello("n9", 8), members) is None
     members.add(9, ALL)
     members.mark_applied(9)
@@ -71,7 +71,7 @@ def test_node_vouched_for_by_another_member_is_accepted(members: Members) -> Non
 
 def test_older_member_list_restores_no_removed_node(members: Members) -> None:
     members.mark_applied(7)
-    members.hear("n2", 2, ("n0", "n1", "n2"))
+    members.record_peer_config("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 8), members) is not None
 
 

@@ -51,7 +51,7 @@ async def start(places: dict[str, tuple[str, int]]) -> AsyncIterator[Start]:
 
     async def start_one(name: str) -> Connected:
         node = Peers(name, places[name], places[name], None)
-        node.follow(Members(name, f"disk of {name}", initial_members))
+        node.set_members(Members(name, f"disk of {name}", initial_members))
         started.append(node)
         inbox = Connected()
         await node.start(inbox)

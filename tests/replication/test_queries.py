@@ -13,13 +13,13 @@ from random import Random
 import pytest
 
 from cute_logger.replication.errors import OffsetTrimmed
-from cute_logger.replication.model.types import AskedTerm
-from cute_logger.replication.runtime import clock, mapped
+from cute_logger.replication.model.types import RequestedTerm
+from cute_logger.replication.runtime import clock, mapped_reads
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.streams.indexes import indexer, newest, tree_content
+from cute_logger.replication.streams.indexes import indexer, tree_content, uncommitted_entries
 from cute_logger.replication.streams.search import scan, search
-from cute_logger.replication.streams.search.query_pages import AskedQuery
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.streams.search.query_pages import QueryRequest
+from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.indexes import leapfrog
@@ -68,9 +68,9 @@ def event(type_: str, tags: list[str], words: list[str] | None = None) -> Record
     return Record(value, None, {"type": type_, "tags": json.dumps(tags)})
 
 
-def item(**terms: list[str]) -> list[AskedTerm]:
+def item(**terms: list[str]) -> list[RequestedTerm]:
     return [
-        AskedTerm(index, [(value.encode(), "text") for value in values])
+        RequestedTerm(index, [(value.encode(), "text") for value in values])
         for index, values in terms.items()
     ]
 
@@ -87,7 +87,7 @@ def test_queries_match_a_reference_list(node: Indexed, seed: int, monkeypatch) -
     monkeypatch.setattr(search, "VISITS_MAX", rng.choice((1, 5, 1_000)))
     monkeypatch.setattr(tree_content, "COMMIT_S", rng.choice((1, 20)))
     monkeypatch.setattr(indexer, "PIECE_BYTES", rng.choice((1, 5_000)))
-    monkeypatch.setattr(newest, "STEP_BYTES", rng.choice((0, 2_000, 50_000)))
+    monkeypatch.setattr(uncommitted_entries, "STEP_BYTES", rng.choice((0, 2_000, 50_000)))
     for name, on in INDEXES.items():
         node.define(name, rng.choice(("btree", "btree", "btree", "bloom")), on)
     written: list[dict[str, list[str]]] = []
@@ -117,8 +117,8 @@ def test_queries_match_a_reference_list(node: Indexed, seed: int, monkeypatch) -
             and any(all({*has[name]} & {*values} for name, values in each) for each in chosen)
         ]
         limit = rng.choice((1, 3, 100))
-        assert node.query(AskedQuery(items, after), limit) == expected
-        assert node.query(AskedQuery(items, after, is_descending=True), limit) == expected[::-1]
+        assert node.query(QueryRequest(items, after), limit) == expected
+        assert node.query(QueryRequest(items, after, is_descending=True), limit) == expected[::-1]
         assert node.first_match(items, after) == next(iter(expected), None)
 
 
@@ -153,7 +153,7 @@ def test_records_that_the_indexer_has_not_reached_are_read_once(node: Counting) 
         assert node.reads == 2, "for its bytes, which have both texts, and to decode it"
     kept = node.indexer.tree(node.stream, node.stream.indexes["tag"].id).newest
     assert len(kept.runs) < 8
-    assert node.query(AskedQuery([item(tag=["all"])]), 100) == list(range(100))
+    assert node.query(QueryRequest([item(tag=["all"])]), 100) == list(range(100))
     node.settle()
     assert not kept.runs
 
@@ -186,13 +186,13 @@ def test_the_indexer_takes_over_what_searches_have_decoded(node: Indexed, monkey
     node.crash()
     node.open()
     node.settle()
-    assert node.query(AskedQuery([item(tag=["all"])]), 100) == list(range(20, 40))
+    assert node.query(QueryRequest([item(tag=["all"])]), 100) == list(range(20, 40))
 
 
 @pytest.fixture
 def committed(node: Counting, monkeypatch) -> Counting:
     """A node whose index trees cover all of its records, with all of their pages in memory."""
-    monkeypatch.setattr(mapped, "page_faults", lambda: 0)
+    monkeypatch.setattr(mapped_reads, "page_faults", lambda: 0)
     define_all(node)
     node.append(*[event("E", ["all", f"half{n % 2}", f"own{n}"]) for n in range(100)])
     node.append(event("E", ["half0", "half1"]))
@@ -212,9 +212,14 @@ def test_a_condition_that_takes_few_seeks_needs_no_thread(committed: Counting) -
 def test_conditions_leave_the_loop_for_a_while_after_a_page_fault(
     committed: Counting, monkeypatch
 ) -> None:
-    monkeypatch.setattr(mapped, "page_faults", itertools.count().__next__)
+    monkeypatch.setattr(mapped_reads, "page_faults", itertools.count().__next__)
     began = clock.now()
-    for passed_s, jobs in ((0, 0), (0, 1), (mapped.COLD_S - 1, 2), (mapped.COLD_S + 1, 2)):
+    for passed_s, jobs in (
+        (0, 0),
+        (0, 1),
+        (mapped_reads.COLD_S - 1, 2),
+        (mapped_reads.COLD_S + 1, 2),
+    ):
         monkeypatch.setattr(clock, "now", lambda passed_s=passed_s: began + passed_s)
         assert committed.first_match([item(tag=["new"])], -1) is None
         assert committed.jobs == jobs
@@ -239,7 +244,9 @@ def test_the_rarest_term_decides_the_cost(node: Counting, monkeypatch) -> None:
     node.settle()
     seeks, seek = [], leapfrog._Search.seek
     monkeypatch.setattr(leapfrog._Search, "seek", lambda *a: seeks.append(a) or seek(*a))
-    assert node.query(AskedQuery([item(tag=["all"], type=["E"]) + item(tag=["own1500"])])) == [1500]
+    assert node.query(QueryRequest([item(tag=["all"], type=["E"]) + item(tag=["own1500"])])) == [
+        1500
+    ]
     assert len(seeks) < 12
 
 
@@ -248,9 +255,9 @@ def test_trimmed_records_are_not_ruled_out(node: Indexed) -> None:
     node.append(*[event("E", ["a"])] * 10)
     node.trim(5)
     items = [item(tag=["a"])]
-    assert node.query(AskedQuery(items)) == node.query(AskedQuery(items, 4)) == [5, 6, 7, 8, 9]
+    assert node.query(QueryRequest(items)) == node.query(QueryRequest(items, 4)) == [5, 6, 7, 8, 9]
     with pytest.raises(OffsetTrimmed):
-        node.query(AskedQuery(items, 3))
+        node.query(QueryRequest(items, 3))
     with pytest.raises(OffsetTrimmed):
         node.first_match(items, 3)
 
@@ -274,8 +281,12 @@ def test_a_range_finds_a_record_once_whatever_its_elements(node: Indexed, turns:
     node.append(event("E", ["c", "a"]), event("E", ["b", "z"]), event("E", ["d", "b", "c"]))
     node.define("tag", "btree", "header:tags[]")
     node.turn(turns)
-    assert node.find("tag", Asked(ge=b"a", lt=b"e"), limit=1) == [0, 1, 2]
-    assert node.find("tag", Asked(ge=b"a", lt=b"e", is_descending=True), limit=1) == [2, 0, 1]
+    assert node.find("tag", SearchRequest(ge=b"a", lt=b"e"), limit=1) == [0, 1, 2]
+    assert node.find("tag", SearchRequest(ge=b"a", lt=b"e", is_descending=True), limit=1) == [
+        2,
+        0,
+        1,
+    ]
 
 
 def test_a_range_finds_uncommitted_records_without_a_scan(node: Indexed, monkeypatch) -> None:
@@ -288,7 +299,9 @@ def test_a_range_finds_uncommitted_records_without_a_scan(node: Indexed, monkeyp
         node.turn(random.choice((0, 0, 1, 9)))
         if wanted := {"b", "c", "d"}.intersection(tags):
             least[offset] = min(wanted)
-        assert node.find("tag", Asked(ge=b"b", lt=b"e"), limit=7) == sorted(least, key=least.get)
+        assert node.find("tag", SearchRequest(ge=b"b", lt=b"e"), limit=7) == sorted(
+            least, key=least.get
+        )
 
 
 def test_a_few_records_gather_before_the_indexer_takes_a_step(node: Indexed) -> None:
@@ -297,6 +310,6 @@ def test_a_few_records_gather_before_the_indexer_takes_a_step(node: Indexed) -> 
     tree._digested_at = now = node.now
     node.append(event("E", ["a"]))
     assert tree.plan(now) is None
-    assert tree.plan(now + 2 * tree_content.GATHER_S) == tree_content.Read(0, 1)
+    assert tree.plan(now + 2 * tree_content.GATHER_S) == tree_content.ReadStep(0, 1)
     node.append(*[event("E", ["a"])] * tree_content.FEW_RECORDS)
-    assert tree.plan(now) == tree_content.Read(0, node.stream.next_offset)
+    assert tree.plan(now) == tree_content.ReadStep(0, node.stream.next_offset)

@@ -57,7 +57,7 @@ class Thief:
         members.cluster_id = next(iter(cluster.running.values())).status.cluster().cluster_id
         everybody = (Member(each, *place) for each, place in cluster.addresses.items())
         members.add(FUTURE, Config.of(everybody))
-        self.peers.follow(members)
+        self.peers.set_members(members)
         self.got: list[object] = []
         """The messages that it has received from nodes."""
         self._messages = messages

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.engine.reports import LEADERLESS_S, REPORT_S, SILENT_S, Reports
-from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import Report
 from cute_logger.replication.runtime import clock
@@ -40,7 +40,9 @@ class World:
             members=members,
             silence_s=lambda: self.now - self.led_at,
         )
-        clocks: Any = SimpleNamespace(own_ms=lambda: 7_000, heard=lambda peer, wall_ms: None)
+        clocks: Any = SimpleNamespace(
+            own_ms=lambda: 7_000, record_reading=lambda peer, wall_ms: None
+        )
         capacity: Any = SimpleNamespace(
             free_bytes=disk_free_bytes,
             disk_bytes=100,
@@ -48,13 +50,13 @@ class World:
             full_in_ms=lambda: None,
         )
         repairs: Any = SimpleNamespace(count=0)
-        lag: Any = SimpleNamespace(own_reach=lambda: None)
-        return Reports(core, clocks, capacity, Measures(started_at=40.0), repairs, lag, {})
+        lag: Any = SimpleNamespace(own_progress=lambda: None)
+        return Reports(core, clocks, capacity, Counters(started_at=40.0), repairs, lag, {})
 
     def introduce(self, *, level: int = 2) -> None:
         hello: Any = SimpleNamespace(level=level)
-        self.nodes["n1"].introduced("n2", hello)
-        self.nodes["n2"].introduced("n1", hello)
+        self.nodes["n1"].on_hello("n2", hello)
+        self.nodes["n2"].on_hello("n1", hello)
 
     def pass_time(self, seconds: float) -> None:
         for _ in range(round(seconds / REPORT_S)):
@@ -67,7 +69,7 @@ class World:
         posted, self.posted = self.posted, []
         self.now += TRAVEL_S
         for sender, receiver, report in posted:
-            self.nodes[receiver].heard(sender, report)
+            self.nodes[receiver].on_report(sender, report)
 
 
 @pytest.fixture

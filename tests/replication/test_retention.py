@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import BeyondHighWatermark, OffsetTrimmed, UnknownStream
-from cute_logger.replication.state.retention import due_trims, kept_from
+from cute_logger.replication.state.retention import due_trims, retention_start
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
 from support.replicas import Cluster, MakeCluster
@@ -57,12 +57,12 @@ def stream(log_start_offset: int = 0, **config: Any) -> Stream:
 def test_retention_removes_the_oldest_segments_and_the_newest_once_expired(
     config: dict[str, int], now_ms: int, kept: int
 ) -> None:
-    assert kept_from(stream(**config), now_ms) == kept
+    assert retention_start(stream(**config), now_ms) == kept
 
 
 def test_manual_trim_is_not_undone_by_retention() -> None:
-    assert kept_from(stream(15, retention_records=30), 1000) == 15
-    assert kept_from(stream(15, retention_records=20), 1000) == 20
+    assert retention_start(stream(15, retention_records=30), 1000) == 15
+    assert retention_start(stream(15, retention_records=20), 1000) == 20
 
 
 def test_only_streams_that_hold_too_much_are_trimmed() -> None:

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from cute_logger.replication.model.types import AskedTerm
+from cute_logger.replication.model.types import RequestedTerm
 from cute_logger.replication.streams.indexes.tree_content import find_source
-from cute_logger.replication.streams.search.query_pages import AskedQuery
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.streams.search.query_pages import QueryRequest
+from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches import codec, kafka
 from cute_logger.storage.batches.codec import CODEC_ZSTD
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
@@ -58,13 +58,13 @@ class Metered(Indexed):
     def reset(self) -> None:
         self.parses = self._parsed = self._unpacked = self.unpacked = 0
 
-    def page(self, asked: Asked, cursor: str | None = None) -> tuple[list[int], str | None]:
+    def page(self, asked: SearchRequest, cursor: str | None = None) -> tuple[list[int], str | None]:
         options = {"limit": 1000, "bytes_max": 8 * MIB, "cursor": cursor, "applied_index": 1}
         records, cursor = drive(self.searches.search(self.stream, "i", asked, **options))
         self.leave_loop()
         return [record.offset for record in records], cursor
 
-    def pages(self, asked: Asked) -> list[int]:
+    def pages(self, asked: SearchRequest) -> list[int]:
         offsets, cursor = self.page(asked)
         while cursor is not None:
             more, cursor = self.page(asked, cursor)
@@ -76,7 +76,7 @@ class Metered(Indexed):
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Metered]:
     node = Metered(str(tmp_path))
     node.create(**{"segment.bytes": 64 * MIB})
-    inside = values._inside
+    inside = values._values_at_pointer
 
     def parse(parts: list[str], record: StoredRecord) -> Any:
         node.count_parse(len(record.value or b""))
@@ -90,7 +90,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Metered]:
 
         return counting
 
-    monkeypatch.setattr(values, "_inside", parse)
+    monkeypatch.setattr(values, "_values_at_pointer", parse)
     monkeypatch.setattr(codec, "unpack_zstd", counted(codec.unpack_zstd))
     monkeypatch.setattr(kafka, "_records_of", counted(kafka._records_of))
     find_source.cache_clear()
@@ -113,15 +113,17 @@ def test_range_search_parses_an_array_once(
         node.append(array(f"id-{number}" for number in range(1_500)))
     node.settle()
     node.reset()
-    found = node.pages(Asked(**asked, is_descending=is_descending))
+    found = node.pages(SearchRequest(**asked, is_descending=is_descending))
     assert found == ([2, 1, 0] if is_descending else [0, 1, 2])
     assert node.parses == 3
 
 
 @pytest.mark.parametrize("is_indexed", [False, True])
-@pytest.mark.parametrize("asked", [Asked(eq=b"7"), Asked(ge=b"7", is_descending=True)])
+@pytest.mark.parametrize(
+    "asked", [SearchRequest(eq=b"7"), SearchRequest(ge=b"7", is_descending=True)]
+)
 def test_large_arrays_are_parsed_off_the_loop_in_bounded_jobs(
-    node: Metered, asked: Asked, is_indexed: bool, monkeypatch: pytest.MonkeyPatch
+    node: Metered, asked: SearchRequest, is_indexed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("parts", "scan"):
         monkeypatch.setattr(f"cute_logger.replication.streams.search.{module}.JOB_COST", 200_000)
@@ -140,11 +142,11 @@ def test_scan_is_bounded_by_decompressed_bytes(node: Metered, is_descending: boo
     for number in range(40):
         node.append(Record(bytes(MIB - 100), b"k%d" % (number % 39)), codec=CODEC_ZSTD)
     node.define("i", "btree", "key")
-    asked = Asked(eq=b"k0", is_descending=is_descending)
+    asked = SearchRequest(eq=b"k0", is_descending=is_descending)
     assert node.page(asked)[1] is not None
     assert node.unpacked <= 12 * MIB
     assert sorted(node.pages(asked)) == [0, 39]
-    query = AskedQuery([[AskedTerm("i", [(b"k0", "text")])]], is_descending=is_descending)
+    query = QueryRequest([[RequestedTerm("i", [(b"k0", "text")])]], is_descending=is_descending)
     assert sorted(node.query(query)) == [0, 39]
     assert node.first_match(query.items, 0) == 39
     assert node.job_unpacked_max <= 3 * MIB
@@ -162,8 +164,8 @@ def test_fetching_hits_is_bounded_by_decompressed_bytes(node: Metered, is_kafka:
     node.define("i", "btree", "key")
     node.settle()
     node.reset()
-    assert len(node.page(Asked(eq=b"hit"))[0]) <= 40
-    assert node.pages(Asked(eq=b"hit")) == list(range(0, 200, 2))
+    assert len(node.page(SearchRequest(eq=b"hit"))[0]) <= 40
+    assert node.pages(SearchRequest(eq=b"hit")) == list(range(0, 200, 2))
     assert node.job_unpacked_max <= 10 * MIB
 
 
@@ -210,9 +212,9 @@ def test_bounds_and_prefixes_are_exact_around_the_cut(
         ]
     with indexed_keys(keys) as node:
         for terms, holds in searches:
-            found = node.find("i", Asked(**terms))
+            found = node.find("i", SearchRequest(**terms))
             assert sorted(found) == [at for at, key in enumerate(keys * 3) if holds(key)], terms
-            assert node.find("i", Asked(**terms, is_descending=True)) == found[::-1]
+            assert node.find("i", SearchRequest(**terms, is_descending=True)) == found[::-1]
 
 
 @pytest.mark.parametrize("turns", [0, 20])
@@ -227,5 +229,5 @@ def test_open_range_on_booleans_covers_both(node: Metered, turns: int) -> None:
         ({"lt": b"false"}, []),
         ({"ge": b"null"}, [1]),
     ):
-        assert node.pages(Asked(**bound)) == offsets
-        assert node.pages(Asked(**bound, is_descending=True)) == offsets[::-1]
+        assert node.pages(SearchRequest(**bound)) == offsets
+        assert node.pages(SearchRequest(**bound, is_descending=True)) == offsets[::-1]

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.model.types import AskedTerm
-from cute_logger.replication.streams.indexes import newest
-from cute_logger.replication.streams.search.query_pages import AskedQuery
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.model.types import RequestedTerm
+from cute_logger.replication.streams.indexes import uncommitted_entries
+from cute_logger.replication.streams.search.query_pages import QueryRequest
+from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, UNREADABLE
 from cute_logger.storage.batches.record import Record
@@ -40,12 +40,14 @@ def compressed(data: bytes, compression: int) -> bytes:
 def test_highly_compressed_batch_is_searched_before_it_is_indexed(
     node: Indexed, compression: int, size: int
 ) -> None:
-    count = newest.STEP_BYTES // 40  # values of 25 bytes fit a step only in Kafka's format
+    count = (
+        uncommitted_entries.STEP_BYTES // 40
+    )  # values of 25 bytes fit a step only in Kafka's format
     data = kafka_batch([(2**40, b"k%d" % number, b"v" * size, []) for number in range(count)])
     node.append_kafka(compressed(data, compression))
-    assert node.first_match([[AskedTerm(None, [(b"k7", "text")])]], -1) == 7
+    assert node.first_match([[RequestedTerm(None, [(b"k7", "text")])]], -1) == 7
     assert node.find_key(b"k7") == 7
-    assert node.find("key", Asked(prefix=b"k777")) == [777]
+    assert node.find("key", SearchRequest(prefix=b"k777")) == [777]
 
 
 @pytest.mark.parametrize("compression", [0, 3])
@@ -63,11 +65,15 @@ def test_only_the_hits_of_large_batches_are_decoded(
         return rows_of(batch, data, bytes_max)
 
     monkeypatch.setattr(kafka, "_rows_of", counting)
-    assert node.find("key", Asked(eq=b"k7")) == [7, 1_007, 2_007]
-    assert node.find("key", Asked(prefix=b"k999")) == [999, 1_999, 2_999]
-    assert node.query(AskedQuery([[AskedTerm("key", [(b"k0", "text")])]])) == [0, 1_000, 2_000]
+    assert node.find("key", SearchRequest(eq=b"k7")) == [7, 1_007, 2_007]
+    assert node.find("key", SearchRequest(prefix=b"k999")) == [999, 1_999, 2_999]
+    assert node.query(QueryRequest([[RequestedTerm("key", [(b"k0", "text")])]])) == [
+        0,
+        1_000,
+        2_000,
+    ]
     assert node.find_key(b"k500") == 2_500
-    assert node.first_match([[AskedTerm(None, [(b"k8", "text")])]], 8) == 1_008
+    assert node.first_match([[RequestedTerm(None, [(b"k8", "text")])]], 8) == 1_008
     assert sum(decoded) == 11
 
 
@@ -79,7 +85,7 @@ def test_a_batch_with_one_undecodable_record_has_only_placeholders(node: Indexed
     assert node.find_key(b"k") is None
     node.define("bad", "btree", on)
     node.settle()
-    assert node.find("bad", Asked(eq=b"records"), limit=1) == [*range(20)]
+    assert node.find("bad", SearchRequest(eq=b"records"), limit=1) == [*range(20)]
 
 
 @pytest.mark.parametrize("kind", ["btree", "bloom"])
@@ -95,10 +101,10 @@ def test_a_condition_meets_placeholders_by_scan_filter_and_tree(
     node.define("other", kind, on)
     for _ in "not indexed yet", "indexed":
         for index in "other", None:
-            items = [[AskedTerm(index, [(b"x", "text")])]]
+            items = [[RequestedTerm(index, [(b"x", "text")])]]
             assert node.first_match(items, -1) == 1
             assert node.first_match(items, 20) is None
         node.settle()
-        assert node.find("other", Asked(eq=b"x")) == []
+        assert node.find("other", SearchRequest(eq=b"x")) == []
     if kind == "btree":
-        assert node.find("other", Asked(lt=b"x")) == []
+        assert node.find("other", SearchRequest(lt=b"x")) == []

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.streams.search import fetched as fetching
-from cute_logger.replication.streams.search.fetched import Fetched, RecordCache
+from cute_logger.replication.streams.search import record_loader as fetching
 from cute_logger.replication.streams.search.parts import MATCH_BYTES
 from cute_logger.replication.streams.search.query import Term
+from cute_logger.replication.streams.search.record_loader import RecordCache, RecordLoader
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.indexes.values import source_of, text
@@ -39,7 +39,7 @@ class Counting(Indexed):
         return job()
 
 
-def get(fetched: Fetched, hits: list[int], number: int) -> StoredRecord | None:
+def get(fetched: RecordLoader, hits: list[int], number: int) -> StoredRecord | None:
     if hits[number] not in fetched.records:
         drive(fetched.load(hits[number:]))
     found = fetched.records[hits[number]]
@@ -58,7 +58,7 @@ def test_a_batch_is_read_once_for_all_its_hits(node: Counting) -> None:
     for _ in range(2):
         node.append(*[Record(b"%d" % number) for number in range(50)])
     hits = [99 - offset for offset in range(100)]
-    fetched = Fetched(node.stream, node, RecordCache())
+    fetched = RecordLoader(node.stream, node, RecordCache())
     found = [get(fetched, hits, number) for number in range(100)]
     assert [each and each.offset for each in found] == hits
     assert node.reads == 2
@@ -69,7 +69,7 @@ def test_large_records_are_held_a_few_at_a_time(node: Counting) -> None:
     for _ in range(20):
         node.append(Record(b"x" * size))
     hits = [offset * 7 % 20 for offset in range(20)]
-    fetched = Fetched(node.stream, node, RecordCache())
+    fetched = RecordLoader(node.stream, node, RecordCache())
     for number, hit in enumerate(hits):
         found = get(fetched, hits, number)
         assert found is not None
@@ -92,7 +92,7 @@ def test_scattered_records_are_loaded_in_one_job_then_cached(node: Counting) -> 
     node.has_memory, cache, hits = False, RecordCache(), list(range(0, 100, 2))
 
     def load() -> list[bytes | None]:
-        fetched = Fetched(node.stream, node, cache)
+        fetched = RecordLoader(node.stream, node, cache)
         return [(each := get(fetched, hits, number)) and each.value for number in range(50)]
 
     assert load() == load() == [b"a"] * 50
@@ -100,7 +100,7 @@ def test_scattered_records_are_loaded_in_one_job_then_cached(node: Counting) -> 
     node.trim(20)
     assert load() == [None] * 10 + [b"a"] * 40
     assert node.reads == 50
-    node.applied.machine.cache.swapped(node.stream.id, 0)
+    node.applied.machine.cache.forget_replaced(node.stream.id, 0)
     load()
     assert node.reads == 90, "compaction may have removed any of them"
 

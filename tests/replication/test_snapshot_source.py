@@ -10,7 +10,11 @@ import pytest
 from cute_logger.replication.raft.messages import SnapshotRead
 from cute_logger.replication.runtime.runtime import Jobs
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
-from cute_logger.replication.streams.snapshots.source import Pinned, SegmentSource, SnapshotSource
+from cute_logger.replication.streams.snapshots.source import (
+    PinnedCheckpoint,
+    SegmentSource,
+    SnapshotSource,
+)
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
@@ -35,7 +39,7 @@ class Source:
             lambda stream_id, damage: pytest.fail("nobody can mend it"),
         )
         checkpoint = OS_FILES.open(f"{folder.path}/checkpoint", create=True)
-        self.source.pinned = Pinned(INDEX, 1, 10, checkpoint)
+        self.source.pinned = PinnedCheckpoint(INDEX, 1, 10, checkpoint)
 
     def _renew(self) -> None:
         self.renewed += 1

@@ -31,8 +31,8 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction.materialization import run_for
-from cute_logger.replication.streams.compaction.schedule import pass_over
-from cute_logger.storage.compaction.merge import Made
+from cute_logger.replication.streams.compaction.schedule import pass_for_stream
+from cute_logger.storage.compaction.merge import MergedSegment
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
 from support.guards import ManualJobs, watch_of
@@ -57,7 +57,7 @@ def till(monkeypatch: pytest.MonkeyPatch) -> Till:
 def settle(till: Till, number: int = 0) -> Any:
     stream = till.feed.machine.streams["s"]
     reference = stream.references[number]
-    made = Made(
+    made = MergedSegment(
         reference.size_bytes, reference.end_offset - reference.base_offset, bytes(16), bytes(16)
     )
     return till.feed(CompactStream("s", stream.id, run_for(reference, made), 0, 0))
@@ -126,9 +126,9 @@ def test_staging_stream_stays_until_its_last_link_is_materialized(till: Till) ->
     size = stream.size_bytes - 2 * 112
     assert [settle(till, 1), settle(till), settle(till)] == [False, True, True]
     assert (stream.references, stream.size_bytes, stream.segments.count) == ([], size, 3 * COUNT)
-    machine.compacted(stream.id, lambda run: run.base_offset == 0)
+    machine.mark_compacted(stream.id, lambda run: run.base_offset == 0)
     assert machine.staging_streams
-    machine.compacted(stream.id, lambda run: True)
+    machine.mark_compacted(stream.id, lambda run: True)
     assert not machine.staging_streams
 
 
@@ -152,9 +152,9 @@ def test_compaction_ends_at_the_first_link(till: Till) -> None:
     till.end()
     till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))
     stream = till.feed.machine.streams["s"]
-    assert pass_over(stream, 0).end_offset == 1
+    assert pass_for_stream(stream, 0).end_offset == 1
     settle(till)
-    assert pass_over(stream, 0).end_offset == 81
+    assert pass_for_stream(stream, 0).end_offset == 81
 
 
 def test_a_condition_waits_for_a_commit_that_links_and_then_looks_at_the_files(till: Till) -> None:
@@ -195,12 +195,12 @@ def test_leader_bounds_staging_streams_by_count_and_disk_space(
     calls.attach(SimpleNamespace(machine=feed.machine, background=disk))
     more, another = feed.batch(b"v"), feed.batch(*2 * LARGE, stream="t")
     lower(monkeypatch, "kafka_sides", 1)
-    assert calls._refusal_of_room(till.holder[0], more) is None
-    assert isinstance(calls._refusal_of_room(till.holder[0], another), LimitReached)
-    assert isinstance(calls._refusal_of_room(till.holder[0] + 1, another), Throttled)
+    assert calls._capacity_refusal(till.holder[0], more) is None
+    assert isinstance(calls._capacity_refusal(till.holder[0], another), LimitReached)
+    assert isinstance(calls._capacity_refusal(till.holder[0] + 1, another), Throttled)
     disk.room_bytes = 1_000
-    assert isinstance(calls._refusal_of_room(till.holder[0], more), DiskFull)
-    assert calls._refusal_of_room(till.holder[0], feed.batch(b"v", stream="t")) is None
+    assert isinstance(calls._capacity_refusal(till.holder[0], more), DiskFull)
+    assert calls._capacity_refusal(till.holder[0], feed.batch(b"v", stream="t")) is None
 
 
 def test_transactions_that_fill_the_memory_together_do_not_wait_for_each_other(
@@ -223,10 +223,10 @@ def test_one_transaction_proceeds_when_all_staging_streams_are_taken(
     assert other.send(0, *2 * LARGE) is None
     lower(monkeypatch, "kafka_sides", 2)
     another = feed.batch(*2 * LARGE, stream="t")
-    assert calls._refusal_of_room(till.holder[0], another) is None
-    assert isinstance(calls._refusal_of_room(other.holder[0], another), Throttled)
+    assert calls._capacity_refusal(till.holder[0], another) is None
+    assert isinstance(calls._capacity_refusal(other.holder[0], another), Throttled)
     other.end()
-    assert isinstance(calls._refusal_of_room(till.holder[0], another), Throttled), "until settled"
+    assert isinstance(calls._capacity_refusal(till.holder[0], another), Throttled), "until settled"
 
 
 def test_node_without_space_to_materialize_keeps_applying(till: Till, monkeypatch) -> None:

@@ -46,7 +46,7 @@ class Transport(asyncio.Transport):
 def peers_of(*others: Member, node: str = "a", port: int = 1) -> Peers:
     peers = Peers(node, ("127.0.0.1", port), ("127.0.0.1", port), None)
     me = Member(node, "127.0.0.1", port)
-    peers.follow(Members(node, f"disk of {node}", Config.of([me, *others])))
+    peers.set_members(Members(node, f"disk of {node}", Config.of([me, *others])))
     return peers
 
 
@@ -63,7 +63,7 @@ async def test_unidentified_peer_has_a_small_frame_limit() -> None:
 async def test_identified_node_may_send_large_messages() -> None:
     """Its hello is longer than unidentified peers usually send, and messages may have megabytes."""
     peers, inbox = peers_of(Member("b", "127.0.0.1", 1)), Inbox()
-    peers.listen_for(inbox)
+    peers.set_inbox(inbox)
     link, transport = Inbound(peers), Transport()
     link.connection_made(transport)
     url = f"http://{'long' * 60}.example:8101"

@@ -210,7 +210,7 @@ class TestStaged:
     def commit(self, path: Path) -> None:
         with DataFolder.open(str(path), "n2") as folder:
             staging = Staging(OS_FILES, folder)
-            for path in staging.doubtful():
+            for path in staging.unsynced_paths():
                 staging.make_durable(path, UNSYNCED_BYTES_MAX)
             staging.commit(plan(log_states(staging.checkpoint_sections()), {}), {})
 

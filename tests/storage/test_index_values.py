@@ -329,7 +329,7 @@ def test_runs_give_the_same_entries_as_single_elements(elements: list[tuple[byte
 
     def scanned() -> object:
         try:
-            return [*map(value_of, documents.scan(data, ["*"]))], documents.spelled_elements(data)
+            return [*map(value_of, documents.scan(data, ["*"]))], documents.raw_elements(data)
         except ValueError:
             return None
 

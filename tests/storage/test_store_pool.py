@@ -128,7 +128,7 @@ def test_stores_synced_together_are_durable_and_keep_their_descriptors(open_max:
     stores = [pool.open(f"/{n}.log", create=True) for n in range(50)]
     for store in stores:
         store.write_at(0, [b"kept"])
-    with pool.syncing_together():
+    with pool.batched_syncs():
         for store in stores:
             store.sync()
         stores[-1].close()
@@ -171,7 +171,7 @@ def test_fsyncs_run_concurrently_and_a_failure_on_any_thread_is_permanent() -> N
     pool = StorePool(MeetingFolders(), 16, sync_threads=4)
 
     def sync(count: int) -> None:
-        with pool.syncing_together():
+        with pool.batched_syncs():
             for number in range(count):
                 pool.sync_folder(f"/{number}")
 

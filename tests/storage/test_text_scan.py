@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.common.contains import contains_of
+from cute_logger.common.contains import contains_filter
 from cute_logger.storage.batches.batch import Batch, build_batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, CODEC_ZSTD, pack
 from cute_logger.storage.batches.record import encode_rows, encode_sparse_rows
@@ -33,7 +33,7 @@ def batch_of(values: list[bytes | None], form: str = "plain", key: bytes | None 
 
 
 def found(batch: Batch, text: str, ignore_case: bool = False) -> list[bytes | None]:
-    return [each.value for each in TextScan(batch, contains_of(text, ignore_case)).records()]
+    return [each.value for each in TextScan(batch, contains_filter(text, ignore_case)).records()]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,10 @@ def test_scan_agrees_with_the_rule_on_random_values(form: str) -> None:
         text = text.swapcase() if ignore_case else text
         batch = batch_of(values, form, key=text.encode())
         wanted = [r for r in batch.records() if contains(r.value, text, ignore_case=ignore_case)]
-        assert TextScan(batch, contains_of(text, ignore_case)).records() == wanted, (text, values)
+        assert TextScan(batch, contains_filter(text, ignore_case)).records() == wanted, (
+            text,
+            values,
+        )
         hits += len(wanted)
     assert hits > 150
 
@@ -109,7 +112,7 @@ def test_scan_decodes_only_records_that_may_match() -> None:
     lines = [rb'{"user":"J\u00fcrgen","text":"\"line\"\n%d"}' % number for number in range(500)]
     batch = batch_of([*lines, rb'{"user":"M\u00fcller"}'])
     for text, ignore_case in (("Müller", False), ('"user":"MÜLLER"'[7:], True)):
-        assert len(TextScan(batch, contains_of(text, ignore_case)).candidates) == 1
+        assert len(TextScan(batch, contains_filter(text, ignore_case)).candidates) == 1
 
 
 @pytest.mark.parametrize(("escaped", "ignore_case"), [(True, False), (True, True), (False, True)])
@@ -117,7 +120,7 @@ def test_scan_of_non_latin_text_decodes_only_the_match(escaped: bool, ignore_cas
     texts = ["пользователь оплатил заказ, шаблон ящика"] * 50 + ["ошибка оплаты"]
     texts = [text.title() if ignore_case else text for text in texts]
     batch = batch_of([json.dumps([text], ensure_ascii=escaped).encode() for text in texts])
-    assert len(TextScan(batch, contains_of("ошибка", ignore_case)).candidates) == 1
+    assert len(TextScan(batch, contains_filter("ошибка", ignore_case)).candidates) == 1
 
 
 def test_scan_without_re2_checks_every_record(monkeypatch: pytest.MonkeyPatch) -> None:

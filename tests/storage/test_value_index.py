@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.storage.indexes.tree_check import TreeSum
-from cute_logger.storage.indexes.tree_entries import Found, entry
+from cute_logger.storage.indexes.tree_entries import TreeResult, entry
 from cute_logger.storage.indexes.value_tree import BadIndex, Origin, ValueIndex
 from support.growing_index import check
 
@@ -48,11 +48,11 @@ def fill(index: ValueIndex, count: int, start: int = 0) -> None:
     index.add(entries, start + count, (1, start + count))
 
 
-def offsets(found: Found) -> list[int]:
+def offsets(found: TreeResult) -> list[int]:
     return [hit.offset for hit in found.hits]
 
 
-def look(index: ValueIndex, low: bytes, high: bytes, **options: object) -> Found:
+def look(index: ValueIndex, low: bytes, high: bytes, **options: object) -> TreeResult:
     settings = {"offsets": ALL, "count_max": 10**6, "visits_max": 10**6} | options
     return index.find(low, high, **settings)  # type: ignore[arg-type]
 

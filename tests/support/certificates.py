@@ -31,7 +31,7 @@ def certified(folder: Path, *nodes: str, host: str = HOST, days: float = 365) ->
     authority, is_new = opened(folder)
     write(folder, authority.files if is_new else {})
     for node in nodes:
-        write(folder, authority.certify(node, {host}, days))
+        write(folder, authority.issue_certificate(node, {host}, days))
     return authority
 
 

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from cute_logger.replication.engine.guards import Watch
-from cute_logger.replication.engine.matching import Excluded
-from cute_logger.replication.runtime.runtime import Done
+from cute_logger.replication.engine.guards import StreamConditions
+from cute_logger.replication.engine.matching import ExcludedRecords
+from cute_logger.replication.runtime.runtime import FinishedFuture
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.query import Query, Term
 from cute_logger.storage.indexes.values import Source, source_of, text
@@ -23,7 +23,7 @@ class ManualJobs:
         self.due: deque[Callable[[], None]] = deque()
 
     def run(self, thread: object, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        self.due.append(lambda: done(Done.of(job)))
+        self.due.append(lambda: done(FinishedFuture.of(job)))
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
         self.due.append(step)
@@ -33,9 +33,11 @@ class ManualJobs:
             self.due.popleft()()
 
 
-def watch_of(stream: Stream, value: bytes, start: int = 0, source: Source = KEYS) -> Watch:
+def watch_of(
+    stream: Stream, value: bytes, start: int = 0, source: Source = KEYS
+) -> StreamConditions:
     """Return an unchecked watch for the condition that no record from `start` on has `value`."""
-    watch = Watch(stream)
+    watch = StreamConditions(stream)
     watch.checked_to = start
-    watch.add(Excluded(Query([[Term(source, [text(value)])]]), start))
+    watch.add(ExcludedRecords(Query([[Term(source, [text(value)])]]), start))
     return watch

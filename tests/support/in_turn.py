@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.runtime.runtime import Done, WorkerThread
+from cute_logger.replication.runtime.runtime import FinishedFuture, WorkerThread
 from cute_logger.storage.errors import StorageError
 
 TICK_S = 1e-3
@@ -25,9 +25,12 @@ class AtOnce:
         assert when > clock.now()
 
     def run(
-        self, thread: WorkerThread, job: Callable[[], object], done: Callable[[Done], None]
+        self,
+        thread: WorkerThread,
+        job: Callable[[], object],
+        done: Callable[[FinishedFuture], None],
     ) -> None:
-        future = Done()
+        future = FinishedFuture()
         try:
             future.set_result(job())
         except (StorageError, OSError) as error:
@@ -51,7 +54,10 @@ class InTurn(AtOnce):
         self._waiting: list[Callable[[], None]] = []
 
     def run(
-        self, thread: WorkerThread, job: Callable[[], object], done: Callable[[Done], None]
+        self,
+        thread: WorkerThread,
+        job: Callable[[], object],
+        done: Callable[[FinishedFuture], None],
     ) -> None:
         self._waiting.append(partial(super().run, thread, job, done))
 

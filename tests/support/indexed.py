@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from cute_logger.replication.errors import OffsetTrimmed, UnknownKey
-from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.model.types import AskedItems
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.runtime import Jobs
@@ -28,9 +28,9 @@ from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.replication.streams.indexes.files import IndexFiles
 from cute_logger.replication.streams.indexes.indexer import Indexer
 from cute_logger.replication.streams.search.parts import Page
-from cute_logger.replication.streams.search.query_pages import AskedQuery, query_page
+from cute_logger.replication.streams.search.query_pages import QueryRequest, query_page
 from cute_logger.replication.streams.search.searches import Searches
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
 from cute_logger.storage.batches.kafka import parse_kafka_batch
@@ -63,7 +63,7 @@ class Indexed:
         self._data = DataFolder.open("/data", "n1", disk)
         self.files = StreamFiles(self._data, disk)
         self.is_short = False
-        self.measures = Measures()
+        self.measures = Counters()
         self.now = clock.now()
         self.open()
 
@@ -139,7 +139,7 @@ class Indexed:
                 before_swap()
                 swap = RunWork(self.files, stream.id, step.run, work.detach())
                 assert swap.step()[1] is Outcome.DONE
-                self.applied.machine.compacted(stream.id, lambda run: True)
+                self.applied.machine.mark_compacted(stream.id, lambda run: True)
         self.applied(CompactStream("s", stream.id, None, end, now))
 
     def pass_time(self, ms: int) -> None:
@@ -160,13 +160,13 @@ class Indexed:
             self.files.create(stream.id)
         taken = machine.backlog.take_unwritten()
         self.files.write(taken)
-        machine.backlog.written(taken)
+        machine.backlog.mark_written(taken)
         self.files.sync()
         self.files.remove([])
 
     # ---- searches
 
-    def find(self, index: str, asked: Asked, limit: int = 3) -> list[int]:
+    def find(self, index: str, asked: SearchRequest, limit: int = 3) -> list[int]:
         """Return the offsets from all pages of a search."""
         offsets: list[int] = []
         cursor: str | None = None
@@ -186,7 +186,7 @@ class Indexed:
             if cursor is None:
                 return offsets
 
-    def query(self, asked: AskedQuery, limit: int = 3) -> list[int]:
+    def query(self, asked: QueryRequest, limit: int = 3) -> list[int]:
         """Return the offsets from all pages of a search by query."""
         offsets: list[int] = []
         cursor: str | None = None

@@ -9,7 +9,7 @@ from typing import Any
 
 from cute_logger.replication.config import Limits, ReplicaConfig, Timing
 from cute_logger.replication.engine.recovery import Recovered, recover
-from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.journal import RaftJournal
@@ -56,7 +56,7 @@ def grown(seed: int, last: int) -> tuple[SimDisk, Recovered]:
         files.create(stream.id)
     taken = machine.backlog.take_unwritten()
     files.write(taken)
-    machine.backlog.written(taken)
+    machine.backlog.mark_written(taken)
     sections = snapshot.Snapshot(machine).sections(files.sync())
     checkpoint.save(disk, node.folder.path, sections)
     return disk, node
@@ -76,7 +76,7 @@ def persistence_of(
         folder=node.folder,
         files=disk,
         limits=Limits(wal_retain_bytes=1),
-        measures=Measures(),
+        measures=Counters(),
         propose=lambda command, size, settle: None,
         wake=lambda: None,
     )
@@ -146,11 +146,11 @@ def fetch(disk: SimDisk, node: Recovered) -> None:
     runtime, asked, done = InTurn(), deque[SnapshotRead](), list[bool]()
     catchup = catchup_of(disk, node, runtime, asked.append, lambda: done.append(True))
     size = len(read_all(source, path))
-    catchup.offered("n2", SnapshotOffer(1, 1, THERE, 1, size))
+    catchup.on_offer("n2", SnapshotOffer(1, 1, THERE, 1, size))
     runtime.run_jobs()
     while not done:
         read = asked.popleft()
-        catchup.arrived("n2", SnapshotData(read.request, _bytes_of(source, leader, read)))
+        catchup.on_data("n2", SnapshotData(read.request, _bytes_of(source, leader, read)))
         runtime.run_jobs()
 
 

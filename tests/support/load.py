@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from cute_logger.client import AsyncClient
 from cute_logger.testing.drill import load
-from cute_logger.testing.drill.observations import Observations, Served
-from cute_logger.testing.drill.one_node import served_by_each
+from cute_logger.testing.drill.observations import Observations, ServedRecords
+from cute_logger.testing.drill.one_node import read_from_each
 
 
 class Load(load.Load):
@@ -49,7 +49,7 @@ class Load(load.Load):
             for _ in range(count):
                 await self.produce(client, b" " + os.urandom(size_bytes))
 
-    async def served_by(self, *urls: str) -> list[Served]:
+    async def served_by(self, *urls: str) -> list[ServedRecords]:
         """Return the stream's current records as each of these nodes serves them."""
         async with AsyncClient(self.urls) as client:
-            return [*(await served_by_each(client, urls, self.stream)).values()]
+            return [*(await read_from_each(client, urls, self.stream)).values()]

@@ -8,7 +8,13 @@ from math import inf
 import pytest
 
 from cute_logger.testing.drill.checks import check_history
-from cute_logger.testing.drill.observations import Append, Observations, Read, Served, mark_of
+from cute_logger.testing.drill.observations import (
+    Append,
+    Observations,
+    Read,
+    ServedRecords,
+    mark_of,
+)
 from cute_logger.testing.sim.engine.checks.history import Outcome
 
 A, B, C, D = (mark_of(value) for value in (b"a", b"b", b"c", b"d"))
@@ -38,7 +44,7 @@ class Past:
         self.served |= {node: [*marks] for node in by}
 
     def kinds(self) -> set[str]:
-        contents = {node: Served(0, marks) for node, marks in self.served.items()}
+        contents = {node: ServedRecords(0, marks) for node, marks in self.served.items()}
         return {each.kind for each in check_history(self.seen, {"orders": contents}, "orders")}
 
 
@@ -122,5 +128,8 @@ def test_only_the_new_end_of_a_preexisting_stream_is_checked() -> None:
     other = past.seen.append("old", Append([A, B], -inf))
     other.acknowledged(70, 5)
     for marks, kinds in (([A, B], set()), ([B, A], {"moved"})):
-        contents = {"orders": {"n1": Served(0, [A, B, C])}, "old": {"n1": Served(70, marks)}}
+        contents = {
+            "orders": {"n1": ServedRecords(0, [A, B, C])},
+            "old": {"n1": ServedRecords(70, marks)},
+        }
         assert {each.kind for each in check_history(past.seen, contents, "orders")} == kinds

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import UnsetType, inspect
 
-from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, Form
+from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, BodyTypes
 from cute_logger.node.http.handlers import events, health
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
 from cute_logger.node.http.handlers.global_order.forms import LOG
@@ -215,7 +215,7 @@ def _success(route: Route, status: HTTPStatus) -> Json:
     if route.returns in _PLAIN:
         answer["content"] = _PLAIN[route.returns]
         return answer
-    form = route.returns if isinstance(route.returns, Form) else Form(route.returns)
+    form = route.returns if isinstance(route.returns, BodyTypes) else BodyTypes(route.returns)
     answer["content"] = _content(form)
     if form.takes_batches:
         answer["headers"] |= _headers(OF_BATCHES)
@@ -286,7 +286,7 @@ def _schemas() -> Json:
     kinds: list[Any] = [Problem, events.Gap, events.Heartbeat, LogHeartbeat]
     for route in ROUTES:
         for kind in (route.body, route.returns):
-            if isinstance(kind, Form):
+            if isinstance(kind, BodyTypes):
                 kinds += [each for each in (kind.json, kind.msgpack) if each is not None]
             elif kind is not None and kind not in _PLAIN:
                 kinds.append(kind)
@@ -362,7 +362,7 @@ def _ref(name: str) -> Json:
     return {"$ref": _REF.format(name=name)}
 
 
-def _content(form: Form[Any]) -> Json:
+def _content(form: BodyTypes[Any]) -> Json:
     """Return the media types of a request or response body, each with its schema."""
     content: Json = {
         JSON: {"schema": _schema(form.json)},

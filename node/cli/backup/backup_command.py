@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cute_logger.common.units import counted
+from cute_logger.common.units import count_text
 from cute_logger.storage.errors import StorageError
 
 from ...backup.archive import Archive, archives_in
@@ -26,10 +26,10 @@ from ...backup.catalog import (
     time_text,
 )
 from ...backup.location import location_at
-from ..connect import client_of, connected, json_option, on_loop, server_option, urls_of
+from ..connect import client_of, connected_client, json_option, on_loop, server_option, urls_of
+from ..option_types import span_ms
 from ..output import byte_progress, print_json, print_table
-from ..positions import span_ms
-from .options import backup_facts, told, url_argument
+from .options import backup_json, report_errors, url_argument
 from .owners import check_predecessors, known_owner, owner_option
 from .restore_command import restore
 from .restore_stream_command import restore_stream
@@ -101,11 +101,11 @@ async def create(
     from ...backup.create import create_backup, remove_older
 
     began = time.monotonic()
-    with told():
+    with report_errors():
         location = location_at(url)
-        async with connected(server) as client:
+        async with connected_client(server) as client:
             info = await client.cluster()
-        async with connected(_followers_first(info, server)) as client:
+        async with connected_client(_followers_first(info, server)) as client:
             await check_predecessors(client, predecessors)
             with byte_progress("copying") as bar:
                 taken = await create_backup(BackupCalls(client), location, bar, info)
@@ -120,18 +120,18 @@ async def create(
                 f"the backup succeeded, but some old backups could not be removed: {error}."
                 " If the location refuses deletions on purpose, use --keep forever"
             )
-    facts = backup_facts(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
+    facts = backup_json(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
     facts["url"] = location.url
     if as_json:
         print_json(facts)
     else:
         print(
             f"backup {time_text(made.timestamp)} at index {made.index}:"
-            f" {counted(len(made.streams), 'stream')}, {made.bytes} bytes, {taken.sent_bytes} sent"
-            f" in {time.monotonic() - began:.1f} s to {location.url}"
+            f" {count_text(len(made.streams), 'stream')}, {made.bytes} bytes, {taken.sent_bytes}"
+            f" sent in {time.monotonic() - began:.1f} s to {location.url}"
         )
         if removed:
-            print(f"{counted(len(removed), 'older backup')} removed")
+            print(f"{count_text(len(removed), 'older backup')} removed")
     if failure is not None:
         raise click.ClickException(failure)
 
@@ -184,7 +184,7 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
 
     from ...backup.archiver import Archiver
 
-    with told():
+    with report_errors():
         location = location_at(url)
         async with client_of(Calls, server) as reads, client_of(Calls, server) as reports:
             archiver = Archiver(
@@ -212,7 +212,7 @@ async def unfollow(server: str | None) -> None:
     """
     from cute_logger.client.api.backups import BackupCalls
 
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         await BackupCalls(client).forget_archive()
     print("the archive is not monitored until `cute backup follow` reports again")
 
@@ -227,7 +227,7 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
     With an archive, also lists the periods in which any moment can be restored.
     """
     found, damages = [], []
-    with told():
+    with report_errors():
         location = location_at(url)
         if location.url.startswith("/") and not os.path.isdir(location.url):
             raise BadBackup(f"no such folder: {location.url}")
@@ -238,10 +238,10 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
             except BadBackup as error:
                 damages.append(str(error))
         archives = archives_in(location, names)
-    ranges = [row for archive in archives for row in _range_facts(archive)]
+    ranges = [row for archive in archives for row in _ranges_json(archive)]
     damages += [archive.describe_hole(*hole) for archive in archives for hole in archive.holes()]
     if as_json:
-        facts = {"backups": [backup_facts(each) for each in found], "damages": damages}
+        facts = {"backups": [backup_json(each) for each in found], "damages": damages}
         print_json(facts | ({"archive": ranges} if archives else {}))
     else:
         rows = [
@@ -264,7 +264,7 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
         raise click.exceptions.Exit(1)
 
 
-def _range_facts(archive: Archive) -> list[dict[str, Any]]:
+def _ranges_json(archive: Archive) -> list[dict[str, Any]]:
     return [
         each._asdict()
         | {

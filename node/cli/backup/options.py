@@ -14,7 +14,7 @@ from cute_logger.storage.errors import FolderLocked, StorageError
 from ...backup.catalog import Backup, time_text
 from ...backup.point_in_time import RestorePoint
 from ...requests.names import STREAM_NAME
-from ..positions import ParamType
+from ..option_types import ParamType
 
 url_argument = click.argument("url", metavar="URL")
 
@@ -25,7 +25,7 @@ _LATEST_MS = 253_402_200_000_000
 
 
 @contextmanager
-def told() -> Iterator[None]:
+def report_errors() -> Iterator[None]:
     """Turn errors about a backup or a folder into one-line messages."""
     try:
         yield
@@ -35,7 +35,7 @@ def told() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-def backup_facts(backup: Backup) -> dict[str, object]:
+def backup_json(backup: Backup) -> dict[str, object]:
     """Return a backup as `--json` shows it."""
     return {
         "time": time_text(backup.timestamp),

@@ -10,7 +10,7 @@ import click
 from ...backup import owners
 from ...backup.location import BackupLocation
 from ...backup.owners import InvalidChoice, SeveralOwners, select_owner
-from ..output import can_ask
+from ..output import can_prompt
 
 if TYPE_CHECKING:
     from cute_logger.client import AsyncClient
@@ -35,7 +35,7 @@ def chosen_owner(location: BackupLocation, beginning: str | None, own: str | Non
     try:
         return select_owner(location, beginning, own)
     except SeveralOwners as error:
-        if not can_ask():
+        if not can_prompt():
             raise click.UsageError(f"{error}\nChoose one with --cluster-id ID") from None
         click.echo(error, err=True)
     wanted: str = click.prompt("Id or id prefix of the cluster to restore", err=True)

@@ -17,10 +17,10 @@ from ...backup.catalog import time_text
 from ...backup.location import location_at
 from ...backup.point_in_time import BackupRollForward, RestorePoint
 from ..connect import json_option
+from ..option_types import LocalPath
 from ..output import byte_progress, print_json
-from ..positions import LocalPath
-from ..recover_command import cluster_of, cluster_option, print_recovery
-from .options import RestorePointType, backup_facts, told, url_argument
+from ..recover_command import cluster_option, parse_cluster_option, print_recovery
+from .options import RestorePointType, backup_json, report_errors, url_argument
 from .owners import chosen_owner, owner_option
 from .stream_option import checked_streams
 
@@ -89,22 +89,22 @@ def restore(
     from ...backup import planning, restoring
     from ...backup.replaying import ArchiveReplay
 
-    _check_one_end(until, until_index, until_deleted, no_archive=no_archive)
-    addresses = cluster_of(cluster, node)
+    _check_single_target(until, until_index, until_deleted, no_archive=no_archive)
+    addresses = parse_cluster_option(cluster, node)
     others = [name for name in addresses if name != node]
     # Warnings about rebuilt indexes and changed members are expected during a restore.
     logging.getLogger("cute_logger").setLevel(logging.ERROR)
     if until is not None and until.stream is None:
         print(f"restoring up to {moment_text(until.timestamp, exact=True)}", file=sys.stderr)
-    with told():
+    with report_errors():
         location = location_at(url)
         owner = chosen_owner(location, cluster_id)
     target = planning.RestoreTarget(until, until_index, until_deleted)
-    with told(), byte_progress("restoring") as bar:
+    with report_errors(), byte_progress("restoring") as bar:
         plan = planning.plan_restore(location, owner, target, bar, use_archive=not no_archive)
         done = restoring.restore(plan, data, node, addresses, bar)
     backup = plan.backup
-    facts: dict[str, Any] = asdict(done) | {"backup": backup_facts(backup), "lacking": []}
+    facts: dict[str, Any] = asdict(done) | {"backup": backup_json(backup), "lacking": []}
     lines = [f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}"]
     lines += [f"to {os.path.abspath(data)}"]
     warnings = [f"warning: {each}" for each in dict.fromkeys(plan.warnings)]
@@ -151,7 +151,7 @@ def restore(
     _warn(warnings)
 
 
-def _check_one_end(
+def _check_single_target(
     until: RestorePoint | None, index: int | None, deleted: str | None, *, no_archive: bool
 ) -> None:
     """Raise click.UsageError if the options that end a restore contradict each other."""

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cute_logger.common.units import counted
+from cute_logger.common.units import count_text
 from cute_logger.storage.errors import StorageError
 
 from ...backup.catalog import time_text
 from ...backup.location import location_at
 from ...backup.owners import InvalidChoice
 from ...backup.point_in_time import RestorePoint
-from ..connect import connected, is_pattern, json_option, on_loop, server_option
+from ..connect import connected_client, is_pattern, json_option, on_loop, server_option
 from ..output import byte_progress, print_json, print_table
-from .options import RestorePointType, told, url_argument
+from .options import RestorePointType, report_errors, url_argument
 from .owners import chosen_owner, owner_option
 from .stream_option import checked_streams
 
@@ -79,8 +79,8 @@ async def restore_stream(
     from ...backup.stream_restoring import restore_streams
 
     logging.getLogger("cute_logger").setLevel(logging.ERROR)  # as in `restore`
-    async with connected(server) as client:
-        with told(), byte_progress("restoring") as bar:
+    async with connected_client(server) as client:
+        with report_errors(), byte_progress("restoring") as bar:
             location = location_at(url)
             owner = chosen_owner(location, cluster_id, (await client.cluster()).cluster_id)
             try:
@@ -105,9 +105,11 @@ async def restore_stream(
         for each in restored:
             _print(each, positions)
     elif is_pattern(stream):
-        print_json({"streams": [_facts(each, positions) for each in restored], "errors": errors})
+        print_json(
+            {"streams": [_result_json(each, positions) for each in restored], "errors": errors}
+        )
     elif restored:
-        print_json(_facts(restored[0], positions))
+        print_json(_result_json(restored[0], positions))
     if errors:
         raise click.ClickException("\n".join(errors))
 
@@ -126,7 +128,7 @@ def _groups(restored: RestoredStream, positions: _Positions) -> list[tuple[str, 
     return [(key[0], positions[key]) for key in sorted(keys) if key in positions]
 
 
-def _facts(restored: RestoredStream, positions: _Positions) -> dict[str, Any]:
+def _result_json(restored: RestoredStream, positions: _Positions) -> dict[str, Any]:
     placed = {(one.group, each.name): one for each in restored.partitions for one in each.groups}
     groups = []
     for group, each in _groups(restored, positions):
@@ -147,7 +149,7 @@ def _print(restored: RestoredStream, positions: _Positions) -> None:
     """Print what was restored, and where its groups are in the cluster."""
     count, when = sum(each.records for each in restored.partitions), time_text(restored.timestamp)
     is_repeat = count and all(each.was_there and not each.groups for each in restored.partitions)
-    records = counted(count, "record")
+    records = count_text(count, "record")
     if is_repeat:
         print(f"{restored.name} already has the {records} as of {when}: nothing was changed")
     else:

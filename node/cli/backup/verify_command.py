@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cute_logger.common.defaults import DEFAULT_SERVERS
-from cute_logger.common.units import counted
+from cute_logger.common.units import count_text
 
 from ...backup.location import BackupLocation, location_at
 from ..connect import FIRST_CONTACT_S, client_of, json_option, server_option, urls_of
 from ..output import ByteBar, byte_progress, print_result
-from .options import told, url_argument
+from .options import report_errors, url_argument
 from .owners import known_owner, owner_option
 
 if TYPE_CHECKING:
@@ -40,17 +40,17 @@ def verify(url: str, cluster_id: str | None, server: str | None, as_json: bool) 
     """
     from ...backup import verify as library
 
-    with told():
+    with report_errors():
         location = location_at(url)
         owners = [known_owner(location, cluster_id)] if cluster_id else []
         with byte_progress("verifying") as bar:
             show = partial(_print_damage, None if as_json else bar)
             found = library.verify(location, owners, bar, show)
-        for damage in asyncio.run(_tell_cluster(server, location, owners, found)):
+        for damage in asyncio.run(_report_to_cluster(server, location, owners, found)):
             show(damage)
     damages = [each._asdict() for each in found.damages]
     facts: dict[str, Any] = {"sound": found.sound, "damages": damages}
-    text = f"{counted(found.sound, 'backup')} can be restored, {found.failed} cannot"
+    text = f"{count_text(found.sound, 'backup')} can be restored, {found.failed} cannot"
     for archive in found.archives:
         facts["replayed"] = facts.get("replayed", 0) + archive.entries
         state = "is sound" if archive.is_sound else "is damaged"
@@ -65,7 +65,7 @@ def _print_damage(bar: ByteBar | None, damage: Damage) -> None:
         bar.print(f"damage\t{damage.backup}\t{damage.reason}")
 
 
-async def _tell_cluster(
+async def _report_to_cluster(
     server: str | None, location: BackupLocation, owners: list[str], found: Verification
 ) -> list[Damage]:
     """Record the result, and return what was added to its damages.

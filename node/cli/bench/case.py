@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any, Self
 
-from cute_logger.common.units import counted
+from cute_logger.common.units import count_text
 
 CATCH_UP_BYTES = 128 * 1024 * 1024
 CATCH_UP_RECORDS_MAX = 500_000
@@ -86,11 +86,11 @@ class Case:
         if self.rate and self.kind in (Kind.FIXED_RATE, Kind.TAIL):
             parts.append(f"{self.rate:g}/s")
         if self.kind in (Kind.CATCH_UP, Kind.TAIL):
-            parts.append(counted(self.readers, "reader"))
+            parts.append(count_text(self.readers, "reader"))
         if self.producers > 1 and self.kind is not Kind.CATCH_UP:
-            parts.append(counted(self.producers, "producer"))
+            parts.append(count_text(self.producers, "producer"))
         if self.streams > 1:
-            parts.append(counted(self.streams, "stream"))
+            parts.append(count_text(self.streams, "stream"))
         if self.kind is Kind.PIPELINED and self.batch_bytes != BATCH_BYTES:
             parts.append(f"batches of {self.batch_bytes // 1024} KiB")
         return ", ".join(parts)
@@ -129,7 +129,9 @@ class Assignment:
         return cls(**{**shape, "kind": Kind(shape["kind"]), "case": case})
 
 
-def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assignment | None:
+def prefill_assignment(
+    case: Case, servers: Sequence[str], streams: Sequence[str]
+) -> Assignment | None:
     """Return the assignment that fills the streams before a catch-up case; None for other cases."""
     if case.kind is not Kind.CATCH_UP:
         return None

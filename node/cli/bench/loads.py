@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import cycle, islice
 
 from .case import DUE_BYTES, Assignment, Kind
-from .share import Share
+from .results import Share
 from .target import Sender, Target
 
 POOL_BYTES = 4 * 1024 * 1024
@@ -42,7 +42,7 @@ class Window:
         return self.begin <= moment < self.end
 
 
-def values_of(value_bytes: int) -> Iterator[bytes]:
+def random_values(value_bytes: int) -> Iterator[bytes]:
     """Yield random values endlessly, cycling through a pool of at most 4 MiB."""
     count = max(1, min(1024, POOL_BYTES // value_bytes))
     return cycle([os.urandom(value_bytes) for _ in range(count)])
@@ -107,15 +107,15 @@ class _Load:
             read = self._follow if kind is Kind.TAIL else self._catch_up
             await asyncio.gather(*(read(*each) for each in zip(targets, streams, strict=True)))
         elif kind is Kind.TAIL:
-            await self._feed(targets[0])
+            await self._produce_for_tail(targets[0])
         elif kind is Kind.FIXED_RATE:
-            await self._pace(targets[0])
+            await self._append_at_rate(targets[0])
         else:
-            produce = self._one_by_one if kind is Kind.ONE_IN_FLIGHT else self._pipeline
+            produce = self._append_sequentially if kind is Kind.ONE_IN_FLIGHT else self._pipeline
             await asyncio.gather(*(produce(targets[0], stream) for stream in streams))
 
-    async def _one_by_one(self, target: Target, stream: str) -> None:
-        values = values_of(self._case.value_bytes)
+    async def _append_sequentially(self, target: Target, stream: str) -> None:
+        values = random_values(self._case.value_bytes)
         while (sent_at := time.monotonic()) < self._window.end:
             await self._append(target, stream, next(values), sent_at)
 
@@ -142,7 +142,7 @@ class _Load:
         """Send values as fast as possible until the measurement window ends or, if the assignment
         sets `records`, until that many are sent.
         """
-        values = values_of(self._case.value_bytes)
+        values = random_values(self._case.value_bytes)
         step = target.values_per_send(self._case.value_bytes)
         sent, wanted = 0, self._assignment.records
         async with target.sender(stream) as sender:
@@ -168,9 +168,9 @@ class _Load:
 
         await sender.send(values, acknowledged)
 
-    async def _pace(self, target: Target) -> None:
+    async def _append_at_rate(self, target: Target) -> None:
         """Append at fixed times, whether or not earlier appends are done."""
-        values = values_of(self._case.value_bytes)
+        values = random_values(self._case.value_bytes)
         window, rate, streams = self._window, self._assignment.rate, self._assignment.streams
         under_way = asyncio.Semaphore(IN_FLIGHT_MAX)
         tasks: set[asyncio.Task[None]] = set()
@@ -181,25 +181,25 @@ class _Load:
 
         count = round(rate * (window.end - window.start))
         for due, stream in zip(due_times(window.start, rate, count), cycle(streams)):
-            await _until(due)
+            await _sleep_until(due)
             await under_way.acquire()
             task = asyncio.create_task(self._append(target, stream, next(values), due))
             tasks.add(task)
             task.add_done_callback(done)
         await asyncio.gather(*tasks)
 
-    async def _feed(self, target: Target) -> None:
+    async def _produce_for_tail(self, target: Target) -> None:
         """Produce the records of the tail case on a fixed schedule, each stamped with its scheduled
         time.
         """
-        values, streams = values_of(self._case.value_bytes), self._assignment.streams
+        values, streams = random_values(self._case.value_bytes), self._assignment.streams
         count = self._case.paced_per_stream * len(streams)  # what the readers wait for
         times = due_times(self._window.start, self._assignment.rate, count)
         async with AsyncExitStack() as stack:
             senders = [await stack.enter_async_context(target.sender(each)) for each in streams]
             for due, sender in zip(times, cycle(senders)):
-                await _until(due)
-                await self._send(sender, [stamped(next(values), due)], due)
+                await _sleep_until(due)
+                await self._send(sender, [with_send_time(next(values), due)], due)
 
     async def _follow(self, target: Target, stream: str) -> None:
         """Tail a stream and record delivery latencies, until all expected records have arrived."""
@@ -232,11 +232,11 @@ class _Load:
             self._share.fail(ValueError(f"{stream}: {count} of {wanted} records read"))
 
 
-async def _until(due: float) -> None:
+async def _sleep_until(due: float) -> None:
     if (early := due - time.monotonic()) > 0:
         await asyncio.sleep(early)
 
 
-def stamped(value: bytes, due: float) -> bytes:
+def with_send_time(value: bytes, due: float) -> bytes:
     """Return `value` with its first eight bytes replaced by the scheduled send time `due`."""
     return _DUE.pack(due) + value[DUE_BYTES:]

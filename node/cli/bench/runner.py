@@ -10,8 +10,8 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from .case import Assignment, Case, assignments_of, fill_of
-from .share import Outcome, Share, outcome_of
+from .case import Assignment, Case, assignments_of, prefill_assignment
+from .results import Outcome, Share, aggregate_counts
 from .target import Target
 
 WORKER = (sys.executable, "-P", "-m", "cute_logger.node.cli.bench.worker")
@@ -44,14 +44,14 @@ async def measure(
     is called when all workers are ready, just before they start. Raises WorkerFailed, TimeoutError.
     """
     async with _streams(case, admin) as streams:
-        fill = fill_of(case, servers, streams)
+        fill = prefill_assignment(case, servers, streams)
         if fill is not None:
             share = (await _run([fill], worker, FILL_S))[0]
             if share.errors:
                 raise WorkerFailed(f"could not append the records to read: {share.error}")
         assignments = assignments_of(case, servers, streams)
         shares = await _run(assignments, worker, case.warm_up_s + case.seconds + END_S, begins)
-        return outcome_of(
+        return aggregate_counts(
             case,
             [
                 (assignment.role, share)
@@ -87,13 +87,13 @@ async def _run(
             for worker, assignment in zip(workers, assignments, strict=True):
                 await _send_line(worker, json.dumps(assignment.to_dict()))
             for worker in workers:
-                await _line(worker)
+                await _read_line(worker)
         begins()
         start = time.monotonic() + LEAD_S
         for worker in workers:
             await _send_line(worker, repr(start))
         async with asyncio.timeout(timeout_s):
-            shares = [Share.from_dict(json.loads(await _line(worker))) for worker in workers]
+            shares = [Share.from_dict(json.loads(await _read_line(worker))) for worker in workers]
             await asyncio.gather(*(worker.wait() for worker in workers))
             return shares
     finally:
@@ -122,7 +122,7 @@ async def _send_line(worker: asyncio.subprocess.Process, line: str) -> None:
         raise WorkerFailed("a worker exited before it received its assignment") from None
 
 
-async def _line(worker: asyncio.subprocess.Process) -> str:
+async def _read_line(worker: asyncio.subprocess.Process) -> str:
     assert worker.stdout is not None
     line = await worker.stdout.readline()
     if not line:

@@ -32,7 +32,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cute_logger.common.tls.certificates import NODE_URI
 from cute_logger.common.tls.pem import read_pem
-from cute_logger.storage.filesystem import share_owner
+from cute_logger.storage.filesystem import inherit_owner
 
 CA_DAYS: Final = 3650
 CLOCKS_APART: Final = timedelta(hours=1)
@@ -48,7 +48,7 @@ class Authority:
     @classmethod
     def new(cls) -> Self:
         key = ec.generate_private_key(ec.SECP256R1())
-        name = _named("Cute Logger CA")
+        name = _x509_name("Cute Logger CA")
         use = _key_usage(signs_certificates=True)
         builder = (
             _builder(name, name, key, datetime.now(UTC) + timedelta(days=CA_DAYS))
@@ -83,7 +83,7 @@ class Authority:
             "ca-key.pem": _pem(self._key),
         }
 
-    def certify(self, node: str, hosts: Iterable[str], days: int) -> dict[str, bytes]:
+    def issue_certificate(self, node: str, hosts: Iterable[str], days: int) -> dict[str, bytes]:
         """Issue a certificate and key for `node`, valid for `hosts`; return the contents by file
         name.
 
@@ -98,7 +98,7 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         certificate = (
-            _builder(_named(node), self.certificate.subject, key, end)
+            _builder(_x509_name(node), self.certificate.subject, key, end)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -145,7 +145,7 @@ def write(folder: Path, files: Mapping[str, bytes]) -> None:
             is_same_group = new.stat().st_gid == before.st_gid
             new.chmod(stat.S_IMODE(before.st_mode) & (0o777 if is_same_group else 0o707))
         elif name != "ca-key.pem":
-            share_owner(str(new))
+            inherit_owner(str(new))
         new.replace(old)
 
 
@@ -179,7 +179,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _named(common_name: str) -> x509.Name:
+def _x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 

@@ -9,8 +9,8 @@ import click
 from ...addresses import is_address, parse_names
 from ...setting_values import parse_node_id
 from ..connect import json_option
+from ..option_types import LocalPath, days_type
 from ..output import print_json
-from ..positions import LocalPath, days_type
 
 
 @click.group(epilog="Example: cute certs init certs --node n1=10.0.0.1 --node n2=10.0.0.2")
@@ -49,7 +49,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
 
     from .authority import opened, write
 
-    hosts_of = dict(map(_parsed, nodes))
+    hosts_of = dict(map(_parse_node, nodes))
     if len(hosts_of) < len(nodes):
         raise click.UsageError("--node: duplicate node id")
     try:
@@ -61,7 +61,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
             if path.exists() and not renew:
                 click.echo(f"{path} already exists; use --renew to replace it", err=True)
             else:
-                files |= authority.certify(node, hosts, days)
+                files |= authority.issue_certificate(node, hosts, days)
         write(folder, files)
     except ValueError as error:
         raise click.ClickException(str(error)) from error
@@ -73,7 +73,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
             click.echo(name)
 
 
-def _parsed(text: str) -> tuple[str, set[str]]:
+def _parse_node(text: str) -> tuple[str, set[str]]:
     node, _, after = text.partition("=")
     hosts = {host.strip() for host in after.split(",")}
     addresses = {host for host in hosts if is_address(host)}

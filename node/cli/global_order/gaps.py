@@ -18,7 +18,7 @@ skip_gaps_option = click.option(
 )
 
 
-async def past_gaps(
+async def pages_skipping_gaps(
     read: ReadPages, stream: str, start: int | None = None, stop: int | None = None, **options: Any
 ) -> AsyncGenerator[Page, None]:
     """Yield the pages of `read`, skipping removed records with a note on stderr."""

@@ -18,7 +18,7 @@ from cute_logger.client import AsyncClient, LogPage, Record
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
 
-from ..positions import Position
+from ..option_types import Position
 
 Records = AsyncGenerator[tuple[None, list[Record]], None]
 """Records in the form that `print_all` takes. The partition label is None, because each record
@@ -32,7 +32,7 @@ LATER_RECORDS_TOLD = 500_000
 """
 
 
-async def read_order(
+async def read_global_order(
     client: AsyncClient,
     streams: str,
     start: Position,
@@ -47,12 +47,12 @@ async def read_order(
 
     `options` are as in `read_log`.
     """
-    await note_unmatched(client, streams)
+    await warn_of_unmatched(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
         pages = _pages(client, streams, start, stop, last, order="desc", **options)
-        newest, _ = await _first(pages, last)
+        newest, _ = await _first_records(pages, last)
         yield None, newest if is_reverse else newest[::-1]
         return
     order = "desc" if is_reverse else "asc"
@@ -62,7 +62,7 @@ async def read_order(
             yield None, page.records
 
 
-async def tail_order(
+async def tail_global_order(
     client: AsyncClient,
     streams: str,
     start: Position,
@@ -73,11 +73,13 @@ async def tail_order(
     """Yield the records of the global order from `start` on, or the newest `last` records, and then
     new records as they arrive.
     """
-    await note_unmatched(client, streams)
+    await warn_of_unmatched(client, streams)
     options: dict[str, Any] = {**filters, **_range(start, None)}
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
-        newest, end = await _newest(client, streams, last or -(start.offset or 0), **filters)
+        newest, end = await _newest_records(
+            client, streams, last or -(start.offset or 0), **filters
+        )
         yield None, newest[::-1]
         options = {**filters, "after": end}
     elif start.timestamp:
@@ -100,7 +102,7 @@ async def index_at(client: AsyncClient, streams: str, position: Position) -> int
 
     A non-negative number is returned unchanged; a negative one counts records from the end.
     """
-    await note_unmatched(client, streams)
+    await warn_of_unmatched(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
             streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
@@ -108,7 +110,7 @@ async def index_at(client: AsyncClient, streams: str, position: Position) -> int
         return page.after
     if (number := position.offset or 0) >= 0:
         return number
-    newest, end = await _newest(client, streams, -number, consistency="linearizable")
+    newest, end = await _newest_records(client, streams, -number, consistency="linearizable")
     return (newest[-1].index or 1) - 1 if newest else end
 
 
@@ -146,10 +148,10 @@ async def _pages(
             yield page
             before, later = later, later + (size if page.next >= cut else 0)
             if before < LATER_RECORDS_TOLD <= later:
-                _note_long_search(int(cut))
+                _warn_of_long_search(int(cut))
 
 
-def _note_long_search(cut: int) -> None:
+def _warn_of_long_search(cut: int) -> None:
     sys.stdout.buffer.flush()
     click.echo(
         "cute: still searching later records, because producers may have set earlier timestamps. If"
@@ -158,17 +160,17 @@ def _note_long_search(cut: int) -> None:
     )
 
 
-async def _newest(
+async def _newest_records(
     client: AsyncClient, streams: str, count: int, **options: Any
 ) -> tuple[list[Record], int]:
     """Return the `count` newest records, newest first, and the last Raft index that the read
     covered.
     """
     pages = _pages(client, streams, Position(), None, count, order="desc", **options)
-    return await _first(pages, count)
+    return await _first_records(pages, count)
 
 
-async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
+async def _first_records(pages: Pages, count: int) -> tuple[list[Record], int]:
     """Return the first `count` records, and the last Raft index of the pages' range."""
     records: list[Record] = []
     end = 0
@@ -179,7 +181,7 @@ async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
     return records[:count], end
 
 
-async def note_unmatched(client: AsyncClient, streams: str) -> None:
+async def warn_of_unmatched(client: AsyncClient, streams: str) -> None:
     """Report on stderr each name or pattern that matches no stream: it may be misspelt."""
     for each in checked_patterns(streams).split(","):
         if not (await client.read_log_page(each, until=0)).streams:

@@ -10,7 +10,7 @@ from cute_logger.client.errors import BeyondHighWatermark
 from cute_logger.client.iterators import each_record
 
 
-async def by_time(
+async def merge_by_time(
     partitions: Mapping[str | None, AsyncGenerator[Page | SearchPage, None]], *, is_reverse: bool
 ) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
     """Yield records with their partition's label, merged by timestamp if there are several

@@ -18,7 +18,7 @@ from cute_logger.client.api.groups import GroupCalls
 from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.endpoints import without_password
-from cute_logger.client.transport.trust import system_trust, trust_in
+from cute_logger.client.transport.trust import load_ca_context, system_tls_context
 
 from ..connect import client_of, json_option, on_loop, server_option, urls_of
 from ..output import print_json
@@ -43,13 +43,13 @@ async def doctor(server: str | None, as_json: bool) -> int:
     Exit status: 0 if healthy, 1 if something needs attention, 2 if appends are not possible. Each
     finding names its runbook in docs/runbooks.
     """
-    survey = await examine(urls_of(server))
+    survey = await survey_cluster(urls_of(server))
     findings = diagnose(survey)
-    code = _code_of(findings)
+    code = _exit_code(findings)
     if as_json:
         print_json(report_of(survey))
         return code
-    info = survey.best() if survey.views else None
+    info = survey.best_view() if survey.views else None
     print(f"{VERDICTS[code]}: {_summary(info, findings)}")
     site = f"{min(survey.views).rstrip('/')}/" if survey.views else ""  # nodes serve the runbooks
     for finding in [*findings, *notes(survey)]:
@@ -58,16 +58,16 @@ async def doctor(server: str | None, as_json: bool) -> int:
     return code
 
 
-def _code_of(findings: list[Finding]) -> int:
+def _exit_code(findings: list[Finding]) -> int:
     return 2 if any(finding.is_down for finding in findings) else 1 if findings else 0
 
 
 def report_of(survey: Survey) -> dict[str, object]:
     """Return the verdict and all findings and notes as a dict for JSON output."""
     findings = diagnose(survey)
-    info = survey.best() if survey.views else None
+    info = survey.best_view() if survey.views else None
     return {
-        "verdict": VERDICTS[_code_of(findings)],
+        "verdict": VERDICTS[_exit_code(findings)],
         "leader": info.leader if info is not None else None,
         "may_fail": max(0, spare_count(info)) if info is not None else 0,
         "findings": [asdict(finding) for finding in findings],
@@ -85,7 +85,7 @@ def _summary(info: ClusterInfo | None, findings: list[Finding]) -> str:
     )
 
 
-async def ask_all(urls: list[str]) -> Survey:
+async def query_nodes(urls: list[str]) -> Survey:
     """Query the given nodes and those they advertise; only over TLS if all given URLs use it."""
     scheme = "https:" if all(url.startswith("https:") for url in urls) else "http"
     views: dict[str, ClusterInfo] = {}
@@ -93,7 +93,7 @@ async def ask_all(urls: list[str]) -> Survey:
     waiting = set(urls)
     while waiting:
         asked = sorted(waiting)
-        for url, answer in zip(asked, await asyncio.gather(*map(_ask, asked)), strict=True):
+        for url, answer in zip(asked, await asyncio.gather(*map(_query_node, asked)), strict=True):
             if isinstance(answer, ClusterInfo):
                 views[url] = answer
             else:
@@ -101,16 +101,16 @@ async def ask_all(urls: list[str]) -> Survey:
         told = {node.http for view in views.values() for node in view.nodes if node.http}
         named = {url for url in told if url.startswith(scheme)}
         waiting = named - views.keys() - failures.keys()
-    ends = await asyncio.gather(*(asyncio.to_thread(_certificate_end, url) for url in views))
+    ends = await asyncio.gather(*(asyncio.to_thread(_certificate_expiry, url) for url in views))
     known = {url: end for url, end in zip(views, ends, strict=True) if end is not None}
-    return Survey(_shown(views), _shown(failures), _shown(known))
+    return Survey(_with_masked_urls(views), _with_masked_urls(failures), _with_masked_urls(known))
 
 
-def _shown(by_url: dict[str, T]) -> dict[str, T]:
+def _with_masked_urls(by_url: dict[str, T]) -> dict[str, T]:
     return {without_password(url): each for url, each in by_url.items()}
 
 
-async def _ask(url: str) -> ClusterInfo | str:
+async def _query_node(url: str) -> ClusterInfo | str:
     try:
         async with client_of(ClusterCalls, url) as client:
             return await client.cluster(timeout=RESPONSE_S)
@@ -118,9 +118,9 @@ async def _ask(url: str) -> ClusterInfo | str:
         return str(error)
 
 
-async def examine(urls: list[str]) -> Survey:
+async def survey_cluster(urls: list[str]) -> Survey:
     """Query all nodes, and add the groups that the token may read if they are listed in time."""
-    survey = await ask_all(urls)
+    survey = await query_nodes(urls)
     given = {without_password(url): url for url in urls}
     for url, view in survey.views.items():
         if view.leader == view.node:
@@ -130,13 +130,13 @@ async def examine(urls: list[str]) -> Survey:
     return survey
 
 
-def trust() -> ssl.SSLContext:
+def tls_context() -> ssl.SSLContext:
     """Return a TLS context with the CA that the client uses."""
     ca = os.environ.get("CUTE_CA")
-    return trust_in(ca) if ca else system_trust()
+    return load_ca_context(ca) if ca else system_tls_context()
 
 
-def _certificate_end(url: str) -> float | None:
+def _certificate_expiry(url: str) -> float | None:
     """Return the expiry of a node's certificate, seconds since the epoch; None without one."""
     parts = urlsplit(url)
     if parts.scheme != "https" or parts.hostname is None:
@@ -144,7 +144,7 @@ def _certificate_end(url: str) -> float | None:
     try:
         with (
             socket.create_connection((parts.hostname, parts.port or 443), RESPONSE_S) as plain,
-            trust().wrap_socket(plain, server_hostname=parts.hostname) as secured,
+            tls_context().wrap_socket(plain, server_hostname=parts.hostname) as secured,
         ):
             shown = secured.getpeercert() or {}
     except OSError:

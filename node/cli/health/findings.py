@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.removed_jobs import TRIMMED
-from cute_logger.common.units import about_duration, about_size
+from cute_logger.common.units import approx_duration, approx_size
 
 from .quorum import majority_of, spare_count, voters_of
 
@@ -59,7 +59,7 @@ class Survey:
     groups: Sequence[GroupInfo] = ()
     """The consumer groups, if the leader has listed them."""
 
-    def best(self) -> ClusterInfo:
+    def best_view(self) -> ClusterInfo:
         """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
         views = self.views.values()
         replaced = {cluster_id for view in views for cluster_id in view.replaces}
@@ -74,33 +74,35 @@ def diagnose(survey: Survey) -> list[Finding]:
     """Return what is wrong, the most serious first."""
     if not survey.views:
         tried = "; ".join(f"{url}: {reason}" for url, reason in survey.failures.items())
-        return [Finding("unreachable", f"no node responds: {tried}", _page(tried), is_down=True)]
-    info = survey.best()
+        return [
+            Finding("unreachable", f"no node responds: {tried}", _runbook_for(tried), is_down=True)
+        ]
+    info = survey.best_view()
     clusters = [*other_clusters(survey, info)]
     if info.fenced_by is not None:
         return clusters
     own = {url: view for url, view in survey.views.items() if not _is_foreign(view, info)}
     survey = replace(survey, views=own)
     if info.leader is None:
-        files = [*_unusable_files(survey), *_old_copies(survey)]
-        return [*clusters, *_no_leader(survey, info), *files, *_of_nodes(info)]
+        files = [*_tls_file_findings(survey), *_old_copy_findings(survey)]
+        return [*clusters, *_no_leader_findings(survey, info), *files, *_node_findings(info)]
     return [
         *clusters,
-        *_disks(info),
-        *_silent(survey, info),
-        *(_joining(info) if spare_count(info) <= 0 else ()),
-        *_links(survey, info),
-        *_unusable_files(survey),
-        *_certificates(survey),
-        *_issuers(survey),
-        *_tokens(survey),
-        *_backups(info),
-        *_verification(info),
-        *_archive(info),
-        *_limits(info),
-        *_removed_jobs(info),
-        *_old_copies(survey),
-        *_of_nodes(info),
+        *_disk_findings(info),
+        *_silent_node_findings(survey, info),
+        *(_joining_findings(info) if spare_count(info) <= 0 else ()),
+        *_link_findings(survey, info),
+        *_tls_file_findings(survey),
+        *_certificate_findings(survey),
+        *_issuer_findings(survey),
+        *_token_findings(survey),
+        *_backup_findings(info),
+        *_verification_findings(info),
+        *_archive_findings(info),
+        *_limit_findings(info),
+        *_removed_job_findings(info),
+        *_old_copy_findings(survey),
+        *_node_findings(info),
     ]
 
 
@@ -137,12 +139,12 @@ def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
             yield Finding("other_cluster", reason, "two-clusters", node)
 
 
-def _limits(info: ClusterInfo) -> Iterator[Finding]:
+def _limit_findings(info: ClusterInfo) -> Iterator[Finding]:
     for limit in info.limits:
         yield Finding(f"limit_{limit.name}", limit.detail, "limits")
 
 
-def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
+def _removed_job_findings(info: ClusterInfo) -> Iterator[Finding]:
     for removed in info.removed_jobs:
         if removed.reason == TRIMMED:
             yield Finding("jobs_removed", str(removed), "group-lag")
@@ -150,20 +152,20 @@ def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
 
 def notes(survey: Survey) -> Iterator[Finding]:
     """Yield the findings that do not affect the verdict."""
-    if survey.views and spare_count(info := survey.best()) > 0:
-        yield from _joining(info)
+    if survey.views and spare_count(info := survey.best_view()) > 0:
+        yield from _joining_findings(info)
     if survey.views:
-        yield from _two_voters(survey.best())
+        yield from _two_voter_findings(survey.best_view())
     for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
         for stream, problems in view.log_problems.items():
             reason = f"logs sent to {view.node} for the stream {stream} had {problems}"
             yield Finding("log_lines", reason, "log-lines", view.node, url)
     yield from group_gaps(survey.groups)
     if survey.views:
-        yield from _verification_notes(survey.best())
+        yield from _verification_notes(survey.best_view())
 
 
-def _two_voters(info: ClusterInfo) -> Iterator[Finding]:
+def _two_voter_findings(info: ClusterInfo) -> Iterator[Finding]:
     """Yield a note if both of two voters are there; otherwise a finding says what is missing."""
     voters = voters_of(info)
     is_growing = any(node.becomes_voter for node in info.nodes)
@@ -184,24 +186,26 @@ def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
             )
 
 
-def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+def _no_leader_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     waits_for = {node.id: "does not respond" for node in info.nodes if node.http in survey.failures}
     for view in survey.views.values():
-        waits_for |= {n: why for n, why in view.waits_for.items() if n not in _responding(survey)}
+        waits_for |= {
+            n: why for n, why in view.waits_for.items() if n not in _responding_nodes(survey)
+        }
     missing = "; ".join(
         f"{node.id} ({node.http or node.raft}) {waits_for[node.id]}"
         for node in info.nodes
         if node.id in waits_for
     )
-    there = ", ".join(sorted(_responding(survey)))
+    there = ", ".join(sorted(_responding_nodes(survey)))
     if info.cluster_id is None:
         yield Finding("not_founded", _why_no_cluster(info, missing), "first-start", is_down=True)
         return
     needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
     reason = f"no leader: {needed}. Reachable: {there}; {missing or 'no other node is missing'}"
     yield Finding("no_leader", reason, "no-leader", is_down=True)
-    learners = [node.id for node in info.nodes if node.id in _responding(survey)]
-    if learners and not _responding(survey) & {node.id for node in voters_of(info)}:
+    learners = [node.id for node in info.nodes if node.id in _responding_nodes(survey)]
+    if learners and not _responding_nodes(survey) & {node.id for node in voters_of(info)}:
         reason = f"no voter responds; if all are lost, {' or '.join(learners)} can take over"
         yield Finding("voters_gone", reason, "site-lost")
 
@@ -217,11 +221,11 @@ def _why_no_cluster(info: ClusterInfo, missing: str) -> str:
     return f"{info.node} is not a member of a cluster; to add it, run `{add}` at a member"
 
 
-def _responding(survey: Survey) -> set[str]:
+def _responding_nodes(survey: Survey) -> set[str]:
     return {view.node for view in survey.views.values()}
 
 
-def _disks(info: ClusterInfo) -> Iterator[Finding]:
+def _disk_findings(info: ClusterInfo) -> Iterator[Finding]:
     short = [node for node in info.nodes if node.disk_is_short]
     if not short:
         return
@@ -229,13 +233,13 @@ def _disks(info: ClusterInfo) -> Iterator[Finding]:
     roomy = sum(node.connected and not node.disk_is_short for node in voters)
     refused = roomy < majority_of(info) or any(node.id == info.leader for node in short)
     for node in short:
-        free = about_size(node.disk_free_bytes or 0)
+        free = approx_size(node.disk_free_bytes or 0)
         if _has_fewer_inodes(node, reserves=1):
             free = f"{node.disk_free_inodes} inodes"
         reason = f"the disk of {node.id} has {free} left, less than its reserve"
         if refused:
             reason = f"appends are refused: {reason}"
-        yield _of(
+        yield _node_finding(
             node, "appends_refused" if refused else "disk_short", reason, "disk-short", refused
         )
 
@@ -245,21 +249,21 @@ def _has_fewer_inodes(node: NodeInfo, reserves: int) -> bool:
     return free is not None and reserve is not None and free < reserves * reserve
 
 
-def _page(failure: str) -> str:
+def _runbook_for(failure: str) -> str:
     """Choose the runbook for a node that did not respond, from the error's text."""
     if "is fenced" in failure:  # a fenced node accepts only the root token
         return "two-clusters"
     return "certificates" if "certificate" in failure else "peer-down"
 
 
-def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+def _silent_node_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     spare = spare_count(info)
     more = "no further failure can be tolerated" if spare <= 0 else f"{spare} more can fail"
     for node in info.nodes:
         if not node.connected:
             seen = node.last_seen_ms
-            since = "" if seen is None else f" for {about_duration(seen)}"
-            page = _page(survey.failures.get(node.http or "", ""))
+            since = "" if seen is None else f" for {approx_duration(seen)}"
+            page = _runbook_for(survey.failures.get(node.http or "", ""))
             why = ": its certificate is rejected" if page == "certificates" else ""
             effect = more if node.role == "voter" else "it has no vote"
             state = "has never connected" if node.never_connected else f"is unreachable{since}"
@@ -269,34 +273,34 @@ def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
                     ". Features above level 1 are disabled until you start it, or run"
                     f" `cute cluster remove {node.id}`"
                 )
-            yield _of(node, "node_down", reason, page)
+            yield _node_finding(node, "node_down", reason, page)
 
 
-def _joining(info: ClusterInfo) -> Iterator[Finding]:
+def _joining_findings(info: ClusterInfo) -> Iterator[Finding]:
     """Yield a finding for each future voter that is catching up, as after a restore."""
     effect = "; no failure can be tolerated until then" if spare_count(info) <= 0 else ""
     for node in info.nodes:
         if node.connected and node.becomes_voter:
             reason = f"{node.id} is catching up, and has no vote yet{effect}"
-            yield _of(node, "joining", reason, "peer-down")
+            yield _node_finding(node, "joining", reason, "peer-down")
 
 
-def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+def _link_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     """Yield findings about nodes that run, but that some nodes or clients cannot reach."""
     heard = {node.id: node for node in info.nodes if node.connected}
     for node in heard.values():
         if node.http is not None and node.http in survey.failures:
             failure = survey.failures[node.http]
             reason = f"{node.id} does not respond to clients: {failure}"
-            yield _of(node, "clients_cut_off", reason, _page(failure))
+            yield _node_finding(node, "clients_cut_off", reason, _runbook_for(failure))
     for view in survey.views.values():
         for node in view.nodes:
             if not node.connected and node.id in heard and view.node in heard:
                 reason = f"{view.node} cannot reach {node.id}, though other nodes can"
-                yield _of(node, "link_down", reason, "peer-down")
+                yield _node_finding(node, "link_down", reason, "peer-down")
 
 
-def _unusable_files(survey: Survey) -> Iterator[Finding]:
+def _tls_file_findings(survey: Survey) -> Iterator[Finding]:
     """Yield a finding for each node with unusable TLS files, however many addresses it has."""
     for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
         if view.certificate_fault:
@@ -305,23 +309,23 @@ def _unusable_files(survey: Survey) -> Iterator[Finding]:
             yield Finding("certificate_files", reason, "certificates", view.node, url)
 
 
-def _old_copies(survey: Survey) -> Iterator[Finding]:
+def _old_copy_findings(survey: Survey) -> Iterator[Finding]:
     for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
         for path, why in view.old_copies.items():
             reason = f"{view.node} keeps {path}, which may hold removed records: {why}"
             yield Finding("old_copy", reason, "damaged-files", view.node, url)
 
 
-def _certificates(survey: Survey) -> Iterator[Finding]:
+def _certificate_findings(survey: Survey) -> Iterator[Finding]:
     for url, end in survey.certificate_ends.items():
         left_ms = int((end - time.time()) * 1000)
         if left_ms < CERTIFICATE_SOON_MS:
-            node, left = survey.views[url].node, about_duration(left_ms)
+            node, left = survey.views[url].node, approx_duration(left_ms)
             reason = f"the certificate of {node} expires in {left}"
             yield Finding("certificate", reason, "certificates", node, url)
 
 
-def _issuers(survey: Survey) -> Iterator[Finding]:
+def _issuer_findings(survey: Survey) -> Iterator[Finding]:
     """Yield findings about the rest of each node's chain, which only the node itself can see."""
     for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
         ends = survey.certificate_ends
@@ -336,7 +340,7 @@ def _issuers(survey: Survey) -> Iterator[Finding]:
                 yield Finding("certificate_chain", reason, "certificates", view.node, url)
 
 
-def _tokens(survey: Survey) -> Iterator[Finding]:
+def _token_findings(survey: Survey) -> Iterator[Finding]:
     ends = {
         name: end for view in survey.views.values() for name, end in view.expiring_tokens.items()
     }
@@ -350,35 +354,35 @@ def _tokens(survey: Survey) -> Iterator[Finding]:
 
 def _expiry(end_ms: int) -> str:
     left_ms = end_ms - int(time.time() * 1000)
-    span = about_duration(abs(left_ms))
+    span = approx_duration(abs(left_ms))
     return f"expires in {span}" if left_ms > 0 else f"expired {span} ago"
 
 
-def _backups(info: ClusterInfo) -> Iterator[Finding]:
+def _backup_findings(info: ClusterInfo) -> Iterator[Finding]:
     now_ms = time.time() * 1000
     if info.newest_backup_at is not None:
         age_ms = int(now_ms - info.newest_backup_at)
         if age_ms > BACKUP_OLD_MS:
-            reason = f"the newest backup is {about_duration(age_ms)} old"
+            reason = f"the newest backup is {approx_duration(age_ms)} old"
             yield Finding("backup_old", reason, "backups")
     elif info.oldest_record_at is not None:
         age_ms = int(now_ms - info.oldest_record_at)
         if age_ms > UNSAVED_MS:
-            reason = f"no backup has ever been taken, and records are {about_duration(age_ms)} old"
+            reason = f"no backup has ever been taken, and records are {approx_duration(age_ms)} old"
             yield Finding("no_backup", reason, "backups")
 
 
-def _verification(info: ClusterInfo) -> Iterator[Finding]:
+def _verification_findings(info: ClusterInfo) -> Iterator[Finding]:
     now_ms = int(time.time() * 1000)
     if info.verify_failed_at is not None and info.verify_failed_at >= (info.verified_at or 0):
-        age = about_duration(max(0, now_ms - info.verify_failed_at))
+        age = approx_duration(max(0, now_ms - info.verify_failed_at))
         yield Finding("backup_damaged", f"`cute backup verify` found damage {age} ago", "backups")
     elif info.verified_at is not None and now_ms - info.verified_at > VERIFIED_OLD_MS:
         yield Finding("verification_old", _last_verified(info.verified_at), "backups")
 
 
 def _verification_notes(info: ClusterInfo) -> Iterator[Finding]:
-    if info.newest_backup_at is None or any(_verification(info)):
+    if info.newest_backup_at is None or any(_verification_findings(info)):
         return
     if info.verified_at is None:
         reason = "no backup has been proven restorable: schedule `cute backup verify`"
@@ -388,70 +392,70 @@ def _verification_notes(info: ClusterInfo) -> Iterator[Finding]:
 
 
 def _last_verified(at_ms: int) -> str:
-    age = about_duration(max(0, int(time.time() * 1000) - at_ms))
+    age = approx_duration(max(0, int(time.time() * 1000) - at_ms))
     return f"the backups were last proven restorable {age} ago"
 
 
-def _archive(info: ClusterInfo) -> Iterator[Finding]:
+def _archive_findings(info: ClusterInfo) -> Iterator[Finding]:
     now_ms = int(time.time() * 1000)
     if info.archived_at is not None and (age_ms := now_ms - info.archived_at) > ARCHIVE_BEHIND_MS:
-        reason = f"the archive was last up to date {about_duration(age_ms)} ago"
+        reason = f"the archive was last up to date {approx_duration(age_ms)} ago"
         yield Finding("archive_behind", reason, "archive")
     if info.archive_gap_at is not None and now_ms - info.archive_gap_at < ARCHIVE_GAP_MS:
         reason = "the archive has a new gap: some moments cannot be restored"
         yield Finding("archive_gap", reason, "archive")
 
 
-def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:
+def _node_findings(info: ClusterInfo) -> Iterator[Finding]:
     """Yield findings from the nodes' own reports, grouped by kind."""
-    slow_network = partial(_slow_network, info)
+    slow_network = partial(_check_network_latency, info)
     checks: tuple[Callable[[NodeInfo], _Found], ...]
     checks = (
-        _damage,
-        _disk_soon,
-        _few_inodes,
-        _clock,
-        _behind,
-        _slow_disk,
+        _check_damage,
+        _check_disk_forecast,
+        _check_inodes,
+        _check_clock,
+        _check_lag,
+        _check_disk_latency,
         slow_network,
-        _few_files,
+        _check_file_limit,
     )
     for check in checks:
         for node in info.nodes:
             found = check(node)
             if found is not None:
-                yield _of(node, *found)
-    yield from _differences(info)
+                yield _node_finding(node, *found)
+    yield from _mismatch_findings(info)
     for node in info.nodes:
         if node.drained:
             reason = (
                 f"{node.id} is drained and will not lead until `cute cluster undrain {node.id}`"
             )
-            yield _of(node, "drained", reason, "upgrade")
+            yield _node_finding(node, "drained", reason, "upgrade")
 
 
 _Found: TypeAlias = tuple[str, str, str] | None
 """The result of checking one node: the finding's code, reason and runbook, or None if it passed."""
 
 
-def _damage(node: NodeInfo) -> _Found:
+def _check_damage(node: NodeInfo) -> _Found:
     if not node.damaged_places:
         return None
     reason = f"{node.id} has {node.damaged_places} damaged ranges and is repairing them"
     return "damage", reason, "damaged-files"
 
 
-def _disk_soon(node: NodeInfo) -> _Found:
+def _check_disk_forecast(node: NodeInfo) -> _Found:
     if node.disk_full_in_ms is None or node.disk_full_in_ms > DISK_SOON_MS:
         return None
-    when = about_duration(node.disk_full_in_ms)
+    when = approx_duration(node.disk_full_in_ms)
     reason = f"the disk of {node.id} will be full in {when}: usage has grown steadily for hours"
     return "disk_soon", reason, "disk-short"
 
 
-def _few_inodes(node: NodeInfo) -> _Found:
+def _check_inodes(node: NodeInfo) -> _Found:
     if _has_fewer_inodes(node, reserves=1) or not _has_fewer_inodes(node, reserves=2):
-        return None  # below the reserve, `_disks` reports it
+        return None  # below the reserve, `_disk_findings` reports it
     reason = (
         f"the disk of {node.id} has {node.disk_free_inodes} inodes left; new streams and appends"
         f" are refused below {node.disk_reserve_inodes}"
@@ -459,30 +463,30 @@ def _few_inodes(node: NodeInfo) -> _Found:
     return "few_inodes", reason, "disk-short"
 
 
-def _clock(node: NodeInfo) -> _Found:
+def _check_clock(node: NodeInfo) -> _Found:
     offset_ms = node.clock_offset_ms or 0
     if abs(offset_ms) <= CLOCK_OFF_MS:
         return None
     side = "ahead of" if offset_ms > 0 else "behind"
-    off = about_duration(abs(offset_ms))
+    off = approx_duration(abs(offset_ms))
     return "clock_off", f"the clock of {node.id} is {off} {side} the majority's", "clock-off"
 
 
-def _behind(node: NodeInfo) -> _Found:
+def _check_lag(node: NodeInfo) -> _Found:
     if node.behind_ms is None or node.behind_ms <= BEHIND_MS:
         return None
-    lacks = f"{about_duration(node.behind_ms)} of appends, {about_size(node.behind_bytes or 0)}"
+    lacks = f"{approx_duration(node.behind_ms)} of appends, {approx_size(node.behind_bytes or 0)}"
     return "behind", f"{node.id} is behind by {lacks}", "slow" if node.connected else "peer-down"
 
 
-def _slow_disk(node: NodeInfo) -> _Found:
+def _check_disk_latency(node: NodeInfo) -> _Found:
     if node.fsync_p99_ms is None or node.fsync_p99_ms <= FSYNC_SLOW_MS:
         return None
     reason = f"the p99 fsync latency of {node.id} is {node.fsync_p99_ms:.0f} ms"
     return "slow_disk", reason, "slow"
 
 
-def _slow_network(info: ClusterInfo, node: NodeInfo) -> _Found:
+def _check_network_latency(info: ClusterInfo, node: NodeInfo) -> _Found:
     if node.round_trip_ms is None or node.round_trip_ms <= ROUND_TRIP_SLOW_MS:
         return None
     if not {info.node, node.id} <= {voter.id for voter in voters_of(info)}:
@@ -490,7 +494,7 @@ def _slow_network(info: ClusterInfo, node: NodeInfo) -> _Found:
     return "slow_network", f"the round trip to {node.id} takes {node.round_trip_ms:.0f} ms", "slow"
 
 
-def _few_files(node: NodeInfo) -> _Found:
+def _check_file_limit(node: NodeInfo) -> _Found:
     limit, used = node.file_limit, node.open_files or 0
     if limit is None or limit < 0:
         return None
@@ -501,7 +505,7 @@ def _few_files(node: NodeInfo) -> _Found:
     return None
 
 
-def _differences(info: ClusterInfo) -> Iterator[Finding]:
+def _mismatch_findings(info: ClusterInfo) -> Iterator[Finding]:
     versions = {node.id: node.version for node in info.nodes if node.version is not None}
     if len(set(versions.values())) > 1:
         told = ", ".join(f"{node} {version}" for node, version in versions.items())
@@ -510,10 +514,12 @@ def _differences(info: ClusterInfo) -> Iterator[Finding]:
     for name in sorted({name for each in settings.values() for name in each}):
         values = {node: each[name] for node, each in settings.items() if name in each}
         if len(set(values.values())) > 1:
-            write = about_size if name == "disk_reserve" else about_duration
+            write = approx_size if name == "disk_reserve" else approx_duration
             told = ", ".join(f"{node} {write(value)}" for node, value in values.items())
             yield Finding("settings_differ", f"{name} differs between nodes: {told}", "settings")
 
 
-def _of(node: NodeInfo, code: str, reason: str, runbook: str, is_down: bool = False) -> Finding:
+def _node_finding(
+    node: NodeInfo, code: str, reason: str, runbook: str, is_down: bool = False
+) -> Finding:
     return Finding(code, reason, runbook, node.id, node.http or node.raft, is_down)

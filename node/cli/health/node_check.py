@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from cute_logger.common.tls.certificates import DAY_S, WARNING_S
-from cute_logger.common.units import about_duration, about_size
+from cute_logger.common.units import approx_duration, approx_size
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import LOCK_NAME
@@ -23,9 +23,9 @@ from cute_logger.storage.folder.spare_inodes import SpareInodes
 
 from ...addresses import Address
 from ...config import ConfigError, NodeConfig
-from ...config_sources import changed_texts
+from ...config_sources import non_default_settings
 from ...requests.admission.access import root_tokens
-from ...requests.admission.certificates import certificates_of
+from ...requests.admission.certificates import load_certificates
 
 OK, ATTENTION, FAILED = range(3)
 """Severities, which are also the exit codes."""
@@ -44,10 +44,18 @@ def check(config: NodeConfig) -> int:
     """Print one line per check, and return the exit code."""
     worst = OK
     print(f"ok: settings: {config.id} of {', '.join(sorted(config.cluster))}")
-    if changed := changed_texts(config):
+    if changed := non_default_settings(config):
         print(f"ok: settings: {', '.join(changed)}")
     checks: tuple[Callable[[NodeConfig], Iterator[tuple[int, str]]], ...]
-    checks = (_folder, _addresses, _certificates, _root_token, _peers, _clock, _clocks_of_peers)
+    checks = (
+        _check_folder,
+        _check_addresses,
+        _check_certificates,
+        _check_root_token,
+        _check_peers,
+        _check_clock,
+        _clocks_of_peers,
+    )
     for look in checks:
         for weight, text in look(config):
             print(f"{WORDS[weight]}: {text}", flush=True)
@@ -55,7 +63,7 @@ def check(config: NodeConfig) -> int:
     return worst
 
 
-def _folder(config: NodeConfig) -> Iterator[tuple[int, str]]:
+def _check_folder(config: NodeConfig) -> Iterator[tuple[int, str]]:
     data = Path(config.data)
     there = next(each for each in (data.absolute(), *data.absolute().parents) if each.exists())
     if not there.is_dir():
@@ -73,8 +81,8 @@ def _folder(config: NodeConfig) -> Iterator[tuple[int, str]]:
     yield OK, f"folder: {data} {'is there' if data.exists() else 'will be made'}"
     free = shutil.disk_usage(there).free
     short = free < config.disk_reserve
-    reserve = about_size(config.disk_reserve)
-    yield ATTENTION if short else OK, f"disk: {about_size(free)} free, {reserve} are kept free"
+    reserve = approx_size(config.disk_reserve)
+    yield ATTENTION if short else OK, f"disk: {approx_size(free)} free, {reserve} are kept free"
     if (inodes := SpareInodes(str(there)).counts()) is not None:
         weight = ATTENTION if inodes.free < inodes.reserve else OK
         yield weight, f"disk: {inodes.free} inodes free, {inodes.reserve} are kept free"
@@ -92,7 +100,7 @@ def _folder(config: NodeConfig) -> Iterator[tuple[int, str]]:
     yield weight, f"disk: an fsync takes {taken_s * 1000:.1f} ms"
 
 
-def _addresses(config: NodeConfig) -> Iterator[tuple[int, str]]:
+def _check_addresses(config: NodeConfig) -> Iterator[tuple[int, str]]:
     for name, (host, port) in (("http", config.http), ("raft", config.raft)):
         try:
             family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -105,9 +113,9 @@ def _addresses(config: NodeConfig) -> Iterator[tuple[int, str]]:
             yield OK, f"{name}: {host}:{port} is free"
 
 
-def _certificates(config: NodeConfig) -> Iterator[tuple[int, str]]:
+def _check_certificates(config: NodeConfig) -> Iterator[tuple[int, str]]:
     try:
-        found = certificates_of(config)
+        found = load_certificates(config)
     except ConfigError as error:
         yield FAILED, str(error)
         return
@@ -117,7 +125,7 @@ def _certificates(config: NodeConfig) -> Iterator[tuple[int, str]]:
         yield weight, f"{setting}: ends in {int(left_s / DAY_S)} days"
 
 
-def _root_token(config: NodeConfig) -> Iterator[tuple[int, str]]:
+def _check_root_token(config: NodeConfig) -> Iterator[tuple[int, str]]:
     try:
         if tokens := root_tokens(config):
             yield OK, f"root_token_file: has {'a token' if len(tokens) == 1 else 'two tokens'}"
@@ -125,12 +133,12 @@ def _root_token(config: NodeConfig) -> Iterator[tuple[int, str]]:
         yield FAILED, str(error)
 
 
-def _peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
+def _check_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
     for node, address in config.peers.items():
-        yield _peer(node, address)
+        yield _check_peer(node, address)
 
 
-def _peer(node: str, address: Address) -> tuple[int, str]:
+def _check_peer(node: str, address: Address) -> tuple[int, str]:
     host, port = address
     try:
         socket.create_connection(address, CONNECT_S).close()
@@ -142,7 +150,7 @@ def _peer(node: str, address: Address) -> tuple[int, str]:
     return OK, f"peer {node}: {host}:{port} answers"
 
 
-def _clock(config: NodeConfig) -> Iterator[tuple[int, str]]:
+def _check_clock(config: NodeConfig) -> Iterator[tuple[int, str]]:
     libc = ctypes.CDLL(None, use_errno=True)
     adjust = getattr(libc, "adjtimex", None) or libc.ntp_adjtime  # as macOS calls it
     state = adjust(ctypes.create_string_buffer(_TIMEX_BYTES))
@@ -160,9 +168,9 @@ def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
     ports.
     """
     try:
-        certificates = certificates_of(config)
+        certificates = load_certificates(config)
     except ConfigError:
-        return  # `_certificates` reports it
+        return  # `_check_certificates` reports it
     for node, (host, _) in config.peers.items():
         address = (host, config.http[1])
         if address == config.http:
@@ -184,6 +192,6 @@ def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
         ahead_s = time.time() - told.timestamp() - 0.5
         if abs(ahead_s) > CLOCK_OFF_S:
             side = "ahead of" if ahead_s > 0 else "behind"
-            yield ATTENTION, f"clock: {about_duration(int(abs(ahead_s) * 1000))} {side} {node}'s"
+            yield ATTENTION, f"clock: {approx_duration(int(abs(ahead_s) * 1000))} {side} {node}'s"
         else:
             yield OK, f"clock: agrees with {node}'s"

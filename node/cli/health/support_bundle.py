@@ -25,9 +25,9 @@ from cute_logger.replication.levels import build_version
 
 from ....client.transport.endpoints import without_password
 from ...config import SETTINGS
-from ..connect import connected, on_loop, server_option, urls_of
-from ..positions import LocalPath
-from .doctor_command import examine, report_of, trust
+from ..connect import connected_client, on_loop, server_option, urls_of
+from ..option_types import LocalPath
+from .doctor_command import report_of, survey_cluster, tls_context
 from .findings import Survey
 
 LOG_BYTES_MAX: Final = 16 << 20
@@ -62,7 +62,7 @@ async def support_bundle(
     they name are not read. It does contain stream names. Run it on each machine to collect that
     node's log.
     """
-    survey = await examine(urls_of(server))
+    survey = await survey_cluster(urls_of(server))
     found: dict[str, bytes] = {
         "about.txt": f"cute {build_version()}, Python {sys.version}\n".encode(),
         "doctor.json": _json(report_of(survey)),
@@ -72,11 +72,11 @@ async def support_bundle(
     for url, answer in _responses(survey).items():
         name = url.split("//")[-1].replace(":", "-").replace("/", "-")
         found[f"{name}/cluster.json"] = _json(answer)
-        found[f"{name}/metrics.txt"] = await _page(f"{given.get(url, url)}/metrics")
+        found[f"{name}/metrics.txt"] = await _fetch_url(f"{given.get(url, url)}/metrics")
     for path in configs:
         found[f"settings/{Path(path).name}"] = _json(_settings(path))
     for path in logs:
-        found[f"logs/{Path(path).name}"] = _end_of(path)
+        found[f"logs/{Path(path).name}"] = _file_tail(path)
     if not logs:
         found["logs/journal.txt"] = await _journal()
     target = file or time.strftime("cute-support-%Y%m%d-%H%M%S.tar.gz", time.gmtime())
@@ -89,13 +89,13 @@ def _responses(survey: Survey) -> dict[str, Any]:
 
 async def _streams(server: str | None) -> Any:
     try:
-        async with connected(server) as client:
+        async with connected_client(server) as client:
             return [asdict(stream) for stream in await client.streams(timeout=RESPONSE_S)]
     except CuteError as error:
         return str(error)
 
 
-async def _page(url: str) -> bytes:
+async def _fetch_url(url: str) -> bytes:
     timeout = aiohttp.ClientTimeout(total=RESPONSE_S)
     token = os.environ.get("CUTE_TOKEN")
     headers = {"Authorization": f"Bearer {token}"} if token else {}
@@ -103,7 +103,7 @@ async def _page(url: str) -> bytes:
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.get(shown if token else url, headers=headers, ssl=trust()) as answer,
+            session.get(shown if token else url, headers=headers, ssl=tls_context()) as answer,
         ):
             return await answer.read()
     except (OSError, TimeoutError, ValueError, aiohttp.ClientError) as error:
@@ -119,7 +119,7 @@ def _settings(path: str) -> dict[str, object]:
     return {name: value for name, value in given.items() if name in SETTINGS}
 
 
-def _end_of(path: str) -> bytes:
+def _file_tail(path: str) -> bytes:
     with open(path, "rb") as log:
         size = log.seek(0, io.SEEK_END)
         log.seek(max(0, size - LOG_BYTES_MAX))

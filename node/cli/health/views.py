@@ -16,7 +16,7 @@ from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.endpoints import without_password
 
-from ..connect import client_of, reaching, urls_of
+from ..connect import client_of, responding_client, urls_of
 
 RESPONSE_S: Final = 3.0
 """Timeout for a node's status in the check before a membership or leadership change; long enough
@@ -34,7 +34,7 @@ class _OneNode(ClusterCalls):
         return None
 
 
-async def views_at(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dict[str, ClusterInfo]:
+async def fetch_views(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dict[str, ClusterInfo]:
     """Return the cluster status from each node that responds in time, keyed by its URL without
     credentials.
     """
@@ -48,15 +48,15 @@ async def views_at(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dict[s
 
 
 @asynccontextmanager
-async def only_cluster(server: str | None) -> AsyncIterator[ClusterCalls]:
-    """Return a client as `reaching` does; raise click.ClickException if two clusters respond.
+async def single_cluster_client(server: str | None) -> AsyncIterator[ClusterCalls]:
+    """Like `responding_client`, but raise click.ClickException if two clusters respond.
 
     Fenced nodes do not count: they change nothing, and send clients to their successor.
     """
-    async with reaching(ClusterCalls, server) as client:
+    async with responding_client(ClusterCalls, server) as client:
         if len(urls := urls_of(server)) > 1:
             clusters: dict[str, list[str]] = {}
-            for url, view in (await views_at(urls)).items():
+            for url, view in (await fetch_views(urls)).items():
                 if view.cluster_id is not None and view.fenced_by is None:
                     clusters.setdefault(view.cluster_id, []).append(url)
             if len(clusters) > 1:

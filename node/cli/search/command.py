@@ -12,25 +12,25 @@ from typing import Any
 import click
 
 from cute_logger.client import AsyncClient, SearchPage
-from cute_logger.client.api.terms import TypedTerm, is_mistakable
+from cute_logger.client.api.terms import TypedTerm, is_ambiguous
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.common.patterns import Patterns
-from cute_logger.common.where import FieldTerm, Groups, Spelled, source_named
+from cute_logger.common.where import FieldTerm, Groups, TermLiteral, source_named
 
-from ..connect import connected, is_pattern, on_loop, server_option, stream_argument
+from ..connect import connected_client, is_pattern, on_loop, server_option, stream_argument
 from ..filters import (
     Filters,
     filter_options,
     filters_of,
-    groups_of,
-    note_scanned,
+    parse_terms,
     terms_argument,
     time_of,
+    warn_of_scanned,
 )
-from ..global_order.log import read_order
-from ..global_order.partitions import by_time
+from ..global_order.log import read_global_order
+from ..global_order.partitions import merge_by_time
+from ..option_types import Position, PositionType
 from ..output import escaped
-from ..positions import Position, PositionType
 from ..read_command import (
     FORMATS,
     Format,
@@ -42,8 +42,8 @@ from ..read_command import (
     newest_of_key,
     partitions_of,
 )
-from ..surrounding import around_of, surrounding_options
-from .words import described, values_of
+from ..surrounding import context_counts, surrounding_options
+from .query_text import describe_query, values_of
 
 
 @click.command(
@@ -132,7 +132,9 @@ async def search(
 
     With --all-partitions, --ge, --lt and --prefix print one partition after another.
     """
-    output = Output("json" if as_json else form, count_max, around_of(**surrounding), is_descending)
+    output = Output(
+        "json" if as_json else form, count_max, context_counts(**surrounding), is_descending
+    )
     hint = "; --after takes an offset"
     bounds = {
         "after": after,
@@ -157,26 +159,26 @@ async def search(
             raise click.UsageError("--eq requires a single INDEX; in a query write INDEX=VALUE")
         if not (words or filters):
             raise click.UsageError("specify NAME=VALUE, --level, --contains, or an INDEX and --eq")
-        groups = groups_of(words if eq is None else (), is_text=is_text)
-        async with connected(server) as client:
+        groups = parse_terms(words if eq is None else (), is_text=is_text)
+        async with connected_client(server) as client:
             if eq is None and after is None and await _is_scanned(client, stream, groups):
-                note_scanned(groups)
+                warn_of_scanned(groups)
                 filters = filters_of(groups, level, contains, ignore_case=ignore_case)
                 order = {"is_reverse": is_descending, "consistency": consistency, **filters}
-                some = read_order(client, stream, start or Position(), stop, **order)
+                some = read_global_order(client, stream, start or Position(), stop, **order)
                 await output.print(client, stream, some)
                 return
             if eq is not None:
                 name = (await client.index(stream, words[0])).name
-                groups = ((FieldTerm(name, (Spelled(eq, is_text),)),),)
-            labels = await _labels(client, stream, all_partitions=all_partitions)
-            await _by_query(client, stream, labels, groups, output, options | bounds)
+                groups = ((FieldTerm(name, (TermLiteral(eq, is_text),)),),)
+            labels = await _partition_labels(client, stream, all_partitions=all_partitions)
+            await _search_by_query(client, stream, labels, groups, output, options | bounds)
         return
     assert index is not None
     if eq is ge is lt is prefix is None:
         raise click.UsageError("specify --eq, --ge, --lt, --prefix, or INDEX=VALUE")
-    async with connected(server) as client:
-        labels = await _labels(client, stream, all_partitions=all_partitions)
+    async with connected_client(server) as client:
+        labels = await _partition_labels(client, stream, all_partitions=all_partitions)
         is_quoted = is_text and (await client.index(stream, index)).on.startswith("value:")
         term = _quoted if is_quoted else TypedTerm
         pages = partial(
@@ -189,16 +191,16 @@ async def search(
             prefix=prefix,
             **options,
         )
-        found = _found(pages, labels, is_by_time=eq is not None, is_reverse=is_descending)
+        found = _find_matches(pages, labels, is_by_time=eq is not None, is_reverse=is_descending)
         count = await output.print(client, stream, found)
-        is_either = not is_text and any(map(is_mistakable, (eq, ge, lt)))
+        is_either = not is_text and any(map(is_ambiguous, (eq, ge, lt)))
         if count_max != 0 and (is_either or not count):
             on = (await client.index(stream, index)).on
             is_json = on.startswith("value:") and not is_text
             if is_json or not count:
-                asked = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
+                asked = _describe_terms({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these records have" if count else "no record has"
-                _note(f"{have} {asked} in {on}{_and_text(options)}")
+                _print_note(f"{have} {asked} in {on}{_filter_suffix(options)}")
 
 
 async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -> bool:
@@ -211,22 +213,24 @@ async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -
     match = Patterns(checked_patterns(stream)).match
     first = next((each.name for each in await client.streams() if match(each.name)), None)
     indexes = {} if first is None else {each.name: each.on for each in await client.indexes(first)}
-    return not _is_by_indexes(groups, indexes)
+    return not _uses_indexes(groups, indexes)
 
 
-def _is_by_indexes(groups: Groups | None, indexes: Mapping[str, str]) -> bool:
+def _uses_indexes(groups: Groups | None, indexes: Mapping[str, str]) -> bool:
     terms = [term for group in groups or () for term in group]
     return bool(terms) and all(term.name in indexes and not term.is_negated for term in terms)
 
 
-async def _labels(client: AsyncClient, stream: str, *, all_partitions: bool) -> list[str | None]:
+async def _partition_labels(
+    client: AsyncClient, stream: str, *, all_partitions: bool
+) -> list[str | None]:
     """Return the names of the partitions to search; [None] to search only the stream itself."""
     if all_partitions:
         return [label for _, label in await partitions_of(client, stream)]
     return [None]
 
 
-async def _found(
+async def _find_matches(
     pages_of: Callable[..., AsyncGenerator[SearchPage, None]],
     labels: list[str | None],
     *,
@@ -236,7 +240,7 @@ async def _found(
     """Yield the matches in the partitions `labels`, merged by timestamp if `is_by_time`."""
     if labels != [None] and is_by_time:
         partitions = {label: pages_of(partition=number) for number, label in enumerate(labels)}
-        async for part in by_time(partitions, is_reverse=is_reverse):
+        async for part in merge_by_time(partitions, is_reverse=is_reverse):
             yield part
         return
     needs_hint = labels == [None]
@@ -248,18 +252,18 @@ async def _found(
             yield None, page.records
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     print(escaped(text), file=sys.stderr)
 
 
-def _and_text(options: dict[str, Any]) -> str:
+def _filter_suffix(options: dict[str, Any]) -> str:
     """Return the end of a note about a search, which names `--contains` and `--level`."""
     text, level = options.get("contains"), options.get("level")
     end = "" if text is None else f", and the text {json.dumps(text, ensure_ascii=False)}"
     return end if level is None else f"{end}, and the level {level} or above"
 
 
-async def _by_query(
+async def _search_by_query(
     client: AsyncClient,
     stream: str,
     labels: list[str | None],
@@ -275,23 +279,27 @@ async def _by_query(
     indexes = {each.name: each.on for each in await client.indexes(stream)}
     terms = [term for group in groups or () for term in group]
     sources = {term.name: source_named(term.name, indexes) for term in terms}
-    if groups and _is_by_indexes(groups, indexes):
+    if groups and _uses_indexes(groups, indexes):
         # In this form, nodes of every version take the query, and it can hold any bytes.
         items = [[(t.name, values_of(t, sources[t.name])) for t in group] for group in groups]
         pages = partial(client.query_pages, stream, items, **options)
     else:
-        note_scanned(groups, [name for name, on in sources.items() if on in indexes.values()])
+        warn_of_scanned(groups, [name for name, on in sources.items() if on in indexes.values()])
         where = filters_of(groups, None, None, ignore_case=False)
         pages = partial(client.query_pages, stream, [], **options, **where)
-    found = _found(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
+    found = _find_matches(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
     count = await output.print(client, stream, found)
     values = [value for term in terms for value in values_of(term, sources[term.name])]
     if groups and count and not all(isinstance(value, str | bytes) for value in values):
-        _note(f"these records have {described(groups, sources)}")
+        _print_note(f"these records have {describe_query(groups, sources)}")
     elif output.count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
-        wanted = f"has {described(groups, sources)}{_and_text(options)}" if groups else "matches"
-        _note(f"no record{' in that range' * is_bounded} {wanted}")
+        wanted = (
+            f"has {describe_query(groups, sources)}{_filter_suffix(options)}"
+            if groups
+            else "matches"
+        )
+        _print_note(f"no record{' in that range' * is_bounded} {wanted}")
         for name in dict.fromkeys(t.name for t in terms if not (t.name in indexes or t.is_negated)):
             await _check_field(client, stream, name, options)
 
@@ -299,7 +307,7 @@ async def _by_query(
 async def _check_field(client: AsyncClient, stream: str, name: str, options: Filters) -> None:
     """Refuse a name that no record in the range has as a field: it is probably a misspelt index."""
     times = {"from_time": options["from_time"], "to_time": options["to_time"]}
-    if await client._lacks_field(stream, name, **times):
+    if await client._no_record_has_field(stream, name, **times):
         raise click.ClickException(
             f"stream {stream} has no index {name}, and none of these records has such a field"
         )
@@ -316,15 +324,17 @@ def _quoted(text: str) -> TypedTerm:
     return TypedTerm(json.dumps(text, ensure_ascii=False))
 
 
-def _described(asked: dict[str, str | None], prefix: str | None, is_json: bool) -> str:
+def _describe_terms(asked: dict[str, str | None], prefix: str | None, is_json: bool) -> str:
     """Return the search terms in words."""
     if prefix is not None:
         return f"a text that begins with {json.dumps(prefix, ensure_ascii=False)}"
-    terms = (word + _named(each, is_json) for word, each in asked.items() if each is not None)
+    terms = (
+        word + _describe_term(each, is_json) for word, each in asked.items() if each is not None
+    )
     return " and ".join(terms)
 
 
-def _named(term: str, is_json: bool) -> str:
+def _describe_term(term: str, is_json: bool) -> str:
     """Describe how a term was interpreted."""
     try:
         said = json.loads(term) if is_json else term
@@ -364,7 +374,7 @@ async def get(
     With several partitions, the newest is chosen by timestamp. --as-of is an offset in the first
     partition, unless STREAM names another, such as clicks@1.
     """
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         names = [] if as_of is not None else await partitions_of(client, stream)
         if len(names) > 1:
             told_as, record = await newest_of_key(client, names, key, consistency)

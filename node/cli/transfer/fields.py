@@ -11,7 +11,7 @@ from cute_logger.client import Record
 from cute_logger.common.moments import Local, looks_like_seconds, moment_text, timestamp_us
 
 from ...json_fields import field_ms, field_text, fields_of
-from ..positions import has_zone
+from ..option_types import has_zone
 
 
 class Fields:
@@ -41,7 +41,7 @@ class Fields:
             return None
         key = field_text(fields, self._key_field)
         if not key:
-            self._note_once(
+            self._warn_once(
                 "key", f"{self._key_field} is empty in {place}: such records have no key"
             )
         return key.encode() or None
@@ -53,12 +53,12 @@ class Fields:
         ms = field_ms(text, Local.ALL)
         is_number = text.strip().replace(".", "", 1).isdigit()
         if is_number and looks_like_seconds(int(float(text))):
-            self._note_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
+            self._warn_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")
         elif not (is_number or "zone" in self._noted or timestamp_us(text) or has_zone(text)):
-            self._note_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
+            self._warn_once("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms
 
-    def _note_once(self, kind: str, text: str) -> None:
+    def _warn_once(self, kind: str, text: str) -> None:
         if kind not in self._noted:
             self._noted.add(kind)
             click.echo(f"cute: {text}", err=True)

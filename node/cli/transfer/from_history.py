@@ -14,9 +14,9 @@ from cute_logger.client import Record
 
 from ...backup.location import location_at
 from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
-from ..backup.options import told
+from ..backup.options import report_errors
 from ..history_command import require_extra
-from .importing import Importing
+from .importing import ImportRun
 
 _STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
 
@@ -26,7 +26,7 @@ def is_history(file: str) -> bool:
 
 
 async def import_history(
-    importing: Importing,
+    importing: ImportRun,
     url: str,
     stream: str,
     times: range,
@@ -42,7 +42,7 @@ async def import_history(
     require_extra()
     from ...history.source import content_of
 
-    with told():
+    with report_errors():
         found = _records_at(url, stream, times, offset, generations, skip_gaps)
         while some := await asyncio.to_thread(next, found, None):
             source, records = some

@@ -13,13 +13,13 @@ import msgspec
 import xxhash
 
 from cute_logger.client import AsyncClient, IdempotencyConflict, Record, UnknownIdempotencyKey
-from cute_logger.client.protocol.wire import MalformedAnswer, record_from
+from cute_logger.client.protocol.wire import MalformedResponse, record_from
 from cute_logger.client.record import record_of
-from cute_logger.common.moments import is_doubtful, moment_text, parse_moment
+from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 
 from ..output import Counter
 from ..read_command import partitions_of
-from .other_forms import FIELDS
+from .format_detection import FIELDS
 
 BATCH_RECORDS = 1000
 BATCH_BYTES = 1 << 20
@@ -28,11 +28,11 @@ HELD_BYTES_MAX = 16 << 20
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
 
 
-class NoRecord(ValueError):
+class InvalidRecord(ValueError):
     """A line is not a valid record; the message says why."""
 
 
-class Importing:
+class ImportRun:
     """One run of `cute import`. A line that names a source partition is appended to the target
     stream's partition with the same number.
     """
@@ -61,7 +61,7 @@ class Importing:
         return sum(target.count for target in self._targets.values())
 
     @property
-    def repeated(self) -> int:
+    def duplicate_count(self) -> int:
         """Count of records that an earlier import appended, and that the stream still has."""
         return sum(target.repeated for target in self._targets.values()) - self.removed
 
@@ -71,7 +71,7 @@ class Importing:
         return sum(target.removed for target in self._targets.values())
 
     @contextmanager
-    def accounted(self) -> Iterator[None]:
+    def report_on_failure(self) -> Iterator[None]:
         """Report how many records were imported if the import ends early for any reason."""
         try:
             yield
@@ -82,7 +82,7 @@ class Importing:
                 click.echo(f"cute: {told}", err=True)
             raise
         if 0 < self._source_count < len(self._partitions):
-            self._note_counts(
+            self._print_counts(
                 f"the input has records for the first {self._source_count} only. If its source had"
                 " fewer partitions, Kafka clients will map some keys to other partitions"
             )
@@ -92,8 +92,8 @@ class Importing:
         return bool(self._targets)
 
     async def add(self, line: bytes) -> None:
-        """Buffer a line's record until the batch is full or `send` is called. Raises NoRecord."""
-        await self.add_record(*record_in(line), len(line))
+        """Buffer a line's record until `send` or a full batch. Raises InvalidRecord."""
+        await self.add_record(*parse_record(line), len(line))
 
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
@@ -123,7 +123,7 @@ class Importing:
         name = self._partitions[number % count]
         if number >= count >= self._source_count:
             rule = "all others" if count == 1 else f"partition N to N modulo {count}"
-            self._note_counts(
+            self._print_counts(
                 f"the input has more: its partition {number} goes to {name}, and likewise {rule}."
                 " To keep them apart, import into a stream created with `cute stream create NAME"
                 " --partitions N`"
@@ -131,7 +131,7 @@ class Importing:
         self._source_count = max(self._source_count, number + 1)
         return name
 
-    def _note_counts(self, text: str) -> None:
+    def _print_counts(self, text: str) -> None:
         count = len(self._partitions)
         has = "one partition" if count == 1 else f"{count} partitions"
         click.echo(f"cute: {self._stream} has {has}, and {text}", err=True)
@@ -180,7 +180,7 @@ class _Target:
         """Buffer a record, and send the batch once it is full.
 
         `size` is the input line's length in bytes, and `said` is the normalized line from
-        `record_in`.
+        `parse_record`.
         """
         if size >= BATCH_BYTES:  # with others it might exceed the limit of a batch
             await self.send()
@@ -199,7 +199,7 @@ class _Target:
         self._count_more(count, size)
 
     async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
-        known = await self._alike(batch, self._ahead)
+        known = await self._count_matching(batch, self._ahead)
         self._count_duplicates(self._ahead[:known])
         self._ahead = self._ahead[known:] if known == len(batch) else range(0)
         batch, keys = batch[known:], keys[known:]
@@ -213,11 +213,11 @@ class _Target:
                 if not there.duplicate:
                     return
                 is_same = True
-            if self._kept_from is None and await self._starts_over(key, there.first_offset):
+            if self._kept_from is None and await self._choose_key_suffix(key, there.first_offset):
                 key = keys[0] + self._suffix
                 continue
             offsets = range(there.first_offset, there.first_offset + there.count)
-            known = len(batch) if is_same else await self._alike(batch, offsets)
+            known = len(batch) if is_same else await self._count_matching(batch, offsets)
             if known < min(len(batch), len(offsets)):  # another import had the same prefix
                 key += f"-{keys[-1]}"
                 continue
@@ -226,7 +226,7 @@ class _Target:
             batch, keys = batch[known:], keys[known:]
             key = keys[0] + self._suffix if keys else ""
 
-    async def _starts_over(self, key: str, first: int) -> bool:
+    async def _choose_key_suffix(self, key: str, first: int) -> bool:
         """Choose the idempotency key suffix after finding that an earlier import appended the batch
         with `key` at offset `first`. Return True if a suffix is needed.
 
@@ -255,18 +255,18 @@ class _Target:
 
     def _count_duplicates(self, offsets: range) -> None:
         self.repeated += len(offsets)
-        self.removed += len(offsets) - len(self._kept(offsets))
+        self.removed += len(offsets) - len(self._retained_offsets(offsets))
 
-    def _kept(self, offsets: range) -> range:
+    def _retained_offsets(self, offsets: range) -> range:
         return range(max(offsets.start, self._kept_from or 0), offsets.stop)
 
-    async def _alike(self, batch: list[Record | bytes | str], offsets: range) -> int:
+    async def _count_matching(self, batch: list[Record | bytes | str], offsets: range) -> int:
         """Return how many leading records of `batch` equal the stream's records at `offsets`.
 
         Removed records cannot be compared, and count as equal.
         """
         offsets = offsets[: len(batch)]
-        kept = self._kept(offsets)
+        kept = self._retained_offsets(offsets)
         known = len(offsets) - len(kept)
         if not kept:
             return known
@@ -283,25 +283,25 @@ def _content(record: Record | bytes | str) -> tuple[object, ...]:
     return record.key, record.value, *record.header_list
 
 
-def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
+def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
     """Parse a JSON line into its record, its `cute export` form, and the partition it names.
 
-    The partition is None if the line names none. Raises NoRecord.
+    The partition is None if the line names none. Raises InvalidRecord.
     """
     try:
         shape = json.loads(line)
         if isinstance(shape, dict):
-            _take_texts(shape, line)
+            _stringify_fields(shape, line)
         said = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
     except json.JSONDecodeError as error:
-        raise NoRecord(f"invalid JSON at character {error.pos + 1}") from error
+        raise InvalidRecord(f"invalid JSON at character {error.pos + 1}") from error
     except (UnicodeError, RecursionError, msgspec.DecodeError) as error:
-        raise NoRecord("unpaired surrogate, invalid UTF-8 or invalid JSON") from error
+        raise InvalidRecord("unpaired surrogate, invalid UTF-8 or invalid JSON") from error
     if not isinstance(shape, dict):
-        raise NoRecord("expected a JSON object")
+        raise InvalidRecord("expected a JSON object")
     strange = shape.keys() - FIELDS
     if strange or not shape.keys() & {"value", "value_b64"}:
-        raise NoRecord(f"unknown field {min(strange)}" if strange else "missing value")
+        raise InvalidRecord(f"unknown field {min(strange)}" if strange else "missing value")
     source = shape["stream"] if isinstance(shape.get("stream"), str) else None
     try:
         if isinstance(shape.get("timestamp"), str):
@@ -311,14 +311,14 @@ def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
         given = record_from(shape)
         # With its offset it stays a copy, whose headers the client leaves as they are.
         return msgspec.structs.replace(record_of(given), offset=given.offset), said, source
-    except MalformedAnswer as error:
+    except MalformedResponse as error:
         reasons = {binascii.Error: "invalid base64", AttributeError: "headers must be an object"}
-        raise NoRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error
+        raise InvalidRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error
     except (TypeError, ValueError) as error:
-        raise NoRecord(str(error)) from error
+        raise InvalidRecord(str(error)) from error
 
 
-def _take_texts(shape: dict[str, object], line: bytes) -> None:
+def _stringify_fields(shape: dict[str, object], line: bytes) -> None:
     """Replace a `key` or `value` field that is neither a string nor null by its original JSON text,
     so that numbers keep all their digits.
     """
@@ -333,6 +333,6 @@ def _check_time(ms: object) -> None:
 
     Called only for records without an offset: the others come from a stream, with their times.
     """
-    if isinstance(ms, int) and is_doubtful(ms):
+    if isinstance(ms, int) and is_ambiguous_number(ms):
         wanted = 'expected ms since 1970, or seconds as "@1735045200"'
         raise ValueError(f"timestamp {ms} is {moment_text(ms)}: {wanted}")

@@ -10,7 +10,7 @@ import click
 
 from cute_logger.client import Record
 
-from ..lines import retyped
+from ..lines import suggested_command
 from .fields import Fields
 from .rows import columns_in
 
@@ -62,36 +62,42 @@ class LineRecords:
         lines.
         """
         if self._keyless > 1:
-            _note(f"{self._keyless} lines had no separator: their records have no key")
+            _print_note(f"{self._keyless} lines had no separator: their records have no key")
         if self._blank:
-            _note(f"skipped {self._blank} blank line{'s' if self._blank > 1 else ''}")
+            _print_note(f"skipped {self._blank} blank line{'s' if self._blank > 1 else ''}")
 
     def _as_text(self, lines: list[bytes]) -> list[bytes]:
         if self._is_windows is None:
             self._is_windows = sum(line.endswith(b"\r") for line in lines) * 2 > len(lines)
-            self._note_rows(lines)
+            self._warn_of_rows(lines)
             undone = [*self.forms, *(["Windows line ends"] if self._is_windows else [])]
             if undone:
-                _note(f"removed from the input: {', '.join(undone)}; use --raw to keep every byte")
+                _print_note(
+                    f"removed from the input: {', '.join(undone)}; use --raw to keep every byte"
+                )
         if self._is_windows:
             lines = [line.removesuffix(b"\r") for line in lines]
         if not self._has_return and b"\r" in b"\n".join(lines):  # ten times as fast as each line
             self._has_return = True
             odd = next(index for index, line in enumerate(lines) if b"\r" in line)
-            _note(f"line {self._count + odd + 1} has a carriage return, which its record keeps")
+            _print_note(
+                f"line {self._count + odd + 1} has a carriage return, which its record keeps"
+            )
         if self._tells_empty and b"" in lines:
             self._tells_empty = False
-            _note(f"line {self._count + lines.index(b'') + 1} is empty and becomes an empty record")
+            _print_note(
+                f"line {self._count + lines.index(b'') + 1} is empty and becomes an empty record"
+            )
         return lines
 
-    def _note_rows(self, lines: list[bytes]) -> None:
+    def _warn_of_rows(self, lines: list[bytes]) -> None:
         is_named = self._file.lower().endswith((".csv", ".csv.gz"))
         is_csv = is_named or (
             len(lines) > 1 and columns_in(lines[0]) and set(b",;\t|") & {*lines[0]} & {*lines[1]}
         )
         if is_csv and self._separator is None:
-            command = f"{retyped(self._file, [])} --rows"
-            _note(
+            command = f"{suggested_command(self._file, [])} --rows"
+            _print_note(
                 "this looks like CSV. Each line becomes a record; to parse rows instead:\n "
                 f" {command}"
             )
@@ -106,7 +112,7 @@ class LineRecords:
             elif line.strip():
                 self._keyless += 1
                 if self._keyless == 1:
-                    _note(f"line {self._count} has no separator: its record has no key")
+                    _print_note(f"line {self._count} has no separator: its record has no key")
                 records.append(line)
             else:
                 self._blank += 1
@@ -127,5 +133,5 @@ def _unescaped(escape: str) -> str:
     return escape.encode().decode("unicode_escape")
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     click.echo(f"cute: {text}", err=True)

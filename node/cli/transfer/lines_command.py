@@ -15,16 +15,16 @@ from itertools import count
 
 import click
 
-from ..connect import connected, is_pattern, json_option, on_loop, server_option
-from ..global_order.gaps import ReadPages, past_gaps, skip_gaps_option
-from ..global_order.log import read_order
-from ..lines import LINE_BYTES_MAX, lines_of, opened, report_file, retyped
+from ..connect import connected_client, is_pattern, json_option, on_loop, server_option
+from ..global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
+from ..global_order.log import read_global_order
+from ..lines import LINE_BYTES_MAX, lines_of, open_input, report_file, suggested_command
+from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
-from ..positions import LocalPath, Position, PositionType
 from ..read_command import FORMATS, partitions_of, print_all
+from .format_detection import PLAIN_TEXT, InputFormat, detect_format
 from .from_history import import_history, is_history
-from .importing import Importing, NoRecord
-from .other_forms import PLAIN_TEXT, Form, form_of
+from .importing import ImportRun, InvalidRecord
 from .rows import rows_of, rows_option
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
@@ -48,15 +48,17 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
     in commit order, and each line names its stream and Raft index.
     """
     exported = 0
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         if is_pattern(stream):
             on_gap = "skip" if skip_gaps else "raise"
-            found = read_order(
+            found = read_global_order(
                 client, stream, Position(), consistency="linearizable", on_gap=on_gap
             )
             report_file(await print_all(FORMATS["json"], found))
             return
-        read: ReadPages = partial(past_gaps, client.read_pages) if skip_gaps else client.read_pages
+        read: ReadPages = (
+            partial(pages_skipping_gaps, client.read_pages) if skip_gaps else client.read_pages
+        )
         with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
             for name, told_as in await partitions_of(client, stream):
                 async with aclosing(read(name, consistency="linearizable")) as pages:
@@ -144,14 +146,14 @@ async def import_(
         raise click.UsageError("--from, --to, --generation and --skip-gaps apply to history only")
     if not times:
         raise click.UsageError("--to must be later than --from")
-    async with connected(server) as client:
+    async with connected_client(server) as client:
         with ExitStack() as stack:
             if not is_history(file):
-                source = stack.enter_context(opened(file))
+                source = stack.enter_context(open_input(file))
                 source = stack.enter_context(rows_of(source)) if is_rows else source
             count_more = stack.enter_context(progress("imported"))
-            importing = Importing(client, stream, count_more, is_again=is_again)
-            with importing.accounted():
+            importing = ImportRun(client, stream, count_more, is_again=is_again)
+            with importing.report_on_failure():
                 if is_history(file):
                     await import_history(
                         importing, file, stream, times, offset, generations, skip_gaps=skip_gaps
@@ -160,10 +162,10 @@ async def import_(
                     await _import_lines(importing, source, file, is_rows)
     removed = importing.removed
     if as_json:
-        told = {"count": importing.count, "repeated": importing.repeated}
+        told = {"count": importing.count, "repeated": importing.duplicate_count}
         print_json({"stream": stream, **told, **({"removed": removed} if removed else {})})
     else:
-        print(f"{importing.count} records, {importing.repeated} of them were in already")
+        print(f"{importing.count} records, {importing.duplicate_count} of them were in already")
     if removed:
         raise click.ClickException(
             f"{removed} of the records are not in {stream}: they were imported earlier, and a trim"
@@ -172,7 +174,7 @@ async def import_(
         )
 
 
-async def _import_lines(importing: Importing, source: int, file: str, is_rows: bool) -> None:
+async def _import_lines(importing: ImportRun, source: int, file: str, is_rows: bool) -> None:
     forms: list[str] = []
     numbers = count(1)
     found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
@@ -187,7 +189,7 @@ async def _import_lines(importing: Importing, source: int, file: str, is_rows: b
 
 
 async def _add(
-    importing: Importing,
+    importing: ImportRun,
     number: int,
     line: bytes,
     text: list[bytes],
@@ -203,18 +205,18 @@ async def _add(
     is_first = not importing.has_begun
     try:
         await importing.add(line)
-    except NoRecord as error:
+    except InvalidRecord as error:
         told = f"{'row' if is_rows else 'line'} {number} is not a record: "
-        form = form_of(line, is_first=is_first, text=b"\n".join(text))
+        form = detect_format(line, is_first=is_first, text=b"\n".join(text))
         if form is None:
             raise click.ClickException(f"{told}{error}") from error
         if not form.command:
             raise click.ClickException(f"{told}{form.name}") from error
         if is_rows:  # programs would see the input as it was
-            form = Form(form.name, command="produce")
+            form = InputFormat(form.name, command="produce")
         programs = [_UNDOES[each] for each in forms if each in _UNDOES] if form.program else []
         programs += [form.program] if form.program else []
-        command = retyped(file, programs, ("import", form.command))
+        command = suggested_command(file, programs, ("import", form.command))
         command += " --rows" if form.is_rows else ""
         what = "its records" if form.command == "import" else "each value"
         if form.command == "produce" and form != PLAIN_TEXT:

@@ -16,8 +16,8 @@ from cute_logger.storage.segments.names import SegmentName
 
 from ...requests.problems import Problem
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
-from ..request import Request, reach_level
-from ..responses import begin, delivering, respond
+from ..request import Request, wait_for_consistency
+from ..responses import begin_stream, respond, write_timeout
 
 BYTES: Final = "application/octet-stream"
 CHECKPOINT_S: Final = 30.0
@@ -99,16 +99,16 @@ async def get_checkpoint(request: Request, query: CheckpointQuery) -> web.Stream
     `storage/folder/checkpoint.py` has the format. With `hold`, this node keeps serving its segments
     after deletions, trims and compaction: for at most an hour, and as far as disk space allows.
     """
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     backups = request.context.live_replica().backups
     pieces = await backups.checkpoint(timeout_s=CHECKPOINT_S, hold=query.hold)
     response = web.StreamResponse(headers={"Content-Type": BYTES})
-    await begin(request, response)
+    await begin_stream(request, response)
     async with aclosing(pieces):
         async for piece in pieces:
-            async with delivering(request):
+            async with write_timeout(request):
                 await response.write(piece)
-    async with delivering(request):
+    async with write_timeout(request):
         await response.write_eof()
     return response
 
@@ -150,7 +150,7 @@ async def get_log(request: Request, query: LogQuery) -> web.Response:
     `replication/model/raft_entries.py` has the format.
     """
     now_ms = request.context.live_replica().backups.now_ms()
-    await reach_level(request, LevelQuery(consistency="linearizable"))
+    await wait_for_consistency(request, LevelQuery(consistency="linearizable"))
     found = await request.context.live_replica().backups.log(
         query.first, now_ms, digest=bool(query.digest)
     )
@@ -196,4 +196,4 @@ async def note_backup(request: Request, query: WriteQuery, body: BackupBody) -> 
     """
     backups = request.context.live_replica().backups
     text = msgspec.json.encode(body)
-    return respond(request, await backups.note(text, timeout_s=query.timeout_ms / 1000))
+    return respond(request, await backups.record_backup(text, timeout_s=query.timeout_ms / 1000))

@@ -12,11 +12,11 @@ from msgspec import UNSET, UnsetType
 from cute_logger.replication.model.limits import LimitUse
 
 from ...addresses import Address, is_loopback, parse_address
-from ...nearest import unknown
 from ...requests.admission.access import EXPIRES_SOON_MS, Caller
 from ...requests.problems import invalid
 from ...requests.queries import Query, WriteQuery
 from ...setting_values import NODE_ID
+from ...suggestions import unknown_name_message
 from ..request import Request
 from ..responses import respond
 
@@ -93,7 +93,7 @@ async def transfer_leadership(
     node = None if isinstance(body.node, UnsetType) else body.node
     members = [member.id for member in replica.status.cluster().nodes]
     if node is not None and node not in members:
-        raise invalid("node", unknown("node", node, members))
+        raise invalid("node", unknown_name_message("node", node, members))
     leader = await replica.members.transfer_leadership(node, timeout_s=query.timeout_ms / 1000)
     return respond(request, Leader(leader))
 

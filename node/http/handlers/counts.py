@@ -16,8 +16,8 @@ from cute_logger.common.moments import END_MS
 from cute_logger.common.units import parse_span_ms
 from cute_logger.replication.api.decoder import RECORD_WEIGHT
 from cute_logger.replication.api.indexes import SearchResult
-from cute_logger.replication.streams.search.query_pages import AskedQuery
-from cute_logger.replication.streams.search.tally import VALUE_BYTES_MAX, AskedCount
+from cute_logger.replication.streams.search.query_pages import QueryRequest
+from cute_logger.replication.streams.search.tally import VALUE_BYTES_MAX, CountRequest
 from cute_logger.storage.indexes.members import Cell
 from cute_logger.storage.indexes.values import TEXT, TRUE, Value
 
@@ -27,7 +27,15 @@ from ...requests.reads.freshness import check_lag, with_stream
 from ..bodies import JSON
 from ..request import Request, partitions_of
 from ..responses import deliver
-from .search import ParsedTerm, TopicQuery, find_page, parsed_terms, position_of, reach, time_ms
+from .search import (
+    ParsedTerm,
+    TopicQuery,
+    find_page,
+    parsed_terms,
+    position_of,
+    time_ms,
+    wait_for_cursor,
+)
 
 _HELD_BYTES: Final = 4 * VALUE_BYTES_MAX
 
@@ -103,16 +111,16 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
     contains = text_filter(query.contains, query.ignore_case)
     by = None if query.by is UNSET else check_field_name("by", query.by)
     number, cursor = position_of(query, query.cursor or None)
-    await reach(request, query, cursor)
+    await wait_for_cursor(request, query, cursor)
     info = await with_stream(context, name, query.stream_id)
-    asked = AskedQuery(
+    asked = QueryRequest(
         [[]],
         from_ms=await time_ms(context, info, "from_time", query.from_time, 0),
         to_ms=await time_ms(context, info, "to_time", query.to_time, END_MS),
         is_descending=query.order == "desc",
         contains=contains,
         where=where,
-        count=AskedCount(step_ms, by),
+        count=CountRequest(step_ms, by),
     )
     replica = context.live_replica()
     search = partial(replica.indexes.query, asked=asked, limit=0, bytes_max=0)
@@ -134,7 +142,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
             parsed_terms(request, result.partition or name, query.where),
         )
         weight = RECORD_WEIGHT // 4 * len(result.counts)
-        body = await replica.reads.decoder.run(weight, partial(_encoded, page, result, step_ms))
+        body = await replica.reads.decoder.run(weight, partial(_encode_page, page, result, step_ms))
         response = web.Response(body=body, content_type=JSON)
         await deliver(request, response)
     finally:
@@ -151,15 +159,15 @@ def _step_ms(step: int | str | UnsetType) -> int | None:
         raise invalid("step", str(error)) from error
 
 
-def _encoded(page: CountPage, result: SearchResult, step_ms: int | None) -> bytes:
+def _encode_page(page: CountPage, result: SearchResult, step_ms: int | None) -> bytes:
     page.counts = [
-        CountEntry(UNSET if step_ms is None else bucket * step_ms, *_in_json(cell), count)
+        CountEntry(UNSET if step_ms is None else bucket * step_ms, *_value_fields(cell), count)
         for (bucket, cell), count in result.counts.items()
     ]
     return msgspec.json.encode(page)
 
 
-def _in_json(cell: Cell) -> tuple[Any, str | UnsetType]:
+def _value_fields(cell: Cell) -> tuple[Any, str | UnsetType]:
     """Return an entry's `value` and `value_b64`; a number that no parser accepts becomes text."""
     if isinstance(cell, Value):
         if cell.rank == TEXT:

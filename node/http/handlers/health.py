@@ -7,7 +7,7 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
-from cute_logger.replication.model.measures import DamagedPlace
+from cute_logger.replication.model.metrics import DamagedPlace
 
 from ...requests.admission.context import Context
 from ...requests.problems import Problem

@@ -16,7 +16,7 @@ from cute_logger.storage.indexes.values import source_of
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream
-from ..request import Request, reach_level
+from ..request import Request, wait_for_consistency
 from ..responses import respond
 
 
@@ -77,7 +77,7 @@ async def delete_index(request: Request, query: WriteQuery) -> web.Response:
 async def get_index(request: Request, query: LevelQuery) -> web.Response:
     """Describe a secondary index on this node."""
     stream, name = _names(request)
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     context = request.context
     await with_stream(context, stream)
     find = partial(context.live_replica().indexes.info, stream, name)
@@ -88,7 +88,7 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
 async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     """List a stream's secondary indexes on this node."""
     stream = request.names["stream"]
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     context = request.context
     await with_stream(context, stream)
     infos = context.live_replica().indexes.of_stream(stream)
@@ -97,7 +97,7 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
 
 async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
     """List the secondary indexes of all streams on this node."""
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     streams: dict[str, list[IndexInfo]] = {}
     for stream, info in request.context.live_replica().indexes.all():
         if request.caller.may("read", stream=stream):

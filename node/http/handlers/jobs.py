@@ -22,8 +22,8 @@ from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream
 from ...requests.reads.pages import R, TextRecord
-from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, send_again
-from ..request import Request, reach_level, waiting
+from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, resend_dead_letter
+from ..request import Request, long_poll, wait_for_consistency
 from ..responses import deliver_records, respond
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
 from .reads import records_for_response
@@ -163,7 +163,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         for each in body.failed
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
-    with waiting(request) if wait_s else nullcontext():
+    with long_poll(request) if wait_s else nullcontext():
         handed = await WorkerCall(context, work, dead_letters, timeout_s).run(failed, wait_s)
     try:
         taken, attempts = handed.taken, dict(handed.taken.jobs)
@@ -210,7 +210,7 @@ async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.R
     groups there get it as a new record. The dead letter stays. A retry appends nothing, and returns
     the first receipt with `duplicate`.
     """
-    receipt = await send_again(
+    receipt = await resend_dead_letter(
         request.context,
         request.caller,
         request.names["stream"],
@@ -227,7 +227,7 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
     an earlier record with the same key.
     """
     group, stream = request.names["group"], request.names["stream"]
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     context = request.context
     await with_stream(context, stream, query.stream_id)
     jobs = context.live_replica().jobs

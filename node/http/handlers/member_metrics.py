@@ -9,7 +9,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from cute_logger.replication.model.cluster_status import ClusterStatus
 
 
-def voters(status: ClusterStatus) -> Iterator[Metric]:
+def voter_metrics(status: ClusterStatus) -> Iterator[Metric]:
     voting = [node for node in status.nodes if node.role == "voter"]
     heard = [node for node in voting if node.connected]
     short = [node.id for node in voting if node.disk_is_short]
@@ -31,7 +31,7 @@ def voters(status: ClusterStatus) -> Iterator[Metric]:
     )
 
 
-def peers(status: ClusterStatus) -> Iterator[Metric]:
+def peer_metrics(status: ClusterStatus) -> Iterator[Metric]:
     connected = GaugeMetricFamily(
         "cute_peer_connected", "A connection to the peer is open.", labels=("peer",)
     )
@@ -65,7 +65,7 @@ def peers(status: ClusterStatus) -> Iterator[Metric]:
     )
 
 
-def followers(status: ClusterStatus) -> Iterator[Metric]:
+def follower_metrics(status: ClusterStatus) -> Iterator[Metric]:
     seconds = GaugeMetricFamily(
         "cute_follower_behind_seconds",
         "Age of the oldest committed entry that the peer lacks; known only to the leader. This much"

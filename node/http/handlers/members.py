@@ -10,9 +10,9 @@ from aiohttp import web
 from cute_logger.replication.model.cluster_status import ClusterStatus
 
 from ...logs import LAST_LINES, Line
-from ...nearest import unknown
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, Query
+from ...suggestions import unknown_name_message
 from ..forward import FORWARDED, NotConnected, ResponseLost
 from ..history import Sample
 from ..request import Request
@@ -45,17 +45,17 @@ async def get_member(request: Request, query: MemberQuery) -> web.Response:
     context, member = request.context, request.names["member"]
     cluster = context.live_replica().status.cluster()
     if member != context.config.id:
-        return await _ask(request, member, cluster)
+        return await _query_member(request, member, cluster)
     samples = request.history.since(query.since)
     # Log lines may name any stream, group or token.
     events = LAST_LINES.since(query.since) if request.caller.may("admin") else []
     return respond(request, MemberView(member, cluster, samples, events))
 
 
-async def _ask(request: Request, member: str, cluster: ClusterStatus) -> web.Response:
+async def _query_member(request: Request, member: str, cluster: ClusterStatus) -> web.Response:
     urls = {node.id: node.http for node in cluster.nodes}
     if member not in urls:
-        raise invalid("member", unknown("node", member, list(urls)))
+        raise invalid("member", unknown_name_message("node", member, list(urls)))
     url = urls[member]
     if url is None or FORWARDED in request.headers:
         raise Problem("not_ready", f"no contact with {member}")

@@ -54,11 +54,11 @@ async def get_reference(request: Request) -> web.Response:
 
 async def _page(request: Request, name: str) -> web.Response:
     response = await _respond(request, name)
-    response.headers["Content-Security-Policy"] = policy(request)
+    response.headers["Content-Security-Policy"] = content_security_policy(request)
     return response
 
 
-def policy(request: Request) -> str:
+def content_security_policy(request: Request) -> str:
     """Return the Content-Security-Policy of the node's pages."""
     return " ".join([_POLICY, *sorted(origins_of_nodes(request.context))])
 

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from ...requests.problems import Problem
 from ..request import Request
-from .page import policy
+from .page import content_security_policy
 
 _DOCS: Final = Path(__file__).parents[3] / "docs"
 _ELSEWHERE: Final = re.compile(r"\[([^]]+)\]\(\.\./[^)]+\)")
@@ -52,7 +52,10 @@ async def get_runbook(request: Request) -> web.Response:
     text = pages.get(request.path)
     if text is None:
         raise Problem("not_found", f"no such path: {request.path[:200]}")
-    headers = {"Cache-Control": "no-cache", "Content-Security-Policy": policy(request)}
+    headers = {
+        "Cache-Control": "no-cache",
+        "Content-Security-Policy": content_security_policy(request),
+    }
     return web.Response(text=text, content_type="text/html", headers=headers)
 
 

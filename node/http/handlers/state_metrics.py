@@ -15,7 +15,7 @@ INDEXES_REPORTED: Final = 20
 """Number of secondary indexes with their own metrics; those with the largest lag are chosen."""
 
 
-def limits(replica: Replica) -> Iterator[Metric]:
+def limit_metrics(replica: Replica) -> Iterator[Metric]:
     used = GaugeMetricFamily(
         "cute_limit_used",
         "Current usage of each limit; for a limit per stream, group or producer, the highest usage."
@@ -30,7 +30,7 @@ def limits(replica: Replica) -> Iterator[Metric]:
     yield most
 
 
-def indexes(replica: Replica, caller: Caller) -> Iterator[Metric]:
+def index_metrics(replica: Replica, caller: Caller) -> Iterator[Metric]:
     found = [each for each in replica.indexes.all() if caller.may("read", stream=each[0])]
     yield GaugeMetricFamily("cute_indexes", "Secondary indexes of all streams.", value=len(found))
     lag = GaugeMetricFamily(

@@ -15,7 +15,7 @@ from cute_logger.replication.state.tokens import Role, Token
 from ...requests.admission.access import OWN_NAMES, digest_of
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
-from ..request import Request, reach_level
+from ..request import Request, wait_for_consistency
 from ..responses import respond
 
 PREFIX: Final = "cute_"
@@ -112,7 +112,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
 
 async def list_tokens(request: Request, query: LevelQuery) -> web.Response:
     """List all tokens, without their secrets."""
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     found = [
         TokenInfo(
             token.name,

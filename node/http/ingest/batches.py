@@ -26,16 +26,16 @@ from cute_logger.storage.batches.record import Row, encode_rows, row_size
 
 from ...requests.problems import TABLE, Facts, Problem, problem_of
 from ...requests.queries import AppendQuery, WriteQuery
-from ...requests.reads.freshness import started, with_stream
+from ...requests.reads.freshness import wait_started, with_stream
 from ...requests.writes.appends import Sent, append_of
 from ...requests.writes.conditions import conditions_of
 from ...stream_settings import RECORDS_MAX, whole_stream_config
-from ..bodies import BATCHES, JSON, hold, read_body
-from ..first_append import append_creating, create_missing
-from ..forward import LeaderHandler, on_leader
+from ..bodies import BATCHES, JSON, read_body, reserve_bytes
+from ..first_append import append_or_create, create_missing
+from ..forward import LeaderHandler, serve_on_leader
 from ..handlers.records import idempotency_key
 from ..origin import continuation
-from ..request import Converted, Request
+from ..request import ConvertedRequest, Request
 from .spool import SpooledBatches
 
 LINES_MAX: Final = 250_000
@@ -96,7 +96,7 @@ class Packer:
             self.counts["stored"] += len(rows)
             self.keep(bytes(batch.data))
 
-    def expect(self, size: int) -> None:
+    def check_room_for(self, size: int) -> None:
         """Raise Problem now, if rows of at least `size` bytes in total would later."""
         if self._bytes + size > self._bytes_max:
             raise self._too_large()
@@ -106,7 +106,7 @@ class Packer:
         return Problem("batch_too_large", detail, limit_bytes=self._bytes_max)
 
 
-def too_many(what: str, limit: int) -> Problem:
+def limit_problem(what: str, limit: int) -> Problem:
     return Problem("batch_too_large", f"the body has more than {limit} {what}: split it")
 
 
@@ -114,7 +114,7 @@ async def packer_for(request: Request, stream: str, bytes_max: int) -> Packer:
     """Return a packer with the limits of `stream`, which need not exist."""
     context = request.context
     if not context.has_caught_up:
-        await started(context)
+        await wait_started(context)
     with suppress(UnknownStream):  # a follower may not know a new stream's settings yet
         await with_stream(context, stream)
     config = whole_stream_config(context.stream_config(stream))
@@ -134,7 +134,7 @@ async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer],
 
     await context.unpacking.run(run)
     request.body = b""
-    hold(request, sum(map(len, packer.batches)))
+    reserve_bytes(request, sum(map(len, packer.batches)))
     return packer
 
 
@@ -164,7 +164,7 @@ async def append_all(
     response = await _append(request, query, stream, await batch(0), key)
     if response.status == 307:
         return response
-    total = _receipt_in(response)
+    total = _parse_receipt(response)
     for number in range(1, len(batches)):
         try:
             response, receipt = await _append_next(request, query, stream, await batch(number))
@@ -187,7 +187,7 @@ async def _append_next(
     while True:
         try:
             response = await _append(request, query, stream, batch, None, continuation(request))
-            return response, _receipt_in(response)
+            return response, _parse_receipt(response)
         except (Problem, ReplicationError) as error:
             if error.code not in _PASSING or clock() >= deadline or request.context.stopping:
                 raise
@@ -212,7 +212,7 @@ async def _append(
         sent = Sent(stream, batch, if_offset, conditions_of(query.condition), key)
         append, timeout_s = await append_of(request.context, sent), query.timeout_ms / 1000
         if query.create:
-            receipt = await append_creating(request, append, timeout_s)
+            receipt = await append_or_create(request, append, timeout_s)
         else:
             writes = request.context.live_replica().writes
             receipt = await writes.append(append, timeout_s=timeout_s)
@@ -225,8 +225,8 @@ async def _append(
         errors="surrogateescape",
     )
     headers = {"Content-Type": BATCHES, "Accept": JSON, **(marks or {})}
-    converted = Converted("POST", f"/v1/streams/{stream}/records?{text}", headers, batch)
-    return await _on_leader(request, query, converted, here)
+    converted = ConvertedRequest("POST", f"/v1/streams/{stream}/records?{text}", headers, batch)
+    return await _send_to_leader(request, query, converted, here)
 
 
 async def create_stream(
@@ -239,34 +239,34 @@ async def create_stream(
 
     path, body = f"/v1/streams/{stream}?timeout_ms={query.timeout_ms}", {"config": config}
     headers = {"Content-Type": JSON, "Accept": JSON, **continuation(request)}
-    converted = Converted("PUT", path, headers, msgspec.json.encode(body))
-    response = await _on_leader(request, query, converted, here)
-    if response.status >= 400 and (problem := _problem_in(response)).code != "stream_exists":
+    converted = ConvertedRequest("PUT", path, headers, msgspec.json.encode(body))
+    response = await _send_to_leader(request, query, converted, here)
+    if response.status >= 400 and (problem := _parse_problem(response)).code != "stream_exists":
         raise problem
     return response
 
 
-async def _on_leader(
-    request: Request, query: WriteQuery, converted: Converted, here: LeaderHandler
+async def _send_to_leader(
+    request: Request, query: WriteQuery, converted: ConvertedRequest, here: LeaderHandler
 ) -> web.Response:
     request.converted = converted
     try:
-        response = await on_leader(request, query, here)
+        response = await serve_on_leader(request, query, here)
     finally:
         request.converted = None
     assert isinstance(response, web.Response)
     return response
 
 
-def _receipt_in(response: web.Response) -> Receipt:
+def _parse_receipt(response: web.Response) -> Receipt:
     """Return the receipt in the leader's response, or raise its Problem."""
     with suppress(msgspec.DecodeError):
         if response.status == 200 and isinstance(response.body, bytes):
             return msgspec.json.decode(response.body, type=Receipt)
-    raise _problem_in(response)
+    raise _parse_problem(response)
 
 
-def _problem_in(response: web.Response) -> Problem:
+def _parse_problem(response: web.Response) -> Problem:
     body = response.body if isinstance(response.body, bytes) else b""
     try:
         fields = msgspec.json.decode(body, type=dict)

@@ -19,24 +19,24 @@ _DEPTH_MAX: Final = 10_000
 TEXT: Final = rb'[^"\\]*+(?:\\.[^"\\]*+)*+'
 
 
-def _balanced(depth: int) -> bytes:
+def _balanced_pattern(depth: int) -> bytes:
     """Return a pattern for whole strings and pairs of brackets, nested up to `depth` times."""
-    nested = rb"|[\[{]%b[\]}]" % _balanced(depth - 1) if depth else b""
+    nested = rb"|[\[{]%b[\]}]" % _balanced_pattern(depth - 1) if depth else b""
     return rb'(?:[^"\[\]{}]++|"%b"%b)*+' % (TEXT, nested)
 
 
 _IN_STRING: Final = re.compile(TEXT, re.DOTALL)
-_IN_BRACKETS: Final = re.compile(_balanced(4), re.DOTALL)
+_IN_BRACKETS: Final = re.compile(_balanced_pattern(4), re.DOTALL)
 _SCALAR: Final = re.compile(rb"[^\s,\]}]*+")
 _SPACE: Final = re.compile(rb"\s*+")
 
 
-class Malformed(ValueError):
+class MalformedJson(ValueError):
     """The brackets, quotes or commas of a JSON text do not fit together."""
 
 
 class JsonScanner:
-    """A cursor in a JSON text. Its methods raise Malformed."""
+    """A cursor in a JSON text. Its methods raise MalformedJson."""
 
     def __init__(self, data: Bytes) -> None:
         self.at = 0
@@ -71,19 +71,19 @@ class JsonScanner:
 
     def elements(self, brackets: bytes = b"[]") -> Iterator[None]:
         """Stop before each element of an array; the caller must skip it."""
-        self._take(brackets[:1])
+        self._consume(brackets[:1])
         if self.peek() != brackets[1:]:
             yield
             while self.peek() == b",":
                 self.at += 1
                 yield
-        self._take(brackets[1:])
+        self._consume(brackets[1:])
 
     def members(self) -> Iterator[bytes]:
         """Yield each name of an object, in its quotes; the caller must skip the value."""
         for _ in self.elements(b"{}"):
             start, end = self.value()
-            self._take(b":")
+            self._consume(b":")
             yield self._data[start : min(end, start + 100)]
 
     def seek(self, at: int) -> None:
@@ -96,13 +96,13 @@ class JsonScanner:
         if self.peek():
             raise self._unexpected("the end")
 
-    def _take(self, byte: bytes) -> None:
+    def _consume(self, byte: bytes) -> None:
         if self.peek() != byte:
             raise self._unexpected(repr(byte.decode()))
         self.at += 1
 
-    def _unexpected(self, expected: str) -> Malformed:
-        return Malformed(f"expected {expected} at byte {self.at}")
+    def _unexpected(self, expected: str) -> MalformedJson:
+        return MalformedJson(f"expected {expected} at byte {self.at}")
 
     def _skip(self, pattern: re.Pattern[bytes]) -> bytes:
         """Skip what `pattern` matches, which may be nothing; return the next byte."""

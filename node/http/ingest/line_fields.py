@@ -136,8 +136,8 @@ class LineConverter:
             is_text = type(fields.get("MESSAGE", "")) is str
             marks = marks if is_text or _decode_journal_message(fields) else ["recoded"]
             layout = self._layouts.get(tuple(fields)) or self._layout(fields, len(bare))
-            has_time, ms = bool(layout.time), self._take_time(fields, layout.time, line)
-            self._take_others(fields, layout, line, headers)
+            has_time, ms = bool(layout.time), self._extract_time(fields, layout.time, line)
+            self._extract_fields(fields, layout, line, headers)
         else:
             fields, line["message"] = {}, _message_of(raw, bare, self._packer.record_bytes_max)
         is_undated = ms is None and not has_time and self._time_field is None
@@ -153,13 +153,17 @@ class LineConverter:
         is_large = len(value) + _HEADERS_BYTES_MAX > (limit := packer.record_bytes_max)
         if is_cut or (is_large and row_size((None, value, headers, None)) > limit):
             room = limit - row_size((None, None, headers, None))
-            value = _cut(line, room) or _cut(_as_text(line, raw[:limit]), room) or value
+            value = (
+                _encode_truncated(line, room)
+                or _encode_truncated(_as_text(line, raw[:limit]), room)
+                or value
+            )
             marks.append("cut")
         if packer.add((None, value, headers, ms or self._arrival_ms)):
             for mark in [*marks, "undated"] if is_undated else marks:
                 self._counts[mark] += 1
 
-    def add_usual(self, raw: bytes) -> bool:
+    def add_common_line(self, raw: bytes) -> bool:
         """Do what `add` does in less time; return False, and add nothing, for an unusual line.
 
         A usual one has a layout and a level that `add` has seen, one candidate for each standard
@@ -198,14 +202,14 @@ class LineConverter:
             return False
         return packer.add((None, value, headers, us // 1000))
 
-    def add_beginning(self, raw: bytes) -> None:
+    def add_truncated(self, raw: bytes) -> None:
         """Add a line that is too long to read whole; an object keeps its first fields."""
         raw = (raw[:-3] + raw[-3:].rstrip(_CONTINUATION))[:-1]  # it may end within a character
         closed = raw[: _end_of_text(raw)] + b'"}'
         is_object = raw.startswith(b"{") and fields_in(closed) is not None
         self.add(closed if is_object else raw, is_cut=True)
 
-    def _take_time(
+    def _extract_time(
         self, fields: dict[str, Any], names: list[str], line: dict[str, Any]
     ) -> int | None:
         """Move the first possible time from `fields` to `line`, and return it in ms."""
@@ -239,7 +243,7 @@ class LineConverter:
             self._levels[text] = found
         return found
 
-    def _take_others(
+    def _extract_fields(
         self, fields: dict[str, Any], layout: _Layout, line: dict[str, Any], headers: dict[str, str]
     ) -> None:
         """Move level, logger, service and message from `fields` to `line`."""
@@ -257,18 +261,18 @@ class LineConverter:
                         services = [*services, "name"]
                 break
         else:
-            if unknown := _take_text(fields, [name for name in levels if name != "PRIORITY"]):
+            if unknown := _pop_text(fields, [name for name in levels if name != "PRIORITY"]):
                 line["level"] = unknown = unknown.upper()
                 if len(unknown) <= _NAME_CHARS_MAX:
                     headers["level"] = unknown
-        if loggers and (logger := _take_text(fields, loggers)):
+        if loggers and (logger := _pop_text(fields, loggers)):
             line["logger"] = logger
             if len(logger) <= _NAME_CHARS_MAX:
                 headers["logger"] = logger
-        if services and (service := _take_text(fields, services)):
+        if services and (service := _pop_text(fields, services)):
             line["service"] = service
         had_log = "log" in fields
-        if message := _take_text(fields, messages):
+        if message := _pop_text(fields, messages):
             is_from_docker = had_log and "log" not in fields  # which keeps the end of the line
             line["message"] = message.rstrip("\r\n") if is_from_docker else message
 
@@ -282,7 +286,7 @@ def _decode_journal_message(fields: dict[str, Any]) -> bool:
     return True
 
 
-def _take_text(fields: dict[str, Any], names: list[str]) -> str | None:
+def _pop_text(fields: dict[str, Any], names: list[str]) -> str | None:
     """Remove and return the first of these fields that is a string and not empty."""
     for name in names:
         if type(text := fields[name]) is str and text:
@@ -379,7 +383,7 @@ def _as_text(line: dict[str, Any], raw: bytes) -> dict[str, Any]:
     }
 
 
-def _cut(line: dict[str, Any], bytes_max: int) -> bytes | None:
+def _encode_truncated(line: dict[str, Any], bytes_max: int) -> bytes | None:
     """Encode a line in `bytes_max`, with its longest values cut equally; None if it cannot be."""
     marked: dict[str, Any] = {"time": line["time"]} if "time" in line else {}
     marked["cut"] = True
@@ -393,11 +397,11 @@ def _cut(line: dict[str, Any], bytes_max: int) -> bytes | None:
         return None
     for name, value in values.items():
         if len(value) > size_max:
-            marked[name] = _beginning(value, size_max)
+            marked[name] = _truncate_value(value, size_max)
     return _encode(marked)
 
 
-def _beginning(value: bytes, bytes_max: int) -> Raw:
+def _truncate_value(value: bytes, bytes_max: int) -> Raw:
     """Return as much of a JSON value as fits in a string of `bytes_max`."""
     if value[0] != ord('"'):
         value = _encode(value[:bytes_max].decode(errors="ignore"))

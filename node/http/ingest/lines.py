@@ -26,11 +26,11 @@ from ..bodies import JSON
 from ..encodings import SLICE_BYTES, decompressed
 from ..request import Request
 from ..responses import respond
-from .batches import Packer, too_many
-from .json_scanner import TEXT, JsonScanner, Malformed
+from .batches import Packer, limit_problem
+from .json_scanner import TEXT, JsonScanner, MalformedJson
 from .line_fields import IGNORED, LineConverter, fields_in
 from .log_requests import store_logs
-from .plain import short_array
+from .plain import parse_small_array
 from .spool import Bytes, slices
 
 PATH: Final = LINES_PATH
@@ -120,10 +120,10 @@ def convert(
     bytes_max = max(_PARSED_BYTES_MAX, packer.record_bytes_max)
     for count, line in enumerate(_split(body, bytes_max, is_json=is_json)):
         if count == LINES_MAX:
-            raise too_many("lines", LINES_MAX)
+            raise limit_problem("lines", LINES_MAX)
         if len(line) > bytes_max:
-            converter.add_beginning(line[:bytes_max])
-        elif line[:1] != b"{" or not converter.add_usual(line):
+            converter.add_truncated(line[:bytes_max])
+        elif line[:1] != b"{" or not converter.add_common_line(line):
             converter.add(line)
 
 
@@ -171,7 +171,7 @@ def _is_array(body: Bytes, *, is_json: bool) -> bool:
     if not (is_json or _ARRAY.match(body[:1024])):
         return False
     scanner = JsonScanner(body)
-    with suppress(Malformed):
+    with suppress(MalformedJson):
         if scanner.peek() == b"[":
             scanner.value()
             return not scanner.peek()
@@ -191,8 +191,8 @@ class _Splitter(JsonScanner):
         """Skip a value; return it, or its beginning if it is above `bytes_max`."""
         self.peek()
         body, start, text = self._data, self.at, b""
-        with suppress(Malformed):
-            text = self._since(self.value()[0])
+        with suppress(MalformedJson):
+            text = self._bytes_since(self.value()[0])
             has_others = self._boundary.search(text) and _STRAY_QUOTE.match(text)
             if not (has_others or _WRONG_END.match(body[self.at - 1 : self.at + 64])):
                 return text
@@ -203,19 +203,19 @@ class _Splitter(JsonScanner):
                     if found[1]:
                         break
                     self.seek(at + found.start() + (found[0] == b"}"))
-                    return self._since(start)
+                    return self._bytes_since(start)
         self._wasted_bytes_left = 0
         if not text:
             raise self._unexpected("the end of a value")
         return text
 
-    def _since(self, start: int) -> bytes:
+    def _bytes_since(self, start: int) -> bytes:
         return self._data[start : min(self.at, start + self._bytes_max + 1)]
 
 
 def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     """Yield the elements of an array. Return its end, or the position at which it is broken."""
-    if isinstance(body, bytes) and (elements := short_array(body)) is not None:
+    if isinstance(body, bytes) and (elements := parse_small_array(body)) is not None:
         yield from map(bytes, elements)
         return len(body)
     scanner, end = _Splitter(body, bytes_max, _NEXT_ELEMENT), 0
@@ -229,7 +229,7 @@ def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
             end = scanner.at
             if not _ARRAY_OF_OBJECTS.match(body[end : end + 1024]):
                 break
-    except Malformed:
+    except MalformedJson:
         pass
     return end
 
@@ -237,7 +237,7 @@ def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
 def _objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     """Yield objects that are indented, or not on lines of their own; return where they end."""
     scanner, end = _Splitter(body, bytes_max, _NEXT_OBJECT), 0
-    with suppress(Malformed):
+    with suppress(MalformedJson):
         while scanner.peek() == b"{":
             value, stop = scanner.item(), scanner.at
             is_alone = scanner.peek() != b"{" or b"\n" in body[stop : min(scanner.at, stop + 99)]
@@ -253,7 +253,7 @@ def _objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
 def _lines(body: Bytes, at: int, bytes_max: int) -> Iterator[bytes]:
     count = sum(window.count(b"\n") for window in slices(body, PIECE_BYTES, at))
     if count > LINES_MAX:
-        raise too_many("lines", LINES_MAX)
+        raise limit_problem("lines", LINES_MAX)
     separator, begun, size = b"\n" if count else b"\r", list[bytes](), 0
     for window in slices(body, PIECE_BYTES, at):
         *lines, rest = window.split(separator)

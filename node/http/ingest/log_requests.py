@@ -24,8 +24,8 @@ from ...requests.admission.time_slices import bytes_us
 from ...requests.names import STREAM_NAME, checked_name
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery, WriteQuery
-from ...requests.reads.freshness import before_refusing
-from ..bodies import body_too_large, check_headers, hold, wait_for_body
+from ...requests.reads.freshness import catch_up_before_refusing
+from ..bodies import body_too_large, check_headers, reserve_bytes, wait_for_body
 from ..encodings import SLICE_BYTES, decompressed
 from ..request import Request
 from .batches import Packer, append_all, create_stream, packer_for
@@ -69,7 +69,7 @@ async def store_logs(
     context, stream = request.context, checked_name(*_given_stream(request), writes=True)
     request.caller.check("write", stream=stream)
     if (request.content_length or 0) > context.log_bytes_max and context.has_caught_up:
-        await before_refusing(context)  # a stream's new settings may have raised the limit
+        await catch_up_before_refusing(context)  # a stream's new settings may have raised the limit
     if encoding := check_headers(request, context.log_bytes_max):
         steps = [lambda data: decompressed(encoding, slices(data, SLICE_BYTES)), *steps]
     with closing(SpooledBatches(context)) as batches:
@@ -86,7 +86,9 @@ async def store_logs(
 
             try:
                 await body.convert(steps, pack)
-                hold(request, min(batches.bytes_in_memory, context.bodies.bytes_max * 3 // 4))
+                reserve_bytes(
+                    request, min(batches.bytes_in_memory, context.bodies.bytes_max * 3 // 4)
+                )
             finally:  # the bytes that the request holds are charged when it ends
                 size = max(body.size, batches.size)
                 request.caller.charge(max(0, size - request.body_bytes_taken))
@@ -145,14 +147,14 @@ class _Body:
 
         context = self._request.context
         if (large := await context.unpacking.run(begin)) is not None:
-            hold(self._request, self._spool.bytes_in_memory)
+            reserve_bytes(self._request, self._spool.bytes_in_memory)
             await context.unpacking_logs.run(partial(pack, large))
 
     async def _read(self, request: Request) -> None:
         spool = self._spool
         while chunk := await request.content.readany():
             self._check_size(chunk, spool)
-            hold(request, spool.bytes_in_memory + len(chunk))
+            reserve_bytes(request, spool.bytes_in_memory + len(chunk))
             if spool.has_room(len(chunk)):
                 spool.add(chunk)
             else:

@@ -51,7 +51,7 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
             warnings.append(f"nothing was stored: {reason}")
         if counts["redated"]:
             warnings.append(f"log records whose time is before 1970: {counts['redated']} redated")
-        return _success(request, counts["rejected"], "; ".join(warnings))
+        return _success_response(request, counts["rejected"], "; ".join(warnings))
 
     return await store_logs(request, query, add, respond)
 
@@ -61,7 +61,7 @@ def _is_foreign(body: bytes) -> bool:
     return b'"resourceLogs"' not in body and b'"' in body
 
 
-def _success(request: Request, rejected: int, warning: str) -> web.Response:
+def _success_response(request: Request, rejected: int, warning: str) -> web.Response:
     """Return an `ExportLogsServiceResponse`."""
     if not warning:
         return _response(request, b"", {})

@@ -46,7 +46,7 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool) -> None:
                 logger, of_scope = _text(scope.name), _fields(scope.attributes)
                 if scope.version:
                     of_scope["logger.version"] = _text(scope.version)
-                packer.expect(count * (shared + len(_encode([logger, of_scope]))))
+                packer.check_room_for(count * (shared + len(_encode([logger, of_scope]))))
                 for record in records:
                     if record is None:
                         counts["rejected"] += 1

@@ -17,9 +17,9 @@ import msgspec
 from msgspec import Meta, Raw
 
 from ...requests.problems import invalid
-from ..validation import fault_in_json
-from .batches import LINES_MAX, too_many
-from .json_scanner import JsonScanner, Malformed
+from ..validation import json_error
+from .batches import LINES_MAX, limit_problem
+from .json_scanner import JsonScanner, MalformedJson
 from .spool import Bytes
 
 Scope: TypeAlias = tuple[Any, int, Iterable[Any]]
@@ -43,7 +43,7 @@ class _Counter:
     def add(self, count: int = 1) -> None:
         self.left -= count
         if self.left < 0:
-            raise too_many("log records, scopes and resources", self.limit)
+            raise limit_problem("log records, scopes and resources", self.limit)
 
 
 def _pairs(spans: _Spans) -> Iterator[tuple[int, int]]:
@@ -278,7 +278,7 @@ def from_json(raw: Bytes, body_bytes_max: int, bytes_max: int) -> Iterator[Resou
         yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()
         return
     _check_value_count(raw, body_bytes_max)
-    resources = _decoded(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
+    resources = _decode_message(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
     scopes = [scope for each in resources for scope in each.scope_logs or ()]
     _Counter(raw).add(len(resources) + sum(1 + len(each.log_records or ()) for each in scopes))
     for each in resources:
@@ -305,7 +305,7 @@ class _LargeJson:
                     scopes.extend((*scope, len(records)))
                 yield self._head(*resource), self._scopes(scopes, records)
             self._scanner.end()
-        except Malformed as error:
+        except MalformedJson as error:
             raise invalid("body", f"is not valid OTLP in JSON: {error}") from error
 
     def _items(self, name: bytes, head_name: bytes, head: _Spans) -> Iterator[None]:
@@ -338,7 +338,7 @@ class _LargeJson:
     def _message(self, decoder: msgspec.json.Decoder[Any], start: int, end: int) -> Any:
         if self._is_too_large(start, end):
             return None
-        return _decoded(decoder, valid_unicode(self._body[start:end]))
+        return _decode_message(decoder, valid_unicode(self._body[start:end]))
 
     def _is_too_large(self, start: int, end: int) -> bool:
         values_max = max(self._bytes_max // _VALUE_BYTES, LINES_MAX)
@@ -354,12 +354,12 @@ def _check_value_count(text: bytes, body_bytes_max: int) -> None:
             if (found := _SOME_VALUES.match(text, end)) is None:
                 return
             end = found.end()
-        raise too_many("JSON values", limit)
+        raise limit_problem("JSON values", limit)
 
 
 def _json_scope(logs: _ScopeLogs) -> Scope:
     records = logs.log_records or ()
-    return logs.scope or _Head(), len(records), (_decoded(_RECORD, each) for each in records)
+    return logs.scope or _Head(), len(records), (_decode_message(_RECORD, each) for each in records)
 
 
 def valid_unicode(raw: bytes) -> bytes:
@@ -375,11 +375,11 @@ def valid_unicode(raw: bytes) -> bytes:
     return bytes(repaired)
 
 
-def _decoded(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any:
+def _decode_message(decoder: msgspec.json.Decoder[Any], raw: bytes | Raw) -> Any:
     try:
         return decoder.decode(raw)
     except msgspec.ValidationError as error:
         place = " in a log record" if decoder is _RECORD else ""
         raise invalid("body", f"is not valid OTLP{place}: {error}") from error
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise invalid("body", f"is not valid JSON: {fault_in_json(error, bytes(raw))}") from error
+        raise invalid("body", f"is not valid JSON: {json_error(error, bytes(raw))}") from error

@@ -33,8 +33,8 @@ from ..bodies import (
 from ..encodings import PIECES_MAX
 from ..request import Request
 from ..responses import respond
-from ..validation import fault_in_json
-from .batches import LINES_MAX, Packer, append_all, pack, too_many
+from ..validation import json_error
+from .batches import LINES_MAX, Packer, append_all, limit_problem, pack
 from .json_scanner import JsonScanner
 
 _VALUE: Final = msgspec.json.Decoder(Raw)
@@ -64,7 +64,7 @@ async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.S
 
 def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
     """Add the records of a plain body to `packer`. Raises Problem."""
-    text = _text(raw, packer.body_bytes_max)
+    text = _to_plain_text(raw, packer.body_bytes_max)
     if kind == TEXT:
         _refuse_envelope(text)
     values = _elements(text, packer.record_bytes_max) if kind == JSON else _lines(text, kind)
@@ -92,7 +92,7 @@ def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
             raise invalid("body", f"{unit} {number}: {reason}")
 
 
-def _text(raw: bytes, limit: int) -> bytes:
+def _to_plain_text(raw: bytes, limit: int) -> bytes:
     """Undo what `cute produce` undoes in a file: gzip, UTF-16, a byte-order mark."""
     pieces, size = [], 0
     try:
@@ -102,7 +102,7 @@ def _text(raw: bytes, limit: int) -> bytes:
             if size > limit:
                 raise body_too_large(limit)
             if len(pieces) > PIECES_MAX:
-                raise too_many("gzip members", PIECES_MAX)
+                raise limit_problem("gzip members", PIECES_MAX)
     except NoPlainText as error:
         raise invalid("body", str(error)) from error
     return b"".join(pieces)
@@ -128,7 +128,7 @@ def _lines(text: bytes, kind: str) -> list[bytes]:
     """Split into lines. As in `cute produce`, text keeps a final CR unless most lines have one."""
     ends = text.count(b"\n")
     if ends > LINES_MAX:
-        raise too_many("lines", LINES_MAX)
+        raise limit_problem("lines", LINES_MAX)
     if kind != TEXT or text.count(b"\r\n") * 2 > ends:
         text = text.replace(b"\r\n", b"\n")
     lines = text.split(b"\n")
@@ -138,22 +138,22 @@ def _lines(text: bytes, kind: str) -> list[bytes]:
 def _elements(text: bytes, record_bytes_max: int) -> Iterable[bytes]:
     if not ARRAY.match(text):
         raise invalid("body", "is gzipped and not a JSON array: send Content-Encoding: gzip")
-    elements = short_array(text)
+    elements = parse_small_array(text)
     if elements is None:
         try:
-            elements = _scanned(text, record_bytes_max)
+            elements = _scan_elements(text, record_bytes_max)
         except ValueError as error:
             refuse_json_lines(text)
-            raise invalid("body", f"is not valid JSON: {_fault(text) or error}") from error
+            raise invalid("body", f"is not valid JSON: {_json_error(text) or error}") from error
     if not elements:
         raise invalid("body", "expected at least one element, got an empty array")
     if len(elements) > LINES_MAX:
         del elements  # the traceback would keep them while the next body is decoded
-        raise too_many("JSON values in its array", LINES_MAX)
+        raise limit_problem("JSON values in its array", LINES_MAX)
     return map(bytes, elements)
 
 
-def short_array(text: bytes) -> list[Raw] | None:
+def parse_small_array(text: bytes) -> list[Raw] | None:
     """Return the elements of a strictly valid array; None if not, or if they may be very many."""
     if text.count(b",") < _DECODED_COMMAS_MAX:
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
@@ -161,7 +161,7 @@ def short_array(text: bytes) -> list[Raw] | None:
     return None
 
 
-def _scanned(text: bytes, record_bytes_max: int) -> list[Raw]:
+def _scan_elements(text: bytes, record_bytes_max: int) -> list[Raw]:
     """Return an array's elements, up to one too many, checked as lines. Raises ValueError."""
     scanner, elements = JsonScanner(text), []
     for _ in scanner.elements():
@@ -175,11 +175,11 @@ def _scanned(text: bytes, record_bytes_max: int) -> list[Raw]:
     return elements
 
 
-def _fault(text: bytes) -> str | None:
+def _json_error(text: bytes) -> str | None:
     try:
         _VALUE.decode(text)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        return fault_in_json(error, text)
+        return json_error(error, text)
     return None
 
 

@@ -81,19 +81,19 @@ class _Pool:
         eligible = set(subscribers)
         for stream in streams:
             if (owner := owners.get(stream)) in eligible:
-                self._give(owner, stream)
+                self._assign(owner, stream)
             else:
                 self._free.append(stream)
         for held in self.held.values():  # a member then gives up a part of each topic
             held.sort(key=lambda stream: split_partition(stream)[1])
 
-    def _give(self, member: str, stream: str) -> None:
+    def _assign(self, member: str, stream: str) -> None:
         self.held.setdefault(member, []).append(stream)
         self._loads[member] += 1
 
-    def _give_to_lightest(self, lightest: list[tuple[int, str]], stream: str) -> None:
+    def _assign_least_loaded(self, lightest: list[tuple[int, str]], stream: str) -> None:
         load, member = lightest[0]
-        self._give(member, stream)
+        self._assign(member, stream)
         heapq.heapreplace(lightest, (load + 1, member))
 
     def distribute(self) -> None:
@@ -101,7 +101,7 @@ class _Pool:
         if self._free:
             lightest = sorted((self._loads[member], member) for member in self._subscribers)
             for stream in self._free:
-                self._give_to_lightest(lightest, stream)
+                self._assign_least_loaded(lightest, stream)
 
     def balance(self) -> int:
         """Move partitions from the most to the least loaded subscribers; return how many."""
@@ -113,7 +113,7 @@ class _Pool:
         while heaviest and -heaviest[0][0] > lightest[0][0] + 1:
             _, member = heapq.heappop(heaviest)
             loads[member] -= 1
-            self._give_to_lightest(lightest, self.held[member].pop())
+            self._assign_least_loaded(lightest, self.held[member].pop())
             moves += 1
             if self.held[member]:
                 heapq.heappush(heaviest, (-loads[member], member))

@@ -26,7 +26,7 @@ from cute_logger.replication.model.group_metadata import (
     GroupMetadata,
     MemberRow,
 )
-from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.model.partitions import base_stream_name
 
 from ...requests.admission.context import Budget
 from ...requests.problems import Problem
@@ -39,7 +39,7 @@ from ..protocol.errors import (
     Refusal,
 )
 from .assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Topic
-from .draft import Draft
+from .draft import PendingMetadata
 from .group import EMPTY, STABLE
 from .member import CONSUMER
 from .reconciliation import Owned, as_owned, reconcile
@@ -93,7 +93,7 @@ class ConsumerGroup:
         self,
         name: str,
         room: Budget,
-        draft: Draft,
+        draft: PendingMetadata,
         metadata: GroupMetadata,
         store: GroupMetadataStore,
     ) -> None:
@@ -121,7 +121,7 @@ class ConsumerGroup:
             room.take(member.row.size)
             self._taken.update(member.state.assigned, member.state.revoking)
             self._renew_session(member)
-            self._time_revocation(member)
+            self._start_revocation_timer(member)
 
     @property
     def state(self) -> str:
@@ -151,7 +151,7 @@ class ConsumerGroup:
             state, matches = member.state, self._matches.get(member.pattern)
             key: object = state.topics, member.pattern
             if state.pattern and matches is None:
-                key, matches = member, tuple(map(whole_of, state.target))
+                key, matches = member, tuple(map(base_stream_name, state.target))
             if key not in found:
                 found[key] = {*state.topics, *(matches or ())}, []
             found[key][1].append(member)
@@ -163,14 +163,14 @@ class ConsumerGroup:
         """Return a member; an admin client names only its instance. Raises Refusal."""
         member = self.members.get(member_id)
         if instance is not None and (member is None or member.row.instance != instance):
-            member = self._static(instance)
+            member = self._static_member(instance)
             if member is not None and member_id:
                 raise Refusal(FENCED_INSTANCE_ID, f"another member has the instance id {instance}")
         if member is None:
             raise Refusal(UNKNOWN_MEMBER_ID, "unknown member id: rejoin the group")
         return member
 
-    def _static(self, instance: str | None) -> Consumer | None:
+    def _static_member(self, instance: str | None) -> Consumer | None:
         if instance is None:
             return None
         return next((m for m in self.members.values() if m.row.instance == instance), None)
@@ -191,21 +191,21 @@ class ConsumerGroup:
 
     def join(self, row: MemberRow) -> Consumer:
         """Add a member, or let it continue as its former self. Raises Refusal, Problem."""
-        known = self._static(row.instance) or self.members.get(row.id)
+        known = self._static_member(row.instance) or self.members.get(row.id)
         if known is None:
             if len(self.members) >= MEMBERS_MAX:
                 raise Refusal(GROUP_FULL, f"group {self.name} already has {MEMBERS_MAX} members")
             self._room.take(row.size)
             known = self.members[row.id] = Consumer(row)
             self.draft.update(row)
-            self._make_due()
+            self._request_assignment()
         elif (former := known.row.id) == row.id:
-            self._put(known, replace(row, consumer=known.state))
+            self._put_row(known, replace(row, consumer=known.state))
         elif known.state.epoch != AWAY or row.id in self.members:
             detail = f"instance id {row.instance} is in use until its member leaves or times out"
             raise Refusal(UNRELEASED_INSTANCE_ID, detail)
         else:
-            self._put(known, replace(row, consumer=known.state))
+            self._put_row(known, replace(row, consumer=known.state))
             self.members[row.id] = self.members.pop(former)
             self.draft.remove(former, is_stable=not self._is_due)
         self._renew_session(known)
@@ -222,7 +222,7 @@ class ConsumerGroup:
 
     def suspend(self, member: Consumer) -> None:
         """Keep a static member's partitions for the instance that replaces it."""
-        self._set(member, replace(member.state, epoch=AWAY, revoking={}))
+        self._set_state(member, replace(member.state, epoch=AWAY, revoking={}))
         self._renew_session(member)
 
     def end(self, _: Refusal) -> None:
@@ -244,7 +244,7 @@ class ConsumerGroup:
             member.session.cancel()
         member.session = self._leave_after(member, member.row.session_ms)
 
-    def _time_revocation(self, member: Consumer) -> None:
+    def _start_revocation_timer(self, member: Consumer) -> None:
         if member.revocation is not None:
             member.revocation.cancel()
         if member.state.revoking:
@@ -266,13 +266,13 @@ class ConsumerGroup:
         else:
             self._set_matches(pattern, matches)
         try:
-            self._put(member, row)
+            self._put_row(member, row)
         finally:
             if pattern != old_pattern:
                 self._drop_matches(pattern)
                 self._drop_matches(old_pattern)
         if (new.topics, pattern, new.assignor) != (old.topics, old_pattern, old.assignor):
-            self._make_due()
+            self._request_assignment()
 
     def _set_matches(self, pattern: tuple[str, str], matches: tuple[str, ...]) -> None:
         known = self._matches.get(pattern)
@@ -305,12 +305,12 @@ class ConsumerGroup:
         state = reconcile(member.state, self.generation, epoch, owned, self._taken)
         if state.epoch != member.state.epoch:
             state = replace(state, previous_epoch=epoch)
-        self._set(member, state)
+        self._set_state(member, state)
         if owned is not None:
             # At an old epoch it may yet adopt an earlier assignment, with partitions it has lost.
             member.is_informed = epoch == state.epoch and owned == as_owned(state.assigned)
 
-    def _make_due(self) -> None:
+    def _request_assignment(self) -> None:
         self._is_due, self._no_room_at = True, None
         self._record_head()
 
@@ -325,11 +325,11 @@ class ConsumerGroup:
             )
         )
 
-    def _set(self, member: Consumer, state: ConsumerState) -> None:
+    def _set_state(self, member: Consumer, state: ConsumerState) -> None:
         if state is not member.state and state != member.state:
-            self._put(member, replace(member.row, consumer=state))
+            self._put_row(member, replace(member.row, consumer=state))
 
-    def _put(self, member: Consumer, row: MemberRow) -> None:
+    def _put_row(self, member: Consumer, row: MemberRow) -> None:
         """Replace a member's row. Raises Problem `throttled` if it grows beyond the budget."""
         if row == member.row:
             return
@@ -342,7 +342,7 @@ class ConsumerGroup:
         if new.assigned != old.assigned:
             member.is_informed = False
         if new.revoking != old.revoking:
-            self._time_revocation(member)
+            self._start_revocation_timer(member)
 
     # ---- the target assignment
 
@@ -355,18 +355,18 @@ class ConsumerGroup:
         if self._is_due or topics != self._topics:
             votes = Counter(each.state.assignor for each in self.members.values())
             assignor = max(ASSIGNORS, key=votes.__getitem__)
-            rows = self._retargeted(assignor, topics)
+            rows = self._new_targets(assignor, topics)
             growths = {member: row.size - member.row.size for member, row in rows.items()}
             self._room.take(growth := max(sum(growths.values()), 0))  # all of them, or none
             self._room.give_back(growth)
             for member in sorted(rows, key=growths.__getitem__):
-                self._put(member, rows[member])
+                self._put_row(member, rows[member])
             if rows or self._is_due:
                 self.generation, self.protocol, self._is_due = self.generation + 1, assignor, False
                 self._record_head()
         self._topics_version, self._topics = self._store.topics_version, topics
 
-    def _retargeted(
+    def _new_targets(
         self, assignor: str, topics: dict[str, tuple[int, list[str]]]
     ) -> dict[Consumer, MemberRow]:
         """Run an assignor; return the new rows of the members whose target changes."""

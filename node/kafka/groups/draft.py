@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow
 
 
-class Draft:
+class PendingMetadata:
     """A group's latest metadata. Changes made during a write are batched into the next one."""
 
     def __init__(self, saved: GroupMetadata | None, on_change: Callable[[], None]) -> None:
@@ -34,25 +34,25 @@ class Draft:
     def put(self, metadata: GroupMetadata) -> None:
         """Record the result of a rebalance."""
         self._head, self.rows = metadata, dict(metadata.members)
-        self._changed()
+        self._mark_changed()
 
     def put_head(self, metadata: GroupMetadata) -> None:
         """Record everything but the members."""
         self._head = metadata
-        self._changed()
+        self._mark_changed()
 
     def update(self, row: MemberRow) -> None:
         """Add or replace a member."""
         self.rows[row.id] = row
-        self._changed()
+        self._mark_changed()
 
     def remove(self, member_id: str, *, is_stable: bool = False) -> None:
         """Remove a member, which requires a rebalance unless `is_stable`."""
         if self.rows.pop(member_id, None) is not None:
             self._head = replace(self._head, is_stable=is_stable)
-            self._changed()
+            self._mark_changed()
 
-    def succeed(self, member_id: str, row: MemberRow, *, keeps_generation: bool) -> None:
+    def replace_static(self, member_id: str, row: MemberRow, *, keeps_generation: bool) -> None:
         """Replace a static member with its restarted instance."""
         former = self.rows.pop(member_id, None)
         if former is None:
@@ -62,9 +62,9 @@ class Draft:
         head = self._head
         leader = row.id if head.leader == member_id else head.leader
         self._head = replace(head, leader=leader, is_stable=head.is_stable and keeps_generation)
-        self._changed()
+        self._mark_changed()
 
-    def _changed(self) -> None:
+    def _mark_changed(self) -> None:
         self._changes += 1
         self._on_change()
 

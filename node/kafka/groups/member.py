@@ -49,7 +49,7 @@ class Member:
         return self.row.id
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         return self.response is not None and not self.response.done()
 
     def restarted_as(self, row: MemberRow) -> bool:

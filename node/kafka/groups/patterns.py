@@ -58,18 +58,18 @@ class Patterns:
             raise _invalid(f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}")
         store, key = self._context.live_replica().group_metadata, (pattern, caller)
         result = self._cache.get(key) or _Result()
-        self._keep(key, result)
+        self._cache_result(key, result)
         async with result.updating:
             if result.version != (version := store.topics_version):
                 new = await self._match(pattern, store.topic_names(result.version), caller)
-                topics = store.existing(result.topics)
+                topics = store.existing_topics(result.topics)
                 if new or len(topics) != len(result.topics):
                     result.topics = tuple(dict.fromkeys(sorted(topics + new)))
                 result.version = version
-                self._keep(key, result)
+                self._cache_result(key, result)
         return result.topics
 
-    def _keep(self, key: tuple[str, Caller], result: _Result) -> None:
+    def _cache_result(self, key: tuple[str, Caller], result: _Result) -> None:
         if (former := self._cache.pop(key, None)) is not None:
             self._cache_bytes -= former.size
         result.size = KiB + len(key[0].encode()) + 8 * len(result.topics)

@@ -8,9 +8,9 @@ from typing import Final
 from cute_logger.replication.model.partitions import partition_name
 
 from ...stream_settings import complete_stream_config
-from ..audit_events import note_creation
+from ..audit_events import audit_creation
 from ..broker import Cluster
-from ..calls import Call, each_once
+from ..calls import Call, deduplicated
 from ..fenced import reset_if_fenced
 from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
@@ -24,7 +24,7 @@ from ..protocol.errors import (
 )
 from ..protocol.fields import Values
 from ..protocol.messages import MESSAGES, METADATA
-from .relay import ask_leader
+from .relay import forward_to_leader
 
 _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
 """Topics reported as internal, which clients omit from listings and pattern subscriptions."""
@@ -57,7 +57,7 @@ async def describe_cluster(call: Call) -> Values:
 async def metadata(call: Call) -> Values | None:
     """Describe brokers, leader and topics; create missing topics if the client asks for that."""
     broker, wanted = call.broker, call.fields["topics"]
-    await broker.know_leader()
+    await broker.wait_for_leader()
     await reset_if_fenced(call)  # a node that has just started may have been fenced meanwhile
     if call.consumer.reads_here and broker.context.live_replica().status.leader_id is None:
         # Clients ask the broker that they are connected to. From a follower that is cut off, its
@@ -69,20 +69,22 @@ async def metadata(call: Call) -> Values | None:
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]
     else:
-        wanted = each_once(wanted, "name", "id")
-        missing = _missing(call, [topic["name"] for topic in wanted])
+        wanted = deduplicated(wanted, "name", "id")
+        missing = _missing_topics(call, [topic["name"] for topic in wanted])
         for name in missing:
-            if not broker.is_leading and (response := await ask_leader(call, MESSAGES[METADATA])):
+            if not broker.is_leading and (
+                response := await forward_to_leader(call, MESSAGES[METADATA])
+            ):
                 return response
             config = complete_stream_config({})
             await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
-        await note_creation(call, missing)
+        await audit_creation(call, missing)
     cluster, topics = broker.cluster, list[Values]()
     for topic in wanted:
         if topics and not len(topics) % _TOPICS_PER_STEP:
             await asyncio.sleep(0)
             cluster = broker.cluster  # a partition's leader must match its epoch
-        topics.append(_described(call, cluster, topic))
+        topics.append(_describe_topic(call, cluster, topic))
     if is_listing:  # omit the topics that were deleted between two steps
         topics = [each for each in topics if each.get("error") != UNKNOWN_TOPIC_OR_PARTITION]
     return {
@@ -93,7 +95,7 @@ async def metadata(call: Call) -> Values | None:
     }
 
 
-def _missing(call: Call, names: list[str | None]) -> list[str]:
+def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
     """Return the requested topics that do not exist and may be created automatically."""
     topics, caller = call.broker.topics, call.caller
     return [
@@ -108,7 +110,7 @@ def _missing(call: Call, names: list[str | None]) -> list[str]:
     ]
 
 
-def _described(call: Call, cluster: Cluster, wanted: Values) -> Values:
+def _describe_topic(call: Call, cluster: Cluster, wanted: Values) -> Values:
     broker = call.broker
     try:
         name = call.name_of(wanted)

@@ -19,7 +19,7 @@ from ..calls import Call, address_of
 from ..groups.assignors import ASSIGNORS
 from ..groups.consumer_group import ASSIGNING, AWAY, JOIN, LEAVE, Consumer, ConsumerGroup
 from ..groups.reconciliation import Owned
-from ..partitions import number_of
+from ..partitions import topic_number
 from ..protocol.errors import (
     COORDINATOR_LOAD_IN_PROGRESS,
     GROUP_FULL,
@@ -149,18 +149,18 @@ async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
     if pattern is None:
         pattern = _group_of(call).member(member_id, instance).state.pattern if epoch else ""
     matched = await call.broker.patterns.topics(pattern, call.caller)
-    owned = _owned(fields["owned"]) if epoch else Owned()
+    owned = _owned_partitions(fields["owned"]) if epoch else Owned()
     _refuse_if_late(call)
     member = None
     try:
         if epoch == JOIN:
-            group = call.broker.coordinator.for_consumer(fields["group"])
+            group = call.broker.coordinator.consumer_group(fields["group"])
             member = group.join(_new_row(call))
         else:
             group = _group_of(call)
             member = group.current_member(member_id, instance, epoch, owned)
         member.connection = call.origin.number
-        group.subscribe(member, _updated(call, member, pattern), matched)
+        group.subscribe(member, _updated_row(call, member, pattern), matched)
         if group.must_assign:  # one assignment then serves all members that arrive meanwhile
             await call.broker.coordinator.wait_for_turn()
             _refuse_if_late(call)
@@ -187,10 +187,10 @@ async def _heartbeat(call: Call) -> tuple[ConsumerGroup, Values]:
     return group, response
 
 
-def _owned(topics: list[Values] | None) -> Owned | None:
+def _owned_partitions(topics: list[Values] | None) -> Owned | None:
     if topics is None:
         return None
-    return {(number_of(each["id"]), index) for each in topics for index in each["partitions"]}
+    return {(topic_number(each["id"]), index) for each in topics for index in each["partitions"]}
 
 
 def _new_row(call: Call) -> MemberRow:
@@ -206,7 +206,7 @@ def _new_row(call: Call) -> MemberRow:
     )
 
 
-def _updated(call: Call, member: Consumer, pattern: str) -> MemberRow:
+def _updated_row(call: Call, member: Consumer, pattern: str) -> MemberRow:
     """Return a member's row with a heartbeat's fields; after the join, null means unchanged."""
     fields, row = call.fields, member.row
     given = {name: fields[name] for name in ("topics", "assignor", "rack")}
@@ -243,10 +243,12 @@ def _assignment(call: Call, partitions: Mapping[str, int]) -> Values:
 
 
 async def consumer_group_describe(call: Call) -> Values:
-    return {"groups": [_described(call, name) for name in dict.fromkeys(call.fields["groups"])]}
+    return {
+        "groups": [_describe_group(call, name) for name in dict.fromkeys(call.fields["groups"])]
+    }
 
 
-def _described(call: Call, name: str) -> Values:
+def _describe_group(call: Call, name: str) -> Values:
     try:
         call.check("read", group=name)
         group = call.broker.coordinator.groups().get(name)
@@ -261,11 +263,11 @@ def _described(call: Call, name: str) -> Values:
         "epoch": group.generation + (state == ASSIGNING),
         "assignment_epoch": group.generation,
         "assignor": group.protocol,
-        "members": [described_member(call, member) for member in group.members.values()],
+        "members": [describe_member(call, member) for member in group.members.values()],
     }
 
 
-def described_member(call: Call, member: Consumer) -> Values:
+def describe_member(call: Call, member: Consumer) -> Values:
     """Describe a member, without the topics that the caller may not read."""
 
     def readable(partitions: Mapping[str, int]) -> Values:

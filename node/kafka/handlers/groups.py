@@ -13,7 +13,7 @@ from ..groups.group import EMPTY, STABLE, SYNCING
 from ..groups.member import classic_metadata
 from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
 from ..protocol.fields import Values
-from .consumer_groups import described_member
+from .consumer_groups import describe_member
 
 _SEVERAL_SINCE = 4
 """First version of FindCoordinator that asks for several groups."""
@@ -26,7 +26,7 @@ async def find_coordinator(call: Call) -> Values:
     found: list[Values] = []
     # A node that is starting responds too: a closed connection stops aiokafka's producer.
     with suppress(Problem, ReplicationError):
-        await broker.know_leader()
+        await broker.wait_for_leader()
         cluster = broker.cluster
         found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
     response = found[0] if found else {"id": -1, "host": "", "port": -1}
@@ -64,10 +64,12 @@ async def list_groups(call: Call) -> Values:
 
 
 async def describe_groups(call: Call) -> Values:
-    return {"groups": [_described(call, name) for name in dict.fromkeys(call.fields["groups"])]}
+    return {
+        "groups": [_describe_group(call, name) for name in dict.fromkeys(call.fields["groups"])]
+    }
 
 
-def _described(call: Call, name: str) -> Values:
+def _describe_group(call: Call, name: str) -> Values:
     try:
         call.check("read", group=name)
         group = call.broker.coordinator.groups().get(name)
@@ -102,19 +104,20 @@ def _described(call: Call, name: str) -> Values:
 
 
 def _as_classic(call: Call, member: Consumer) -> Values:
-    described = described_member(call, member)
+    described = describe_member(call, member)
     return described | classic_metadata(described["topics"], described["assignment"]["topics"])
 
 
 async def delete_groups(call: Call) -> Values:
     return {
         "groups": [
-            {"group": name, "error": await _deleted(call, name)} for name in call.fields["groups"]
+            {"group": name, "error": await _delete_group(call, name)}
+            for name in call.fields["groups"]
         ]
     }
 
 
-async def _deleted(call: Call, name: str) -> int:
+async def _delete_group(call: Call, name: str) -> int:
     """Delete a group; return Kafka's error code."""
     groups = call.broker.context.live_replica().groups
     try:

@@ -36,7 +36,7 @@ _MANY_SINCE: Final = 3
 _Handler = Callable[[Call], Awaitable[Values]]
 
 
-def _or_refused(handler: _Handler) -> _Handler:
+def _with_error_response(handler: _Handler) -> _Handler:
     """Wrap a handler so that an exception becomes the response's `error`."""
 
     @wraps(handler)
@@ -57,10 +57,10 @@ def _group_of(call: Call, *, is_joining: bool = False) -> Group:
     name = call.fields["group"]
     call.check("write", group=name)
     kind = call.fields["protocol_type"] if is_joining else CONSUMER
-    return call.broker.coordinator.for_classic(name, is_joining=is_joining, protocol_type=kind)
+    return call.broker.coordinator.classic_group(name, is_joining=is_joining, protocol_type=kind)
 
 
-@_or_refused
+@_with_error_response
 async def join_group(call: Call) -> Values:
     """Handle JoinGroup; the response is delayed until the group's join phase completes."""
     fields, group = call.fields, _group_of(call, is_joining=True)
@@ -80,7 +80,7 @@ async def join_group(call: Call) -> Values:
     if not (row.id or row.instance) and call.version >= _PROMISES_SINCE:
         promised = group.reserve_id(row.client, session_s)
         return {"error": MEMBER_ID_REQUIRED, "member": promised}
-    with call.broker.context.waiting(call.transport, call.caller):
+    with call.broker.context.track_long_poll(call.transport, call.caller):
         may_skip = call.version >= _SKIPS_SINCE
         response = await group.join(row, fields["protocol_type"], may_skip=may_skip)
     await call.broker.coordinator.save(group)  # the next leader must know a static member's new id
@@ -95,26 +95,26 @@ def _member_of(call: Call, group: Group) -> Member:
     return group.current_member(fields["member"], fields["instance"], fields["generation"])
 
 
-@_or_refused
+@_with_error_response
 async def sync_group(call: Call) -> Values:
     """Handle SyncGroup; the response is delayed until the group leader sends the assignments."""
     group = _group_of(call)
     member = _member_of(call, group)
     assignments = {each["member"]: bytes(each["assignment"]) for each in call.fields["assignments"]}
-    with call.broker.context.waiting(call.transport, call.caller):
+    with call.broker.context.track_long_poll(call.transport, call.caller):
         response = await group.sync(member, assignments)
     await call.broker.coordinator.save(group)  # the former owners' commits are refused from here on
     return response
 
 
-@_or_refused
+@_with_error_response
 async def heartbeat(call: Call) -> Values:
     group = _group_of(call)
     _member_of(call, group)
     return {"error": REBALANCE_IN_PROGRESS if group.state == JOINING else NONE}
 
 
-@_or_refused
+@_with_error_response
 async def leave_group(call: Call) -> Values:
     """Handle LeaveGroup, with which admin clients also remove members of the consumer protocol."""
     fields = call.fields
@@ -122,12 +122,12 @@ async def leave_group(call: Call) -> Values:
     group = call.broker.coordinator.find(fields["group"])
     if call.version < _MANY_SINCE:
         group.remove(fields["member"], None)
-    response = {"members": [_left(group, each) for each in fields["members"] or ()]}
+    response = {"members": [_remove_member(group, each) for each in fields["members"] or ()]}
     await call.broker.coordinator.save(group)
     return response
 
 
-def _left(group: AnyGroup, named: Values) -> Values:
+def _remove_member(group: AnyGroup, named: Values) -> Values:
     """Remove one member named in a LeaveGroup; return its entry of the response.
 
     Admin clients identify a static member by its instance id alone.

@@ -21,7 +21,7 @@ _TIMEOUT_S: Final = 5.0
 
 
 async def list_offsets(call: Call) -> Values:
-    return {"topics": await each_partition(call, "read", _offset_of, is_fresh=True)}
+    return {"topics": await for_each_partition(call, "read", _offset_of, is_fresh=True)}
 
 
 async def end_of_epoch(call: Call) -> Values:
@@ -34,14 +34,14 @@ async def end_of_epoch(call: Call) -> Values:
         end = found.epochs.end_of(partition["leader_epoch"], replica.status.term, offsets)
         return {} if end is None else {"leader_epoch": end[0], "offset": end[1]}
 
-    return {"topics": await each_partition(call, "read", end_of, is_fresh=True)}
+    return {"topics": await for_each_partition(call, "read", end_of, is_fresh=True)}
 
 
 async def delete_records(call: Call) -> Values:
-    return {"topics": await each_partition(call, "admin", _trim)}
+    return {"topics": await for_each_partition(call, "admin", _trim)}
 
 
-async def each_partition(
+async def for_each_partition(
     call: Call,
     role: Role,
     handle: Callable[[Call, str, Values], Awaitable[Values]],

@@ -9,10 +9,10 @@ from typing import Final
 from cute_logger.replication.errors import ReplicationError, StreamReplaced, UnknownGroup
 from cute_logger.replication.model.group_metadata import Committer
 from cute_logger.replication.model.partitions import split_partition
-from cute_logger.replication.model.patterns import is_order
+from cute_logger.replication.model.patterns import is_global_order
 from cute_logger.replication.model.types import OffsetCommit
 
-from ..calls import Call, each_once
+from ..calls import Call, deduplicated
 from ..groups.consumer_group import ConsumerGroup
 from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
@@ -27,7 +27,7 @@ from ..protocol.errors import (
     group_refusal_of,
 )
 from ..protocol.fields import Values
-from .offsets import each_partition
+from .offsets import for_each_partition
 
 _SEVERAL_SINCE: Final = 8
 """First version of OffsetFetch that asks for several groups."""
@@ -46,7 +46,7 @@ async def offset_commit(call: Call) -> Values:
         refused = group_refusal_of(error).number
 
     async def commit(topic: str, partition: Values) -> Values:
-        error = refused or await _committed(call, topic, partition, committer)
+        error = refused or await _commit_offset(call, topic, partition, committer)
         return {"index": partition["index"], "error": error}
 
     return {
@@ -62,7 +62,9 @@ async def offset_commit(call: Call) -> Values:
     }
 
 
-async def _committed(call: Call, topic: str, partition: Values, committer: Committer | None) -> int:
+async def _commit_offset(
+    call: Call, topic: str, partition: Values, committer: Committer | None
+) -> int:
     """Commit one offset; return Kafka's error code."""
     group, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
@@ -75,12 +77,12 @@ async def _committed(call: Call, topic: str, partition: Values, committer: Commi
             await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)
     except Exception as error:
         if isinstance(error, StreamReplaced) and call.fields["generation"] < 0:
-            return _foreign_epoch(call, stream, partition["leader_epoch"])
+            return _check_foreign_epoch(call, stream, partition["leader_epoch"])
         return group_refusal_of(error).number
     return NONE
 
 
-def _foreign_epoch(call: Call, stream: str, epoch: int) -> int:
+def _check_foreign_epoch(call: Call, stream: str, epoch: int) -> int:
     """Log a commit with a foreign leader epoch from outside its group; return the error code.
 
     A member gets ILLEGAL_GENERATION instead, which makes it rejoin and give up its position.
@@ -133,7 +135,7 @@ async def offset_fetch(call: Call) -> Values:
     except Exception as error:
         refused = group_refusal_of(error).number
     if call.version >= _SEVERAL_SINCE:
-        groups = each_once(fields["groups"], "group")
+        groups = deduplicated(fields["groups"], "group")
         return {"groups": [_positions(call, each, refused, held) for each in groups]}
     return _positions(call, fields, refused, held)
 
@@ -154,7 +156,7 @@ def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, st
         refused = group_refusal_of(error).number
     known: dict[tuple[str, int], Values] = {}
     if not refused:
-        known = _known(call, group) | {
+        known = _readable_offsets(call, group) | {
             split_partition(stream): {"error": UNSTABLE_OFFSET_COMMIT}
             for name, stream in held
             if name == group and call.caller.may("read", stream=stream)
@@ -189,7 +191,7 @@ def _check_epoch(call: Call, name: str, member: str, epoch: int) -> None:
         raise Refusal(STALE_MEMBER_EPOCH, f"member epoch {epoch} is out of date")
 
 
-def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
+def _readable_offsets(call: Call, group: str) -> dict[tuple[str, int], Values]:
     """Return the group's committed offsets that the caller may read, by topic and partition."""
     try:
         positions = call.broker.context.live_replica().groups.info(group).streams
@@ -203,7 +205,7 @@ def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
         }
         for each in positions
         if (each.offset is not None or each.negative_offset)
-        and not is_order(each.stream)
+        and not is_global_order(each.stream)
         and call.caller.may("read", stream=each.stream)
     }
 
@@ -224,4 +226,4 @@ async def offset_delete(call: Call) -> Values:
         await groups.forget_offset(name, stream, timeout_s=call.timeout_s)
         return {}
 
-    return {"topics": await each_partition(call, "admin", forget)}
+    return {"topics": await for_each_partition(call, "admin", forget)}

@@ -6,8 +6,8 @@ import asyncio
 from contextlib import closing
 from typing import Final
 
-from ...requests.admission.certificates import trust_for
-from ..broker import address_in
+from ...requests.admission.certificates import tls_context_for
+from ..broker import parse_host_port
 from ..calls import Call
 from ..protocol.envelope import SIZE, bytes_of, parse_response
 from ..protocol.fields import MalformedRequest, Values
@@ -18,7 +18,7 @@ _NAME: Final = "cute-relay"
 _TIMEOUT_S: Final = 5.0
 
 
-async def ask_leader(call: Call, message: Message) -> Values | None:
+async def forward_to_leader(call: Call, message: Message) -> Values | None:
     """Forward the request with the client's own token; return the leader's response, if any."""
     context = call.broker.context
     url = context.live_replica().status.leader_http
@@ -27,18 +27,18 @@ async def ask_leader(call: Call, message: Message) -> Values | None:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(
-                *address_in(url), ssl=trust_for(url, context.certificates)
+                *parse_host_port(url), ssl=tls_context_for(url, context.certificates)
             )
             with closing(writer):
                 if call.secret is not None:
                     token = {"data": [b"\0relay\0", call.secret.encode()]}
-                    await _ask(reader, writer, MESSAGES[SASL_AUTHENTICATE], 0, token)
-                return await _ask(reader, writer, message, call.version, call.fields)
+                    await _send_request(reader, writer, MESSAGES[SASL_AUTHENTICATE], 0, token)
+                return await _send_request(reader, writer, message, call.version, call.fields)
     except (OSError, TimeoutError, asyncio.IncompleteReadError, MalformedRequest):
         return None
 
 
-async def _ask(
+async def _send_request(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     message: Message,

@@ -22,7 +22,7 @@ from ...stream_settings import (
     parse_stream_config,
     with_defaults,
 )
-from ..calls import Call, each_once
+from ..calls import Call, deduplicated
 from ..protocol.errors import (
     INVALID_CONFIG,
     INVALID_REQUEST,
@@ -81,7 +81,7 @@ _AT_DEFAULT: Final[Mapping[str, tuple[str, ...]]] = {
 """Settings of features that are missing here, with Kafka's defaults; they are not reported."""
 
 
-def _fixed(voters: int) -> dict[str, str]:
+def _fixed_settings(voters: int) -> dict[str, str]:
     """Return the Kafka topic settings that cannot be changed here, with their values."""
     return {
         "message.timestamp.type": "CreateTime",
@@ -90,8 +90,8 @@ def _fixed(voters: int) -> dict[str, str]:
     }
 
 
-def _of_broker(voters: int, partitions: int) -> dict[str, str]:
-    return _fixed(voters) | {
+def _broker_settings(voters: int, partitions: int) -> dict[str, str]:
+    return _fixed_settings(voters) | {
         "auto.create.topics.enable": "true",
         "default.replication.factor": str(voters),
         "delete.topic.enable": "true",
@@ -103,16 +103,16 @@ def _of_broker(voters: int, partitions: int) -> dict[str, str]:
 
 def config_of(given: Mapping[str, str | None], voters: int) -> StreamConfig:
     """Convert Kafka topic settings into a complete stream configuration. Raises Refusal."""
-    return _parsed(complete_stream_config, given, voters)
+    return _parse_config(complete_stream_config, given, voters)
 
 
-def _parsed(
+def _parse_config(
     parse: Callable[[Mapping[str, str]], StreamConfig],
     given: Mapping[str, str | None],
     voters: int,
 ) -> StreamConfig:
     own = {}
-    fixed = {**_AT_DEFAULT, **{name: (value,) for name, value in _fixed(voters).items()}}
+    fixed = {**_AT_DEFAULT, **{name: (value,) for name, value in _fixed_settings(voters).items()}}
     fixed["min.insync.replicas"] = tuple(map(str, range(voters // 2 + 1, 0, -1)))
     for name, value in given.items():
         if value is None or name in _IGNORED:
@@ -123,7 +123,7 @@ def _parsed(
         elif (name, value) == (_COMPRESSION, _AS_SENT):
             own[name] = "none"
         elif name == POLICY:
-            own[name] = ",".join(_members(value))
+            own[name] = ",".join(_list_items(value))
         else:
             own[name] = _without_limit(name, value)
     try:
@@ -142,12 +142,12 @@ def _without_limit(name: str, value: str) -> str:
     return str(parse.high) if name.endswith(".ms") else value
 
 
-def _members(listed: object) -> list[str]:
+def _list_items(listed: object) -> list[str]:
     """Return the distinct items of a comma-separated list."""
     return list(dict.fromkeys(filter(None, map(str.strip, str(listed or "").split(",")))))
 
 
-def described(config: StreamConfig, voters: int) -> list[Values]:
+def describe_settings(config: StreamConfig, voters: int) -> list[Values]:
     """Return a stream's settings as entries of a DescribeConfigs response."""
     config = with_defaults(config)
     entry = [
@@ -160,7 +160,7 @@ def described(config: StreamConfig, voters: int) -> list[Values]:
         }
         for name, setting in STREAM_SETTINGS.items()
     ]
-    return entry + _describe_fixed(_fixed(voters))
+    return entry + _describe_fixed(_fixed_settings(voters))
 
 
 def _describe_fixed(settings: Mapping[str, str]) -> list[Values]:
@@ -185,7 +185,7 @@ def _text(name: str, value: int | str | bool) -> str:
 
 async def describe_configs(call: Call) -> Values:
     responses = []
-    for resource in each_once(call.fields["resources"], "type", "name"):
+    for resource in deduplicated(call.fields["resources"], "type", "name"):
         response = {"type": resource["type"], "name": resource["name"]}
         try:
             settings = {each["name"]: each for each in _settings_of(call, resource)}
@@ -209,10 +209,10 @@ def _settings_of(call: Call, resource: Values) -> list[Values]:
         call.caller.check("read")
         racks = {str(node.id): node.rack for node in cluster.nodes}
         own = {"broker.rack": rack} if (rack := racks.get(resource["name"])) else {}
-        return _describe_fixed(_of_broker(voters, call.broker.partition_count) | own)
+        return _describe_fixed(_broker_settings(voters, call.broker.partition_count) | own)
     name = _topic_of(resource)
     call.check("read", stream=name)
-    return described(call.broker.topics.config(name), voters)
+    return describe_settings(call.broker.topics.config(name), voters)
 
 
 def _topic_of(resource: Values) -> str:
@@ -243,13 +243,13 @@ async def incremental_alter_configs(call: Call) -> Values:
                 default = STREAM_SETTINGS[name].default if name in STREAM_SETTINGS else None
                 changes[name] = _default_text(default)
             elif name == POLICY and operation in (APPEND, SUBTRACT):
-                now = _members(with_defaults(call.broker.topics.config(topic))[POLICY])
-                named = _members(setting["value"])
+                now = _list_items(with_defaults(call.broker.topics.config(topic))[POLICY])
+                named = _list_items(setting["value"])
                 left = [each for each in now if each not in named]
                 changes[name] = ",".join(left + named if operation == APPEND else left)
             else:
                 raise Refusal(INVALID_CONFIG, f"{name} is not a list: use SET or DELETE")
-        return _parsed(parse_stream_config, changes, voters)
+        return _parse_config(parse_stream_config, changes, voters)
 
     return await _alter(call, changes_of)
 

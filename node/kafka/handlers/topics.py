@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from cute_logger.replication.errors import unknown_stream
 from cute_logger.replication.model.partitions import PARTITIONS_MAX
 
-from ..calls import Call, each_once
+from ..calls import Call, deduplicated
 from ..partitions import NO_ID
 from ..protocol.errors import (
     INVALID_PARTITIONS,
@@ -20,7 +20,7 @@ from ..protocol.errors import (
     controller_refusal_of,
 )
 from ..protocol.fields import Values
-from .settings import config_of, described
+from .settings import config_of, describe_settings
 
 
 async def create_topics(call: Call) -> Values:
@@ -32,19 +32,19 @@ async def create_topics(call: Call) -> Values:
             raise Refusal(INVALID_REQUEST, f"duplicate topic: listed {counts[topic['name']]} times")
         return await _create(call, topic)
 
-    return {"topics": await _each(call, each_once(topics, "name"), create)}
+    return {"topics": await _for_each_topic(call, deduplicated(topics, "name"), create)}
 
 
 async def delete_topics(call: Call) -> Values:
     topics = call.fields["topics"] or [{"name": name} for name in call.fields["names"] or ()]
-    return {"topics": await _each(call, topics, _delete)}
+    return {"topics": await _for_each_topic(call, topics, _delete)}
 
 
 async def create_partitions(call: Call) -> Values:
-    return {"topics": await _each(call, call.fields["topics"], _widen)}
+    return {"topics": await _for_each_topic(call, call.fields["topics"], _add_partitions)}
 
 
-async def _each(
+async def _for_each_topic(
     call: Call, topics: list[Values], handle: Callable[[Call, Values], Awaitable[Values]]
 ) -> list[Values]:
     """Return the response of `handle`, or an error, for each topic."""
@@ -97,7 +97,7 @@ async def _create(call: Call, topic: Values) -> Values:
         "id": topic_id,
         "partition_count": count,
         "replica_count": voters,
-        "settings": described(config, voters),
+        "settings": describe_settings(config, voters),
     }
 
 
@@ -112,7 +112,7 @@ async def _delete(call: Call, topic: Values) -> Values:
     return {}
 
 
-async def _widen(call: Call, topic: Values) -> Values:
+async def _add_partitions(call: Call, topic: Values) -> Values:
     topics, name, count = call.broker.topics, topic["name"], topic["partition_count"]
     call.check("admin", stream=name)
     check_count(count)
@@ -125,5 +125,5 @@ async def _widen(call: Call, topic: Values) -> Values:
             f"{name} has {there} partitions: expected a higher count, got {count}",
         )
     if not call.fields["only_check"]:
-        await topics.widen(name, count, call.timeout_s)
+        await topics.add_partitions(name, count, call.timeout_s)
     return {}

@@ -40,7 +40,7 @@ from ..protocol.errors import (
 from ..protocol.fields import Values
 from ..transactions import Holder
 from ..wake_ups import is_librdkafka
-from .offsets import each_partition
+from .offsets import for_each_partition
 from .positions import commit_of
 
 _MS_MAX: Final = 900_000
@@ -85,14 +85,14 @@ async def init_producer_id(call: Call) -> Values:
             broker.transactions.register(holder, fields["transaction_ms"] / 1000)
             broker.late_requests.note_registered(holder)
     except Exception as error:
-        number = _number_of(call, error)
+        number = _error_code(call, error)
         if name is None and number == NOT_COORDINATOR:  # it has no coordinator to look for
             number = COORDINATOR_LOAD_IN_PROGRESS
         return {"error": number}
     return {"producer_id": holder[0], "producer_epoch": holder[1]}
 
 
-def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAPPING) -> int:
+def _error_code(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAPPING) -> int:
     """Return Kafka's error code for `error`, or `lost` if the transaction or producer is gone.
 
     The code that lets most clients abort and continue depends on the request. Other codes make them
@@ -106,7 +106,7 @@ def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAP
     return group_refusal_of(error, TRANSACTIONAL_ID_AUTHORIZATION_FAILED).number
 
 
-def _holder_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
+def _producer_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
     """Return the request's producer id and epoch, after authorizing its transactional id.
 
     Raises Refusal if the request may be a delayed one from an earlier transaction.
@@ -127,10 +127,10 @@ async def add_partitions(call: Call) -> Values:
     """
     error = NONE
     try:
-        holder = _holder_of(call)
+        holder = _producer_of(call)
         await call.broker.transactions_of(holder).open(holder, call.timeout_s, call.transport)
     except Exception as refusal:
-        error = _number_of(call, refusal, TRANSACTION_ABORTABLE)
+        error = _error_code(call, refusal, TRANSACTION_ABORTABLE)
     return {
         "topics": [
             {
@@ -144,10 +144,10 @@ async def add_partitions(call: Call) -> Values:
 
 async def add_offsets(call: Call) -> Values:
     try:
-        holder = _holder_of(call)
+        holder = _producer_of(call)
         await call.broker.transactions_of(holder).open(holder, call.timeout_s)
     except Exception as error:
-        return {"error": _number_of(call, error)}
+        return {"error": _error_code(call, error)}
     call.broker.late_requests.expect_offsets(holder, is_due=True)
     if is_librdkafka(call.software):
         call.broker.wake_ups.start(holder, call.close)
@@ -160,7 +160,7 @@ async def commit_offsets(call: Call) -> Values:
     holder: Holder | None = None
     refused, committer, commits = NONE, None, list[OffsetCommit]()
     try:
-        holder = _holder_of(call, Channel.OFFSETS)
+        holder = _producer_of(call, Channel.OFFSETS)
         call.broker.wake_ups.cancel(holder)
         call.check("write", group=fields["group"])
         coordinator.check_leading()
@@ -169,14 +169,14 @@ async def commit_offsets(call: Call) -> Values:
             committer = await coordinator.committer(fields["group"], claimed, is_transactional=True)
     except Exception as error:
         lost = UNKNOWN_MEMBER_ID if call.is_java else INVALID_PRODUCER_ID_MAPPING
-        refused = group_refusal_of(error).number if holder else _number_of(call, error, lost)
+        refused = group_refusal_of(error).number if holder else _error_code(call, error, lost)
 
     async def collect(_: Call, stream: str, partition: Values) -> Values:
         if not refused:
             commits.append(commit_of(fields["group"], stream, partition))
         return {"error": refused}
 
-    topics = await each_partition(call, "write", collect)
+    topics = await for_each_partition(call, "write", collect)
     if holder is None:
         return {"topics": topics}
     try:
@@ -186,14 +186,14 @@ async def commit_offsets(call: Call) -> Values:
             transactions = call.broker.transactions_of(holder)
             await transactions.hold_offsets(holder, commits, committer, call.timeout_s)
     except Exception as error:
-        refused = _number_of(call, error, UNKNOWN_MEMBER_ID)
-    await _refuse(call, holder, topics, refused)
+        refused = _error_code(call, error, UNKNOWN_MEMBER_ID)
+    await _record_refusal(call, holder, topics, refused)
     if refused != NOT_COORDINATOR:  # else the client retries
         call.broker.late_requests.expect_offsets(holder, is_due=False)
     return {"topics": topics}
 
 
-async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int) -> None:
+async def _record_refusal(call: Call, holder: Holder, topics: list[Values], refused: int) -> None:
     """Record refused offset commits in their transaction, and set their errors in `topics`.
 
     The transaction cannot commit unless they are retried. `refused` is the error code for
@@ -224,7 +224,7 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
 
 async def end_transaction(call: Call) -> Values:
     try:
-        holder = _holder_of(call)
+        holder = _producer_of(call)
         transactions = call.broker.transactions_of(holder)
         if call.fields["commits"]:
             await transactions.commit(holder, call.timeout_s)
@@ -237,5 +237,5 @@ async def end_transaction(call: Call) -> Values:
             # Java's producer never aborts after a commit of unknown outcome, so this transaction
             # left nothing here. It cannot continue after an abort that fails.
             return {}
-        return {"error": _number_of(call, error)}
+        return {"error": _error_code(call, error)}
     return {}

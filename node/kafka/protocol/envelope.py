@@ -79,8 +79,8 @@ def _parse_head(reader: Reader) -> Request:
     if message is None:
         raise UnsupportedRequest(f"API key {key}, version {version}")
     if message.oldest <= version <= message.newest:
-        reader.speak(version, message.flexible)
-        reader.pass_tags()
+        reader.set_version(version, message.flexible)
+        reader.skip_tags()
     elif key != API_VERSIONS:
         raise UnsupportedRequest(f"{message.name} version {version}")
     return Request(message, version, correlation, client, {})
@@ -115,7 +115,7 @@ def parse_response(message: Message, version: int, data: bytes) -> Values:
     """Parse another node's response. Raises MalformedRequest."""
     reader = Reader(data)
     reader.at = _RESPONSE_HEAD.size - SIZE.size
-    reader.speak(version, message.flexible)
+    reader.set_version(version, message.flexible)
     if message.key != API_VERSIONS:
-        reader.pass_tags()
+        reader.skip_tags()
     return message.response.read(reader)

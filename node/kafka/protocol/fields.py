@@ -46,7 +46,7 @@ class Reader:
         self.version = 0
         self.is_flexible = False
 
-    def speak(self, version: int, flexible_since: int) -> None:
+    def set_version(self, version: int, flexible_since: int) -> None:
         """Set the API version in which the remaining bytes are decoded."""
         self.version, self.is_flexible = version, version >= flexible_since
 
@@ -82,11 +82,11 @@ class Reader:
             )
         return memoryview(self._data)[start : self.at]
 
-    def members(self) -> int:
+    def array_length(self) -> int:
         """Read the length of an array; negative means null."""
-        return self._counted(self.length(_SIZE))
+        return self._checked_count(self.length(_SIZE))
 
-    def _counted(self, count: int) -> int:
+    def _checked_count(self, count: int) -> int:
         self._members_left -= max(count, 0)
         if count > len(self._data) - self.at or self._members_left < 0:
             raise MalformedRequest(
@@ -94,9 +94,9 @@ class Reader:
             )
         return count
 
-    def pass_tags(self) -> None:
+    def skip_tags(self) -> None:
         if self.is_flexible:
-            for _ in range(self._counted(self.varint())):
+            for _ in range(self._checked_count(self.varint())):
                 self.varint()
                 self.take(self.varint())
 
@@ -130,7 +130,7 @@ def _varint(value: int) -> bytes:
     return bytes(made)
 
 
-class Kind(Protocol):
+class FieldType(Protocol):
     def read(self, reader: Reader) -> Any: ...
 
     def write(self, writer: Writer, value: Any) -> None: ...
@@ -192,7 +192,7 @@ class _Bytes:
 
 class Field(NamedTuple):
     name: str
-    kind: Kind
+    kind: FieldType
     since: int = 0
     until: int = LATEST
     """The last version that has the field."""
@@ -210,7 +210,7 @@ class Structure:
             name: kind.read(reader) if since <= version <= until else default
             for name, kind, since, until, default in self.fields
         }
-        reader.pass_tags()
+        reader.skip_tags()
         return values
 
     def write(self, writer: Writer, value: Values) -> None:
@@ -234,12 +234,12 @@ class Nullable(Structure):
 
 
 class Array:
-    def __init__(self, member: Kind, *, may_be_null: bool = False) -> None:
+    def __init__(self, member: FieldType, *, may_be_null: bool = False) -> None:
         self.member = member
         self._may_be_null = may_be_null
 
     def read(self, reader: Reader) -> list[Any] | None:
-        count = reader.members()
+        count = reader.array_length()
         if count < 0:
             if not self._may_be_null:
                 raise MalformedRequest(f"expected an array at byte {reader.at}, got null")
@@ -252,7 +252,7 @@ class Array:
             self.member.write(writer, member)
 
 
-KINDS: Final[Mapping[str, Kind]] = {
+KINDS: Final[Mapping[str, FieldType]] = {
     "bool": _Number(">?"),
     "int8": _Number(">b"),
     "int16": _Number(">h"),

@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from .fields import KINDS, LATEST, Array, Field, Kind, Nullable, Structure
+from .fields import KINDS, LATEST, Array, Field, FieldType, Nullable, Structure
 
 PRODUCE: Final = 0
 FETCH: Final = 1
@@ -293,14 +293,14 @@ def _fields(tokens: deque[str]) -> tuple[list[Field], str]:
     return fields, end
 
 
-def _kind(tokens: deque[str]) -> Kind:
+def _kind(tokens: deque[str]) -> FieldType:
     name = tokens.popleft()
     if name == "{":
         fields, end = _fields(tokens)
         return Nullable(*fields) if end == "}?" else Structure(*fields)
     if name != "[":
         return KINDS[name]
-    member: Kind
+    member: FieldType
     if tokens[1] in _ENDS:
         member, end = KINDS[tokens.popleft()], tokens.popleft()
     else:

@@ -81,20 +81,20 @@ class Audit:
         self._refused[who, kind] = now
         return True
 
-    def is_copying(self, who: str) -> bool:
+    def is_downloading(self, who: str) -> bool:
         """Return whether the caller has an audited backup download within the last `COPY_S`."""
         return time.monotonic() < self._copied.get(who, -COPY_S) + COPY_S
 
-    def copies(self, who: str) -> None:
+    def record_download(self, who: str) -> None:
         """Remember that the caller made a backup download request just now."""
         now = time.monotonic()
         self._copied = {name: at for name, at in self._copied.items() if now < at + COPY_S}
         self._copied[who] = now
 
-    async def note(self, replica: Replica, event: AuditEvent) -> None:
+    async def record_event(self, replica: Replica, event: AuditEvent) -> None:
         """Append an event to `_audit`, waiting at most `RESPONSE_S` for the write to finish."""
         if len(self._in_flight) >= _IN_FLIGHT_MAX:
-            self._lose(event, "too many audit writes in flight")
+            self._log_lost_event(event, "too many audit writes in flight")
             return
         task = asyncio.create_task(self._write(replica, event))
         self._in_flight.add(task)
@@ -106,16 +106,18 @@ class Audit:
         deadline = time.monotonic() + TRIES_S
         while True:
             try:
-                await replica.writes.note(AUDIT, text, config=_CONFIG, key=key, timeout_s=_TRY_S)
+                await replica.writes.append_system_record(
+                    AUDIT, text, config=_CONFIG, key=key, timeout_s=_TRY_S
+                )
             except ReplicationError as error:
                 if isinstance(error, ShuttingDown) or time.monotonic() > deadline:
-                    self._lose(event, str(error))
+                    self._log_lost_event(event, str(error))
                     return
             else:
                 return
             await asyncio.sleep(_PAUSE_S)
 
-    def _lose(self, event: AuditEvent, reason: str) -> None:
+    def _log_lost_event(self, event: AuditEvent, reason: str) -> None:
         self.lost += 1
         extra = msgspec.structs.asdict(event) | {"reason": reason}
         logger.error("cannot write an audit event to _audit", extra=extra)
@@ -125,7 +127,7 @@ def log(event: AuditEvent) -> None:
     logger.info("audit event", extra=msgspec.structs.asdict(event))
 
 
-def bounded(body: object) -> object:
+def bounded_body(body: object) -> object:
     """Return a request body for an audit record, or a placeholder if it is too large."""
     builtins = msgspec.to_builtins(body)
     return (

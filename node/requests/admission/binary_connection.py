@@ -52,7 +52,7 @@ class BinaryConnection(asyncio.Protocol, ABC):
         """Return 0 if no request is partly received, else a value that changes on progress."""
 
     @abstractmethod
-    def _end_stalled(self, detail: str) -> None:
+    def _close_stalled(self, detail: str) -> None:
         """Close the connection because the rest of a request does not arrive."""
 
     @property
@@ -67,18 +67,18 @@ class BinaryConnection(asyncio.Protocol, ABC):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._is_closing = True
         self._context.non_http.discard(self._transport)
-        self._slot.leave()
+        self._slot.release()
         self._watchdog.cancel()
 
     def pause_writing(self) -> None:
         self._is_write_paused = True
-        self._regulate()
+        self._apply_backpressure()
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
         self._moves += 1
 
-    def _regulate(self) -> None:
+    def _apply_backpressure(self) -> None:
         """Pause reading from the socket while `_is_full` is true, and resume it otherwise."""
         if self._is_closing or self._is_full == self._is_read_paused:
             return
@@ -96,7 +96,7 @@ class BinaryConnection(asyncio.Protocol, ABC):
         elif self._is_write_paused:
             self._transport.abort()  # `close` would wait for the buffer that nobody reads
         elif partial:
-            self._end_stalled(f"did not arrive within {WATCH_S:.0f} s")
+            self._close_stalled(f"did not arrive within {WATCH_S:.0f} s")
         else:
             self._idle_s += WATCH_S
             if self._idle_s >= IDLE_S:

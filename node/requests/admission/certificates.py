@@ -12,7 +12,7 @@ from cute_logger.common.tls.certificates import BadCertificate, Certificates, Tl
 from ...config import ConfigError, NodeConfig
 
 
-def certificates_of(config: NodeConfig) -> Certificates | None:
+def load_certificates(config: NodeConfig) -> Certificates | None:
     """Load the files of the `tls_…` settings; None without them. Raises ConfigError."""
     if config.tls_cert is None or config.tls_key is None or config.tls_ca is None:
         return None
@@ -23,16 +23,16 @@ def certificates_of(config: NodeConfig) -> Certificates | None:
         raise ConfigError(str(error)) from error
 
 
-def trust_for(url: str, own: Certificates | None) -> ssl.SSLContext | None:
+def tls_context_for(url: str, own: Certificates | None) -> ssl.SSLContext | None:
     """Return the TLS context for another node, None for plain HTTP.
 
     It trusts only the nodes' own CA if they have one, else the system's, as behind a TLS proxy.
     """
     if not url.startswith("https:"):
         return None
-    return _system_trust() if own is None else own.current.to_http
+    return _system_tls_context() if own is None else own.current.to_http
 
 
 @cache
-def _system_trust() -> ssl.SSLContext:
+def _system_tls_context() -> ssl.SSLContext:
     return ssl.create_default_context()  # aiohttp's own has no CAs under `cute node`

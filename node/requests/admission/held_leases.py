@@ -21,7 +21,7 @@ Lease: TypeAlias = tuple[str, str, str]
 """Group, stream, and the member that holds or asks for the lease."""
 
 
-class _Asked:
+class _LeaseRequest:
     """A marker object that identifies one lease request."""
 
 
@@ -33,28 +33,28 @@ class HeldLeases:
 
     def __init__(self, live_replica: Callable[[], Replica]) -> None:
         self._live_replica = live_replica
-        self._newest: WeakValueDictionary[Lease, _Asked] = WeakValueDictionary()
+        self._newest: WeakValueDictionary[Lease, _LeaseRequest] = WeakValueDictionary()
         """The latest request for each lease, kept while it runs or its grace period lasts."""
         self._ending: set[asyncio.Task[None]] = set()
 
     @contextlib.contextmanager
-    def asked(self, lease: Lease, *, is_gone: Callable[[], bool]) -> Iterator[None]:
+    def track_request(self, lease: Lease, *, is_gone: Callable[[], bool]) -> Iterator[None]:
         """Track a request for `lease` for the duration of the block.
 
         If the block is cancelled and `is_gone()` reports a disconnected client, the lease expires
         after `AWAY_S`, unless the client requests it again.
         """
-        request = self._newest[lease] = _Asked()
+        request = self._newest[lease] = _LeaseRequest()
         try:
             yield
         except asyncio.CancelledError:
             if is_gone():
-                ending = asyncio.create_task(self._end(lease, request))
+                ending = asyncio.create_task(self._expire_lease(lease, request))
                 self._ending.add(ending)
                 ending.add_done_callback(self._ending.discard)
             raise
 
-    async def _end(self, lease: Lease, request: _Asked) -> None:
+    async def _expire_lease(self, lease: Lease, request: _LeaseRequest) -> None:
         """After `AWAY_S`, expire the lease unless its holder has sent a newer request."""
         await asyncio.sleep(AWAY_S)
         if self._newest.get(lease) is not request:

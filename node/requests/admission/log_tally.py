@@ -28,7 +28,7 @@ _STREAMS_MAX: Final = 100
 
 
 @dataclass(slots=True)
-class _Recent:
+class _RecentProblems:
     """The problems of one stream, since the last hour in which it had none."""
 
     at: float = 0.0
@@ -43,18 +43,18 @@ class _Recent:
         return "; ".join(parts)
 
 
-def _zeros(*names: str) -> Counter[tuple[str, str]]:
+def _zero_counts(*names: str) -> Counter[tuple[str, str]]:
     """Return counts that start at 0: Prometheus misses the first event of a new series."""
     return Counter({(route, name): 0 for route in (OTLP_PATH, LINES_PATH) for name in names})
 
 
-class LogTally:
+class LogLineCounts:
     def __init__(self) -> None:
-        self.lines = _zeros("stored", "undated", *_ODD)
+        self.lines = _zero_counts("stored", "undated", *_ODD)
         """Numbers of lines by route and outcome."""
-        self.refusals = _zeros(*_USUAL_CODES)
+        self.refusals = _zero_counts(*_USUAL_CODES)
         """Numbers of refused requests by route and error code."""
-        self._recent: dict[str, _Recent] = {}
+        self._recent: dict[str, _RecentProblems] = {}
 
     def count_lines(self, route: str, stream: str, counts: Mapping[str, int]) -> None:
         for outcome, count in counts.items():
@@ -62,7 +62,7 @@ class LogTally:
         if odd := {name: counts[name] for name in _ODD if counts.get(name)}:
             event = REJECTED_LINES if "rejected" in odd else ODD_LINES
             logger.warning(event, extra={"route": route, "stream": stream, **odd})
-            self._of(stream).counts.update(odd)
+            self._problems_of(stream).counts.update(odd)
 
     def count_refusal(self, route: str, stream: str, problem: Problem) -> None:
         """Count a refused request; report it too, unless the sender's retry can succeed."""
@@ -70,7 +70,7 @@ class LogTally:
         if not TABLE[problem.code].retryable:
             reason = f"{problem.code}: {problem.detail[:200]}"
             logger.warning(REFUSED_LOGS, extra={"route": route, "stream": stream, "reason": reason})
-            recent = self._of(stream)
+            recent = self._problems_of(stream)
             recent.counts["refused"] += 1
             recent.refusal = reason
 
@@ -79,10 +79,10 @@ class LogTally:
         since = time.monotonic() - _REPORTED_S
         return {stream: str(each) for stream, each in self._recent.items() if each.at > since}
 
-    def _of(self, stream: str) -> _Recent:
+    def _problems_of(self, stream: str) -> _RecentProblems:
         recent, now = self._recent.pop(stream, None), time.monotonic()
         if recent is None or recent.at <= now - _REPORTED_S:
-            recent = _Recent()
+            recent = _RecentProblems()
         if len(self._recent) == _STREAMS_MAX:
             del self._recent[next(iter(self._recent))]
         self._recent[stream], recent.at = recent, now

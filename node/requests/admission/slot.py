@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from ....replication.runtime import collector
+from ....replication.runtime import gc_tuning
 from .context import Context
 from .time_slices import Share
 
@@ -36,26 +36,26 @@ class ConnectionSlot:
         if context.connections >= limit and context.idle:
             next(iter(context.idle)).evict()
         context.connections += 1
-        collector.pace(context.connections)
+        gc_tuning.set_threshold(context.connections)
         self.is_surplus = context.connections > limit
         if context.connections > min(2 * limit, shares.connections + shares.refused):
             transport.abort()
             return
         loop = asyncio.get_running_loop()
         self._silence = loop.call_later(FIRST_REQUEST_TIMEOUT_S, transport.close)
-        self.rest()
+        self.mark_idle()
 
     @property
     def address(self) -> str | None:
         """The client's IP address."""
         return str(self._peer[0]) if self._peer else None
 
-    def rest(self) -> None:
+    def mark_idle(self) -> None:
         """Mark the connection as idle: the node waits for the client."""
         if not self._is_left:
             self._context.idle[self] = None
 
-    def heard(self) -> None:
+    def mark_active(self) -> None:
         """Mark the connection as active, which exempts it from eviction."""
         self._context.idle.pop(self, None)
         if self._silence is not None:
@@ -64,12 +64,12 @@ class ConnectionSlot:
 
     def evict(self) -> None:
         self._transport.abort()
-        self.leave()
+        self.release()
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Free the slot of a lost connection."""
         if not self._is_left:
             self._is_left = True
             self._context.connections -= 1
-            collector.pace(self._context.connections)
-            self.heard()
+            gc_tuning.set_threshold(self._context.connections)
+            self.mark_active()

@@ -94,9 +94,9 @@ class TimeSlices:
         self._left_us = max(self._left_us - cost_us, -DEBT_US_MAX)
         if not self._is_running:
             self._is_running = True
-            asyncio.get_running_loop().call_soon(self._next)
+            asyncio.get_running_loop().call_soon(self._start_next_slice)
 
-    def _next(self) -> None:
+    def _start_next_slice(self) -> None:
         """Start a new time slice, and wake the waiting requests that fit into it."""
         self._left_us = min(self._left_us + SLICE_US, SLICE_US)
         while self._waiting and self._left_us > 0:
@@ -109,4 +109,4 @@ class TimeSlices:
                 granted.set_result(None)
         self._is_running = self._left_us < SLICE_US
         if self._is_running:
-            asyncio.get_running_loop().call_soon(self._next)
+            asyncio.get_running_loop().call_soon(self._start_next_slice)

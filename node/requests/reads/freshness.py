@@ -38,7 +38,7 @@ _DOUBT_S: Final = 0.5
 """Time to wait for a Raft index before using a read barrier to check that it exists."""
 
 
-async def started(context: Context) -> None:
+async def wait_started(context: Context) -> None:
     """Wait up to `_START_S` for a newly started node to catch up."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_START_S):
@@ -46,7 +46,7 @@ async def started(context: Context) -> None:
                 await asyncio.sleep(_POLL_S)
 
 
-async def reach_index(context: Context, index: int) -> None:
+async def wait_for_index(context: Context, index: int) -> None:
     """Wait until this node has applied the Raft index `index`.
 
     Raises NoLeader or NotCaughtUp. NotCaughtUp has `log_end` if the index is beyond the cluster's
@@ -75,7 +75,7 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
     access = context.access
     if not access.is_open and not context.has_caught_up and not access.is_root(secret):
         if secret is not None:
-            await started(context)
+            await wait_started(context)
         elif context.fenced_by:
             raise Problem("unauthenticated", _ONLY_ROOT)
     try:
@@ -120,7 +120,7 @@ async def with_stream(context: Context, name: str, stream_id: str | None = None)
     try:
         return replica.reads.stream(name, stream_id)
     except (UnknownStream, StreamReplaced):
-        await before_refusing(context)
+        await catch_up_before_refusing(context)
     return replica.reads.stream(name, stream_id)
 
 
@@ -129,11 +129,11 @@ async def find_or_catch_up(context: Context, find: Callable[[], T], missing: typ
     try:
         return find()
     except missing:
-        await before_refusing(context)
+        await catch_up_before_refusing(context)
     return find()
 
 
-async def before_refusing(context: Context) -> None:
+async def catch_up_before_refusing(context: Context) -> None:
     """On a follower, catch up with the leader before reporting that something does not exist.
 
     A client that has just created a stream on another node would otherwise be told that it does not

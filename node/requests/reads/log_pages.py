@@ -24,7 +24,7 @@ from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import OffsetTrimmed, UnknownStream
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order.merge import Merge, Part
-from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
+from cute_logger.replication.streams.global_order.order import LogGap, RecordsRemoved
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.replication.streams.global_order.selections import Selection
 from cute_logger.replication.streams.search.parts import size_of
@@ -40,7 +40,7 @@ from ..admission.time_slices import PAGE_US, SLICE_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX, field_filter, text_filter
 from .log_query import LogQuery, time_of
-from .pages import SEARCH_SLICE_US, Pauses, is_search_late
+from .pages import SEARCH_SLICE_US, ScanPacer, is_search_late
 
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""
@@ -137,7 +137,9 @@ async def _last_before(
     ms = time_of(name, moment)
     reads, share = context.live_replica().reads, Share()
     last = reads.order.applied_index
-    streams = await reads.order.reaching(streams_of(context, caller, query).appended_after(0), ms)
+    streams = await reads.order.streams_since(
+        streams_of(context, caller, query).appended_after(0), ms
+    )
     for stream in sorted(streams, key=attrgetter("first_index")):
         if stream.first_index > last:
             break
@@ -170,7 +172,7 @@ async def read_log_page(
         streams = streams_of(context, caller, query)
         page = LogPage(context.live_replica().reads.order.applied_index, len(streams))
         try:
-            await _Filling(context, query, page, as_bodies).run(
+            await _PageBuilder(context, query, page, as_bodies).run(
                 streams.appended_after(wanted.after), wanted
             )
             if query.has_fields:
@@ -178,7 +180,7 @@ async def read_log_page(
             return page
         except BaseException as error:
             context.responses.give_back(page.held_bytes)
-            if not isinstance(error, Overtaken):
+            if not isinstance(error, RecordsRemoved):
                 context.note_read_error(query.streams, error)
                 raise
         await context.time_slices.take(Share(), PAGE_US)
@@ -191,14 +193,14 @@ async def gaps_of(context: Context, caller: Caller, query: LogQuery, wanted: Ran
     Called after the page is read, so that nothing that was removed meanwhile is missed.
     """
     while True:
-        with contextlib.suppress(Overtaken):
+        with contextlib.suppress(RecordsRemoved):
             order = context.live_replica().reads.order
             found = await order.gaps(query.patterns, wanted.after, wanted.until)
             return [gap for gap in found if caller.may("read", stream=gap.stream)]
         await asyncio.sleep(0)
 
 
-class _Filling:
+class _PageBuilder:
     """The builder of one page of the global order.
 
     Owns the decoded batches and accounts for the page's memory in the response budget. The page
@@ -220,7 +222,7 @@ class _Filling:
         self._filters: dict[int, Query] = {}
         """The filter for fields and text by stream id, since names depend on a stream's indexes."""
         self._is_search = query.has_fields or query.contains is not UNSET
-        self._pause = Pauses(context).pause
+        self._pause = ScanPacer(context).pause
         self._as_bodies = as_bodies and self._passes is None and not self._is_search
         self._scanned_bytes = 0
         self._taken_bytes = 0
@@ -252,7 +254,7 @@ class _Filling:
         merge = await order.merge(streams, position, last, bytes_max=size, is_down=is_down)
         if (times := self._query.times) is not None:
             skip = self._context.live_replica().reads.searches.time_skip(times)
-            merge.skip = skip.down if is_down else skip.up
+            merge.skip = skip.skip_backward if is_down else skip.skip_forward
         done = await self._fill(merge, last)
         # `within` is client input, and the remembered merge is shared by all readers.
         if page.within is None and wanted.within is None:
@@ -293,17 +295,17 @@ class _Filling:
                 whole = len(page.pieces), page.count, self._scanned_bytes
             is_too_large = self._scanned_bytes - whole[2] > ENTRY_BYTES_MAX
             if is_too_large and done is None:
-                return self._cut(part)
+                return self._end_before(part)
             if not is_too_large:
                 await self._add(part)
             if done is not None and (is_too_large or (page.count > limit and whole[1])):
                 del page.pieces[whole[0] :]
                 page.count = whole[1]
                 return done
-            await self._account(merge)
+            await self._charge_budget(merge)
         return last
 
-    def _cut(self, part: Part) -> int:
+    def _end_before(self, part: Part) -> int:
         """End the page in the middle of an entry, before `part`.
 
         Returns the Raft index that precedes that entry in the direction of the read.
@@ -372,7 +374,7 @@ class _Filling:
         first = bisect_left(records, part.start, key=_offset_of)
         return records[first : bisect_left(records, part.end, first, key=_offset_of)]
 
-    async def _account(self, merge: Merge) -> None:
+    async def _charge_budget(self, merge: Merge) -> None:
         """Charge the page's memory to the response budget, and yield if its time slice is used up.
 
         Raises Problem `throttled`.

@@ -16,7 +16,7 @@ from cute_logger.storage.indexes.values import TermType
 
 from ..problems import invalid
 from ..queries import INTEGER_MAX, Count
-from ..terms import Items, check_size, items_of
+from ..terms import Items, check_size, parse_items
 
 After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
 """An offset after which no matching record may exist; -1: none at all."""
@@ -91,7 +91,7 @@ def given_bytes(text: str | UnsetType | None, b64: str | UnsetType, field: str) 
 
 def conditions_of(text: str | UnsetType) -> tuple[NoRecord, ...]:
     """Parse the JSON conditions of the parameter `if`; empty if it is absent. Raises Problem."""
-    return () if isinstance(text, UnsetType) else tuple(records_excluded(_condition_of(text)))
+    return () if isinstance(text, UnsetType) else tuple(no_record_checks(_condition_of(text)))
 
 
 def _condition_of(text: str) -> Condition:
@@ -106,9 +106,12 @@ def _condition_of(text: str) -> Condition:
     return condition
 
 
-def records_excluded(condition: Condition) -> Iterator[NoRecord]:
+def no_record_checks(condition: Condition) -> Iterator[NoRecord]:
     """Convert a request's condition into `NoRecord` checks for the replica. Raises Problem."""
-    given: list[Unchanged | NoMatch] = [*_listed(condition.unchanged), *_listed(condition.no_match)]
+    given: list[Unchanged | NoMatch] = [
+        *_as_list(condition.unchanged),
+        *_as_list(condition.no_match),
+    ]
     if not given and condition.offset is condition.stream_id is UNSET:
         raise invalid("if", "expected offset, unchanged, no_match or stream_id")
     if isinstance(condition.no_match, list):
@@ -133,7 +136,7 @@ def _no_record(no_match: NoMatch) -> NoRecord:
     if no_match.any is not UNSET:
         if not (index is eq is no_match.type is UNSET):
             raise invalid("if.no_match.any", "index, eq and type belong in its terms")
-        return NoRecord(items_of(no_match.any, "if.no_match.any"), no_match.after)
+        return NoRecord(parse_items(no_match.any, "if.no_match.any"), no_match.after)
     if index is UNSET or eq is UNSET:
         missing = "index" if index is UNSET else "eq"
         raise invalid(f"if.no_match.{missing}", "missing required field (or use any)")
@@ -141,7 +144,7 @@ def _no_record(no_match: NoMatch) -> NoRecord:
     return NoRecord.with_value(term, no_match.after, index, no_match.type or "auto")
 
 
-def _listed(given: T | list[T] | UnsetType) -> list[T]:
+def _as_list(given: T | list[T] | UnsetType) -> list[T]:
     if isinstance(given, UnsetType):
         return []
     return given if isinstance(given, list) else [given]

@@ -78,7 +78,7 @@ class DeadLetters(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Handed:
+class AssignedJobs:
     taken: TakenJobs
     records: Sequence[StoredRecord]
     """The jobs' records, except those that were removed from the stream."""
@@ -102,7 +102,7 @@ class WorkerCall:
         self._dead_letters = dead_letters
         self._timeout_s = timeout_s
 
-    async def run(self, failed: Sequence[Failed], wait_s: float) -> Handed:
+    async def run(self, failed: Sequence[Failed], wait_s: float) -> AssignedJobs:
         """Apply the worker's reports, and hand out records, waiting up to `wait_s` for the first.
 
         Every report is safe to repeat. Raises what `Jobs.work` raises; UnknownStream, also for the
@@ -127,7 +127,7 @@ class WorkerCall:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
             taken = await self._replica.jobs.work(work, wait_s=left_s, timeout_s=self._timeout_s)
             lost += taken.lost
-            handed = await self._hand_out(replace(taken, lost=lost))
+            handed = await self._load_jobs(replace(taken, lost=lost))
             if handed.records or not taken.jobs:
                 return handed
             # All of them are gone or dead letters: there may be more.
@@ -154,7 +154,7 @@ class WorkerCall:
             ReturnedJobs(lease, offsets, failed.delay_ms, is_tried=True),
         ]
 
-    async def _hand_out(self, taken: TakenJobs) -> Handed:
+    async def _load_jobs(self, taken: TakenJobs) -> AssignedJobs:
         """Read the records of the taken jobs; jobs with no attempts left become dead letters."""
         lease, jobs, stuck = taken.lease or 0, taken.jobs, list[int]()
         if self._dead_letters is not None:
@@ -169,8 +169,8 @@ class WorkerCall:
         records, count = await self._replica.jobs.records(self._work.stream, offsets, BYTES_MAX)
         found = {record.offset for record in records}
         gone = [offset for offset in offsets[:count] if offset not in found]
-        self._replica.jobs.note_missing(self._work.group, self._work.stream, gone)
-        inspect = partial(_inspect, records)
+        self._replica.jobs.report_missing(self._work.group, self._work.stream, gone)
+        inspect = partial(_parse_due_times, records)
         timeless, held_bytes = await self._replica.reads.decoder.run(
             headers_weight(records), inspect
         )
@@ -187,7 +187,7 @@ class WorkerCall:
             raise
         if gone or surplus or stuck:
             await self._report_jobs(lease, gone, surplus, stuck)
-        return Handed(replace(taken, jobs=jobs), records, held_bytes)
+        return AssignedJobs(replace(taken, jobs=jobs), records, held_bytes)
 
     async def _reject_bad_times(self, lease: int, offsets: list[int]) -> list[int]:
         """Make dead letters of records whose `cute-not-before` is not a valid time.
@@ -238,12 +238,15 @@ class WorkerCall:
             records, count = await calls.records(stream, left[:1] if is_singly else left, BYTES_MAX)
             done = DoneJobs(self._work.group, stream, jobs.lease, left[:count])
             if refused is None:
-                marked = (self._letter(record, to.attempts, error) for record in records)
+                marked = (self._dead_letter(record, to.attempts, error) for record in records)
                 letters = await decoder.run(
                     _MARKING * headers_weight(records), partial(list, marked)
                 )
             else:
-                letters = [self._notice(record, to.attempts, error, refused) for record in records]
+                letters = [
+                    self._dead_letter_reference(record, to.attempts, error, refused)
+                    for record in records
+                ]
             appends = [await _append_of(self._context, to.stream, letters)] if records else []
             transaction = Transaction(appends, [], None, [done])
             try:
@@ -267,32 +270,36 @@ class WorkerCall:
             else:
                 refused = None
                 gone = sorted({*done.offsets} - {record.offset for record in records})
-                calls.note_missing(self._work.group, stream, gone)
+                calls.report_missing(self._work.group, stream, gone)
         return stuck
 
-    def _letter(self, record: StoredRecord, attempts: int, error: str) -> Record:
-        return _marked(record, self._marks(record, attempts, error))
+    def _dead_letter(self, record: StoredRecord, attempts: int, error: str) -> Record:
+        return _with_dead_letter_headers(record, self._dead_letter_headers(record, attempts, error))
 
-    def _marks(self, record: StoredRecord, attempts: int, error: str) -> dict[str, str]:
+    def _dead_letter_headers(
+        self, record: StoredRecord, attempts: int, error: str
+    ) -> dict[str, str]:
         error = error[:ERROR_CHARS_MAX]
         texts = (self._work.stream, str(record.offset), self._work.group, str(attempts), error)
         return dict(zip(MARKS, texts, strict=True))
 
-    def _notice(self, record: StoredRecord, attempts: int, error: str, why: str) -> Record:
+    def _dead_letter_reference(
+        self, record: StoredRecord, attempts: int, error: str, why: str
+    ) -> Record:
         """Return a dead letter that refers to `record` instead of copying it.
 
         Its value is empty rather than null, so that it is not a tombstone.
         """
         stream = self._replica.reads.find(self._work.stream)
         error = f"{error[: ERROR_CHARS_MAX // 2]} (the record is not in here: {why})"
-        marks = self._marks(record, attempts, error) | {STREAM_ID: stream.identity}
+        marks = self._dead_letter_headers(record, attempts, error) | {STREAM_ID: stream.identity}
         key = record.key or b""
         if not 0 < len(key) <= NOTICE_KEY_MAX:
             key = f"{stream.name}/{record.offset}".encode()
         return Record(b"", key, to_stored(mapping_of([*marks.items()])))
 
 
-async def send_again(
+async def resend_dead_letter(
     context: Context, caller: Caller, stream: str, offset: int, timeout_s: float
 ) -> Receipt:
     """Append the record of the dead letter at `offset` to its original stream, on the leader.
@@ -314,7 +321,9 @@ async def send_again(
     if source is not None:
         record = await _record_at(replica, origin, _offset_in_notice(letter), source)
     weight = _MARKING * headers_weight([record])
-    unmarked = await replica.reads.decoder.run(weight, partial(_marked, record, {}))
+    unmarked = await replica.reads.decoder.run(
+        weight, partial(_with_dead_letter_headers, record, {})
+    )
     append = await _append_of(context, origin, [unmarked])
     append = msgspec.structs.replace(append, idempotency_key=f"dead-letter/{stream_id}/{offset}")
     return await replica.writes.append(append, timeout_s=timeout_s)
@@ -336,7 +345,7 @@ def _offset_in_notice(notice: StoredRecord) -> int:
         raise invalid("offset", f"the record has no valid header {MARKS[1]}") from None
 
 
-def _marked(record: StoredRecord, marks: Mapping[str, str]) -> Record:
+def _with_dead_letter_headers(record: StoredRecord, marks: Mapping[str, str]) -> Record:
     """Return the record with `marks` in place of any dead-letter and `cute-not-before` headers."""
     pairs = pairs_of(from_stored(record.headers))
     own = [
@@ -356,7 +365,7 @@ async def _append_of(context: Context, stream: str, records: Sequence[Record]) -
     return await compressed(context.stream_config(stream), append)
 
 
-def _inspect(records: Sequence[StoredRecord]) -> tuple[list[int], int]:
+def _parse_due_times(records: Sequence[StoredRecord]) -> tuple[list[int], int]:
     """Return the offsets of records with an invalid `cute-not-before`, and the others' size."""
     timeless, size = [], 0
     for record in records:

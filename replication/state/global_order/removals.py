@@ -17,7 +17,7 @@ import msgspec
 
 from cute_logger.storage.numbers import Number
 
-from ...model.partitions import whole_of
+from ...model.partitions import base_stream_name
 from ...model.patterns import Patterns
 from ..stream import Stream
 
@@ -93,7 +93,7 @@ class Removals:
 
     def _add_to_family(self, removal: Removal) -> bool:
         """Merge an evicted deletion into its family; return False if there is no room for that."""
-        name = whole_of(removal.name)
+        name = base_stream_name(removal.name)
         known = self._families.get(_first_word(name))
         if known is None and len(self._families) >= FAMILIES_MAX:
             return False

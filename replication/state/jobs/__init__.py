@@ -88,8 +88,8 @@ class JobTable:
 
     def room(self, queue: JobQueue, feature_level: int) -> int:
         """Return how many more jobs can be added to `queue` before it reaches a limit."""
-        own = LIMITS["open_jobs"].most_at(feature_level) - len(queue.open)
-        in_all = LIMITS["open_jobs_in_all"].most_at(feature_level) - self.open_count
+        own = LIMITS["open_jobs"].maximum_at(feature_level) - len(queue.open)
+        in_all = LIMITS["open_jobs_in_all"].maximum_at(feature_level) - self.open_count
         if feature_level >= levels.HIGHER_LIMITS:
             in_all = max(in_all, OPEN_SHARE - len(queue.open))
         return min(own, in_all)

@@ -52,7 +52,7 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     doubt: Number = NO_DOUBT
 
 
-class _Counted(NamedTuple):
+class _CachedCounts(NamedTuple):
     counts: JobCounts
     waiting: int
     """Open jobs that are due and not held by a worker."""
@@ -86,9 +86,9 @@ class JobQueue:
         """Key digests that have blocked jobs."""
         self._leased_count = 0
         """Number of open jobs that a worker holds, or held when it timed out."""
-        self._counted: _Counted | None = None
+        self._counted: _CachedCounts | None = None
         self._reported_at: int | None = None
-        """The result of `free_at` at the last call of `has_news`."""
+        """The result of `free_at` at the last call of `has_changes`."""
 
     @property
     def done_to(self) -> int:
@@ -103,7 +103,7 @@ class JobQueue:
         """Return the earliest time at which a delayed or leased job may become available."""
         return self._later[0][0] if self._later else None
 
-    def has_news(self) -> bool:
+    def has_changes(self) -> bool:
         """Return whether waiting workers should be woken.
 
         That is the case if a job is available, or becomes available sooner than at the last call.
@@ -112,7 +112,7 @@ class JobQueue:
         self._reported_at = at
         return bool(self._free) or (at is not None and (reported_at is None or at < reported_at))
 
-    def held(self, now: int) -> OpenJob | None:
+    def any_leased(self, now: int) -> OpenJob | None:
         """Return any job that a worker holds, or None."""
         return next((job for job in self.open.values() if job.lease and job.free_at > now), None)
 
@@ -129,7 +129,7 @@ class JobQueue:
                 return
             room -= 1
             self.read_to = offset + 1
-            free_at = later(now, delay_ms) if delay_ms else now
+            free_at = time_after(now, delay_ms) if delay_ms else now
             is_first = self._add(offset, OpenJob(key, free_at))
             if is_first and delay_ms:
                 self._defer(free_at, [offset])
@@ -198,7 +198,7 @@ class JobQueue:
                 lost.append(offset)
         return lost
 
-    def keep(self, kept: LeasedJobs, until: int) -> list[int]:
+    def extend_lease(self, kept: LeasedJobs, until: int) -> list[int]:
         """Extend the lease of unfinished jobs; return the offsets that the worker has lost."""
         own, lost = [], []
         for offset in kept.offsets:
@@ -243,7 +243,7 @@ class JobQueue:
         """
         for offset, free_at in times.items():
             self.open[offset] = msgspec.structs.replace(self.open[offset], free_at=free_at)
-        self._resort()
+        self._rebuild_heap()
 
     def _remove(self, offset: int) -> None:
         """Remove a job, and unblock the next job with the same key."""
@@ -266,7 +266,7 @@ class JobQueue:
             self._remove(offset)
         self.read_to = max(self.read_to, log_start_offset)
         if len(self._free) + self._later_count > 2 * len(self.open) + STALE_MAX:
-            self._resort()
+            self._rebuild_heap()
         self.free_due(now)
 
     def free_due(self, now: int) -> None:
@@ -283,8 +283,8 @@ class JobQueue:
                 self._later_count -= 1
             heappop(self._later)
 
-    def _resort(self) -> None:
-        blocked = self._blocked()
+    def _rebuild_heap(self) -> None:
+        blocked = self._blocked_offsets()
         self._free = []
         self._later = [(job.free_at, [at]) for at, job in self.open.items() if at not in blocked]
         self._later_count = len(self._later)
@@ -311,7 +311,7 @@ class JobQueue:
             return None
         return (opened or unread)[0], (unread or opened)[-1] + 1, len(opened) + len(unread)
 
-    def _blocked(self) -> set[int]:
+    def _blocked_offsets(self) -> set[int]:
         return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
 
     def lag(self, next_offset: int, now: int) -> int:
@@ -326,7 +326,7 @@ class JobQueue:
         """Count the jobs by state. Counts of a long backlog may be a few seconds old."""
         return self._count(now).counts
 
-    def _count(self, now: int) -> _Counted:
+    def _count(self, now: int) -> _CachedCounts:
         if self._counted is not None and now < self._counted.until:
             return self._counted
         counts = self._count_states(now)
@@ -337,7 +337,7 @@ class JobQueue:
                 waiting += sum(job.free_at <= now for job in others)
         work = counts.free + counts.blocked
         until = now + work // COUNTED_PER_MS if work > COUNTED_AT_ONCE else 0
-        self._counted = _Counted(counts, waiting, self.read_to, until)
+        self._counted = _CachedCounts(counts, waiting, self.read_to, until)
         return self._counted
 
     def _count_states(self, now: int) -> JobCounts:
@@ -358,7 +358,7 @@ class JobQueue:
 
     def describe(self, now: int, first: int, count: int) -> list[JobInfo]:
         """Describe up to `count` open jobs from offset `first` on."""
-        blocked = self._blocked()
+        blocked = self._blocked_offsets()
         rows = ((offset, job) for offset, job in self.open.items() if offset >= first)
         return [
             JobInfo(
@@ -383,7 +383,7 @@ def _attempts_of(job: OpenJob) -> tuple[int, int]:
     return job.attempts + 1 + (job.doubt == UNCOUNTED), COUNTED
 
 
-def later(now: int, delay_ms: int) -> int:
+def time_after(now: int, delay_ms: int) -> int:
     return min(now + delay_ms, NUMBER_MAX)
 
 

@@ -34,19 +34,19 @@ class RemovalReports:
         """The removals of the last `RECENT_S`, oldest first."""
         self._logged_at: dict[tuple[str, str, str], float] = {}
 
-    def to_operator(self, removed: RemovedJobs) -> None:
+    def report_to_operator(self, removed: RemovedJobs) -> None:
         """Count a removal, and queue it for the node's log."""
         self.totals[removed.reason] += removed.count
         _merge(self._for_log, removed)
         _merge(self.recent, removed)
 
-    def to_workers(self, removed: RemovedJobs) -> None:
+    def report_to_workers(self, removed: RemovedJobs) -> None:
         """Queue a removal for the next response to a worker of its group."""
         _merge(self._for_workers, removed)
 
-    def to_both(self, removed: RemovedJobs) -> None:
-        self.to_operator(removed)
-        self.to_workers(removed)
+    def report_to_both(self, removed: RemovedJobs) -> None:
+        self.report_to_operator(removed)
+        self.report_to_workers(removed)
 
     def has_for_workers(self, group: str, stream: str) -> bool:
         return any((group, stream, reason) in self._for_workers for reason in self.totals)

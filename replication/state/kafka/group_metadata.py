@@ -36,7 +36,7 @@ class GroupMetadataTable:
         """Bytes of all members (`MemberRow.size`)."""
 
     @property
-    def living_count(self) -> int:
+    def active_count(self) -> int:
         """Number of groups with members."""
         return len(self.by_group) - len(self._empty)
 

@@ -43,7 +43,7 @@ from ..commands import (
     Transact,
     WriteId,
 )
-from ..dedupe import Appended
+from ..idempotency_keys import AppendRecord
 from ..producers import ProducerTable, TransactionState
 from ..stream import Stream
 from .group_metadata import GroupMetadataTable
@@ -52,8 +52,8 @@ from .transaction import (
     Commit,
     OpenTransaction,
     StagedWrites,
-    joined,
-    overtakes,
+    add_to_summary,
+    follows_refused,
     size_of,
 )
 
@@ -134,9 +134,9 @@ class OpenTransactionTable:
         transaction = self.by_producer.get(producer_id)
         if transaction is not None and append.stream in transaction.staged:
             return True
-        return self._is_crowded(transaction, size_of(append))
+        return self._is_memory_tight(transaction, size_of(append))
 
-    def _is_crowded(self, transaction: OpenTransaction | None, more: int = 0) -> bool:
+    def _is_memory_tight(self, transaction: OpenTransaction | None, more: int = 0) -> bool:
         # Waiting for memory instead could deadlock: no transaction commits without its batch.
         is_shared_out = self.size + more > BATCHES_SHARE * LIMITS["kafka_transactions"].most
         return is_shared_out or (transaction.size if transaction else 0) + more > MEMORY_BYTES
@@ -149,7 +149,7 @@ class OpenTransactionTable:
             for c in transaction.commits
         }
 
-    def _refusal_of_room(self, size: int) -> Refused | None:
+    def _capacity_refusal(self, size: int) -> Refused | None:
         """Refuse `size` more bytes if they do not fit in memory until other transactions end."""
         if self.size + size > LIMITS["kafka_transactions"].most:
             return refusal("kafka_transactions", NEWEST_LEVEL, {}, Throttled)
@@ -178,18 +178,18 @@ class OpenTransactionTable:
             return OutOfOrderSequence(f"sequence {command.sequence} was aborted")
         if duplicate is None:
             known = self.by_producer.get(holder[0])
-            if known and overtakes(known.refused, append.stream, command.sequence):
+            if known and follows_refused(known.refused, append.stream, command.sequence):
                 return OutOfOrderSequence("a batch before it has to come again")
             refused = stream.refusal_of(append, stream.next_offset)
-            refused = refused or self._keep(holder, append, index, term, now)
+            refused = refused or self._store_batch(holder, append, index, term, now)
             if refused is not None:
                 return refused
-            sent = Appended(-1, append.count, 0, term, index, append.digest, now, holder[1])
+            sent = AppendRecord(-1, append.count, 0, term, index, append.digest, now, holder[1])
             self._producers.remember(stamp, stream.id, sent, now)
         self._clear_refused(holder[0], {(append.stream, command.sequence)})
         return None
 
-    def _keep(
+    def _store_batch(
         self, holder: tuple[int, int], append: AppendBatch, index: int, term: int, now: int
     ) -> Refused | None:
         """Add a batch to its transaction, in memory or in a staging stream."""
@@ -200,14 +200,14 @@ class OpenTransactionTable:
         ):
             return _too_large("records in one partition", STAGING_RECORDS_MAX)
         must_stage = self.must_stage(holder[0], append)
-        transaction = self._take(holder, size_of(append), now, must_stage=must_stage)
+        transaction = self._reserve_bytes(holder, size_of(append), now, must_stage=must_stage)
         if isinstance(transaction, Refused):
             return transaction
         if staged_writes is not None:
             self._stage(transaction, append, index, term)
             return None
         transaction.appends.append(append)
-        while transaction.appends and self._is_crowded(transaction):
+        while transaction.appends and self._is_memory_tight(transaction):
             sizes = Counter[str]()
             for each in transaction.appends:
                 sizes[each.stream] += size_of(each)
@@ -226,7 +226,9 @@ class OpenTransactionTable:
             staged_writes.staging_id if staged_writes else None, append, index, term
         )
         summary = (
-            joined(staged_writes.summary, append) if staged_writes else replace(append, body=b"")
+            add_to_summary(staged_writes.summary, append)
+            if staged_writes
+            else replace(append, body=b"")
         )
         transaction.staged[append.stream] = StagedWrites(staging_id, summary)
         transaction.staged_bytes += size_of(append)
@@ -245,7 +247,7 @@ class OpenTransactionTable:
                 commit.group, commit.stream, commit.committer
             )
             size += WRITE_BYTES + len(commit.group) + len(commit.stream) + len(commit.metadata)
-        transaction = refused or self._take(command.producer, size, now)
+        transaction = refused or self._reserve_bytes(command.producer, size, now)
         if isinstance(transaction, Refused):
             return transaction
         transaction.commits += (replace(commit, committer=None) for commit in command.commits)
@@ -272,18 +274,20 @@ class OpenTransactionTable:
         known = self.by_producer.get(holder[0])
         fresh = set(command.parts).difference(known.refused if known else ())  # retries are free
         size = sum(WRITE_BYTES + len(name) + len(str(at)) for name, at in fresh)
-        transaction = self._take(holder, size, now, spare=1 << 20)
+        transaction = self._reserve_bytes(holder, size, now, spare=1 << 20)
         if not (isinstance(transaction, Refused) or command.is_final):
             transaction.refused = list(dict.fromkeys((*transaction.refused, *command.parts)))
             if len(transaction.refused) <= REFUSED_MAX:
                 return
         # It cannot commit, so free its writes. If the error does not fit in memory, it is lost.
-        self._producers.mark(holder, TransactionState.OPEN, now)
+        self._producers.mark_transaction(holder, TransactionState.OPEN, now)
         self.drop(holder[0])
         size = WRITE_BYTES + len(command.error[1])
-        if self._refusal_of_room(size) is None:
+        if self._capacity_refusal(size) is None:
             self.load(
-                OpenTransaction(holder[0], self._end_of(holder, now), size, failure=command.error)
+                OpenTransaction(
+                    holder[0], self._deadline_of(holder, now), size, failure=command.error
+                )
             )
 
     def _was_accepted(self, producer_id: int, write: WriteId) -> bool:
@@ -307,7 +311,7 @@ class OpenTransactionTable:
             )
         return None
 
-    def _take(
+    def _reserve_bytes(
         self,
         holder: tuple[int, int],
         size: int,
@@ -332,7 +336,7 @@ class OpenTransactionTable:
         if not must_stage:
             if in_memory > TRANSACTION_BYTES_MAX:
                 return _too_large("bytes with its offsets in memory", TRANSACTION_BYTES_MAX)
-            if (refused := self._refusal_of_room(size - spare)) is not None:
+            if (refused := self._capacity_refusal(size - spare)) is not None:
                 return refused
         transaction = transaction or self._open(holder, now)
         if size:
@@ -342,11 +346,11 @@ class OpenTransactionTable:
         return transaction
 
     def _open(self, holder: tuple[int, int], now: int) -> OpenTransaction:
-        self._producers.mark(holder, TransactionState.OPEN, now)
-        self.load(OpenTransaction(holder[0], self._end_of(holder, now)))
+        self._producers.mark_transaction(holder, TransactionState.OPEN, now)
+        self.load(OpenTransaction(holder[0], self._deadline_of(holder, now)))
         return self.by_producer[holder[0]]
 
-    def _end_of(self, holder: tuple[int, int], now: int) -> int:
+    def _deadline_of(self, holder: tuple[int, int], now: int) -> int:
         return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
 
     def _clear_refused(self, producer_id: int, writes: set[WriteId]) -> None:
@@ -371,7 +375,7 @@ class OpenTransactionTable:
         self._producers[holder[0]].has_writes = False
         if not command.commits:
             # Some clients advance their sequence for batches that were refused or never sent.
-            refused = self._producers.mark(holder, TransactionState.ABORTED, now)
+            refused = self._producers.mark_transaction(holder, TransactionState.ABORTED, now)
             if refused is None:
                 self._producers[holder[0]].gaps_before = index
             return refused
@@ -394,13 +398,13 @@ class OpenTransactionTable:
             self.drop(transaction.producer_id)
         self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
 
-    def lose_without_stream(self) -> None:
+    def drop_for_stream(self) -> None:
         """Drop the transactions that use a deleted stream, whose sequences were deleted with it."""
         for transaction in list(self.by_producer.values()):
             if not all(name in self._streams for name in transaction.streams()):
                 self.drop(transaction.producer_id)
 
-    def lose_all(self) -> None:
+    def drop_all(self) -> None:
         """Drop every open transaction: a restored or recovered state may lack some writes."""
         for producer_id in list(self.by_producer):
             self.drop(producer_id)

@@ -53,7 +53,7 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
         return named.union(self.staged)
 
 
-def overtakes(refused: Iterable[WriteId], stream: str, sequence: int) -> bool:
+def follows_refused(refused: Iterable[WriteId], stream: str, sequence: int) -> bool:
     """Return whether an earlier batch of the stream is among the refused writes."""
     firsts = (at for name, at in refused if name == stream and isinstance(at, int))
     return any(is_later(sequence, at) for at in firsts)
@@ -63,7 +63,7 @@ def size_of(append: AppendBatch) -> int:
     return WRITE_BYTES + len(append.body)
 
 
-def joined(summary: AppendBatch, append: AppendBatch) -> AppendBatch:
+def add_to_summary(summary: AppendBatch, append: AppendBatch) -> AppendBatch:
     """Return `summary` (see `StagedWrites`) with the totals of `append` added."""
     stamps = (each.max_timestamp for each in (summary, append) if each.max_timestamp is not None)
     return replace(

@@ -45,9 +45,9 @@ from ..disk.capacity import Capacity
 from ..disk.work_context import WorkContext
 from ..repair.repairs import Repairs
 from .fetched_segment import FetchedSegment
-from .materialization import ROOM_FACTOR, NoRoom, due_reference
-from .merging import MaterializationWork, Outcome, PassWork, RunWork, Step, or_error
-from .schedule import due_ends, due_pass
+from .materialization import ROOM_FACTOR, SpaceShortage, due_reference
+from .merging import MaterializationWork, Outcome, PassWork, RunWork, Step, result_or_error
+from .schedule import due_pass, due_segment_ends
 
 logger = logging.getLogger("cute_logger.replication.compaction.compactor")  # the released name
 
@@ -72,7 +72,7 @@ FIRST_REQUEST = 1 << 32
 
 
 @dataclass(eq=False)
-class _Draft:
+class _LeaderWork:
     """Work in progress on the leader: a compaction pass, or the copy of a staged segment."""
 
     work: PassWork | MaterializationWork
@@ -114,7 +114,7 @@ class Compactor:
         self._next_at = 0.0
         self._check_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
-        self._drafts: deque[_Draft] = deque()
+        self._drafts: deque[_LeaderWork] = deque()
         """The leader's work in progress, in round-robin order.
 
         It holds at most one compaction pass and one copy of a staged segment.
@@ -129,17 +129,17 @@ class Compactor:
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
-    def is_passing(self) -> bool:
+    def is_pass_running(self) -> bool:
         """True while this node, as the leader, runs a compaction pass."""
         return any(isinstance(each.work, PassWork) for each in self._drafts)
 
-    def no_room(self) -> NoRoom | None:
+    def no_room(self) -> SpaceShortage | None:
         """Describe a segment copy or compaction that waits for disk space; None if none does.
 
         A compaction is reported only if the backlog of runs has paused apply.
         """
         machine = self._machine
-        waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
+        waiting = [(of, run) for of, run in self._oldest_runs() if self._lacks_space(run)]
         references = [
             (of, run.size_bytes)
             for of, run in waiting
@@ -154,7 +154,9 @@ class Compactor:
             return None
         (stream_id, size), free_bytes = references[0], self._capacity.free_bytes or 0
         name = next(each.name for each in machine.streams.values() if each.id == stream_id)
-        return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs)
+        return SpaceShortage(
+            name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs
+        )
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
         """Start the next step if it is due.
@@ -167,28 +169,28 @@ class Compactor:
             return
         self._step_began = now
         if (self._work or self._drafts) and self._capacity.is_critical():
-            self._release_room(now)
+            self._free_disk_space(now)
         if self._machine.backlog.compactions:
-            self._do_run()
+            self._step_run()
             return
         self._forget_work()  # any work left belongs to a deleted stream
         if not self._core.is_leader or self._machine.applied_term != self._core.term():
-            self._end(*self._drafts)
+            self._end_leader_work(*self._drafts)
             return
         # End the drafts whose records were trimmed or deleted before their run was done.
-        self._end(
+        self._end_leader_work(
             *(each for each in self._drafts if each.proposed and each.proposed is each.agreed)
         )
         if not is_serving:
-            self._do_draft(now)
+            self._step_leader_work(now)
 
-    def _release_room(self, now: float) -> None:
+    def _free_disk_space(self, now: float) -> None:
         """Remove unfinished segments and postpone passes: trims need the remaining disk space."""
         if self._drafts:
             logger.warning("compaction postponed: the disk is full", extra={"for_s": NO_ROOM_S})
             self._check_at = now + NO_ROOM_S
         self._forget_work()
-        self._end(*self._drafts)
+        self._end_leader_work(*self._drafts)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
         """Handle segment data from a peer; return False if it answers a repair request."""
@@ -201,7 +203,7 @@ class Compactor:
         self._is_busy = True
         self._jobs.run(WorkerThread.STREAMS, job, done)
 
-    def _spend(self, size: int) -> None:
+    def _charge_rate_limit(self, size: int) -> None:
         self._is_busy = False
         self._measures.compacted_bytes += size
         now = clock.now()
@@ -218,7 +220,7 @@ class Compactor:
 
     # ---- committed runs, on every node
 
-    def _first_runs(self) -> Iterator[PendingRun]:
+    def _oldest_runs(self) -> Iterator[PendingRun]:
         """Yield each stream's oldest pending run; runs are ordered only within a stream."""
         seen = set()
         for stream_id, run in self._machine.backlog.compactions:
@@ -226,7 +228,7 @@ class Compactor:
                 seen.add(stream_id)
                 yield stream_id, run
 
-    def _waits(self, run: CompactedRun) -> bool:
+    def _lacks_space(self, run: CompactedRun) -> bool:
         """Return whether the compaction run cannot start for lack of disk space."""
         if self._work is not None and self._work.run is run:
             return False
@@ -242,17 +244,20 @@ class Compactor:
         ):
             return work.stream_id, work.run
         streams = {each.id: each for each in self._machine.streams.values()}
-        for stream_id, run in self._first_runs():
+        for stream_id, run in self._oldest_runs():
             # A run whose records were all trimmed needs no disk space.
-            if not self._waits(run) or streams[stream_id].segments.row_at(run.base_offset) is None:
+            if (
+                not self._lacks_space(run)
+                or streams[stream_id].segments.row_at(run.base_offset) is None
+            ):
                 return stream_id, run
         return None
 
-    def _do_run(self) -> None:
+    def _step_run(self) -> None:
         pending = self._next_run()
         if pending is None:
             self._forget_work()
-            self._end(*self._drafts)
+            self._end_leader_work(*self._drafts)
             return
         stream_id, run = pending
         if self._row_of(stream_id, run) is None:
@@ -266,25 +271,25 @@ class Compactor:
             own = next((each for each in self._drafts if each.proposed == run), None)
             if own is None:
                 # Another leader's run: the segments that the drafts read are about to change.
-                self._end(*self._drafts)
+                self._end_leader_work(*self._drafts)
             else:
                 made, own.proposed = own.work.detach(), None
                 if run.staging_id:
-                    self._end(own)
+                    self._end_leader_work(own)
                     self._materialize_at = 0.0
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
-        self._run(partial(or_error, work.step), partial(self._run_stepped, work))
+        self._run(partial(result_or_error, work.step), partial(self._on_run_step, work))
 
-    def _run_stepped(self, work: RunWork, done: Future[tuple[int, Outcome] | Exception]) -> None:
+    def _on_run_step(self, work: RunWork, done: Future[tuple[int, Outcome] | Exception]) -> None:
         result = done.result()
         if isinstance(result, DamagedBatch):
-            self._spend(0)
+            self._charge_rate_limit(0)
             self._forget_work()
             self._pause_until(clock.now() + AGAIN_S)
-            self._repairs.report(work.stream_id, result, partial(self._repaired, work))
+            self._repairs.report(work.stream_id, result, partial(self._on_repaired, work))
             return
         if isinstance(result, Exception):
-            self._spend(0)
+            self._charge_rate_limit(0)
             self._forget_work()
             self._pause_until(clock.now() + AGAIN_S)
             if self._is_next(work.run):
@@ -294,7 +299,7 @@ class Compactor:
                 self._begin_fetch(work.stream_id, work.run)
             return
         size, outcome = result
-        self._spend(size)
+        self._charge_rate_limit(size)
         if not self._is_next(work.run):
             self._forget_work()
         elif outcome is Outcome.DONE:
@@ -326,10 +331,10 @@ class Compactor:
 
     def _finish(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
         self._work = None
-        self._machine.compacted(stream_id, done)
+        self._machine.mark_compacted(stream_id, done)
         self._wake()
 
-    def _repaired(self, work: RunWork, is_repaired: bool) -> None:
+    def _on_repaired(self, work: RunWork, is_repaired: bool) -> None:
         """Handle the end of an input's repair; if it failed, fetch the compacted segment.
 
         Peers cannot supply an input segment that they have already compacted.
@@ -340,7 +345,7 @@ class Compactor:
     def _begin_fetch(self, stream_id: int, run: CompactedRun) -> None:
         row = self._row_of(stream_id, run)
         if row is not None and not self._fetcher.is_busy:
-            self._end(*self._drafts)  # the swap will move their cursors
+            self._end_leader_work(*self._drafts)  # the swap will move their cursors
             self._fetcher.begin(self._fetch(stream_id, row))
 
     def _fetch(self, stream_id: int, row: SegmentRow) -> Steps:
@@ -374,14 +379,16 @@ class Compactor:
 
     # ---- drafts, on the leader
 
-    def _do_draft(self, now: float) -> None:
+    def _step_leader_work(self, now: float) -> None:
         for kind, due in (PassWork, self._due_pass), (MaterializationWork, self._due_reference):
             if not any(isinstance(each.work, kind) for each in self._drafts) and (work := due(now)):
-                self._drafts.append(_Draft(work))
+                self._drafts.append(_LeaderWork(work))
         draft = next((each for each in self._drafts if each.proposed is None), None)
         if draft is not None:
             self._drafts.rotate(-1)
-            self._run(partial(or_error, draft.work.step), partial(self._draft_stepped, draft))
+            self._run(
+                partial(result_or_error, draft.work.step), partial(self._on_leader_step, draft)
+            )
 
     def _due_pass(self, now: float) -> PassWork | None:
         if now < self._check_at or self._capacity.is_critical():
@@ -389,9 +396,9 @@ class Compactor:
         self._check_at = now + self._limits.compaction_period_s
         streams = self._compacted_streams()
         if self._machine.feature_level >= levels.IDLE_COMPACTION:
-            for end in due_ends(streams, self._log_ms()):
+            for end in due_segment_ends(streams, self._log_ms()):
                 self._propose(end, 0, lambda outcome: None)  # if refused, an append seals it
-        plan = due_pass(self._workable(streams, now), self._log_ms())
+        plan = due_pass(self._eligible_streams(streams, now), self._log_ms())
         if plan is None:
             return None
         plan = plan._replace(keeps_positions=self._machine.feature_level >= levels.GLOBAL_ORDER)
@@ -408,14 +415,14 @@ class Compactor:
         if not self._machine.staging_streams or now < self._materialize_at:
             return None
         self._materialize_at = now + AGAIN_S  # reset once this reference is materialized
-        streams = self._workable(self._machine.streams.values(), now)
+        streams = self._eligible_streams(self._machine.streams.values(), now)
         plan = due_reference(streams, self._materialized_last)
         if plan is None or not self._has_room(plan.reference.size_bytes):
             return None
         self._materialized_last = plan.stream_id
         return MaterializationWork(self._stream_files, plan)
 
-    def _workable(self, streams: Iterable[Stream], now: float) -> Iterator[Stream]:
+    def _eligible_streams(self, streams: Iterable[Stream], now: float) -> Iterator[Stream]:
         """Return the streams for which no compaction step failed within `FAILED_PAUSE_S`."""
         failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
         self._failed_at = failed
@@ -425,26 +432,26 @@ class Compactor:
         capacity = self._capacity
         return (capacity.free_bytes or 0) > ROOM_FACTOR * size and not capacity.is_critical(size)
 
-    def _draft_stepped(self, draft: _Draft, done: Future[Step | Exception | None]) -> None:
+    def _on_leader_step(self, draft: _LeaderWork, done: Future[Step | Exception | None]) -> None:
         step, work = done.result(), draft.work
         if isinstance(step, Exception):
-            self._spend(0)
-            self._end(draft)
+            self._charge_rate_limit(0)
+            self._end_leader_work(draft)
             if isinstance(step, DamagedBatch):
                 self._repairs.report(work.plan.stream_id, step)
             else:
                 self._failed_at[work.plan.stream_id] = clock.now()
                 report(self._measures, "compaction", work.plan.name, step)
             return
-        self._spend(step.size if step is not None else 0)
+        self._charge_rate_limit(step.size if step is not None else 0)
         if draft not in self._drafts:
             return
         if step is None:
-            self._end(draft)
+            self._end_leader_work(draft)
         elif step.below is not None and isinstance(work, PassWork):
             if step.below > work.plan.cleaned_until:
-                self._agree(draft, None, step.below)
-            self._end(draft)
+                self._propose_run(draft, None, step.below)
+            self._end_leader_work(draft)
         elif step.run is not None:
             if step.run.size_bytes > POSITION_MAX:
                 logger.warning(
@@ -452,27 +459,31 @@ class Compactor:
                     work.plan.name,
                     extra={"stream": work.plan.name},
                 )
-                self._end(draft)
+                self._end_leader_work(draft)
                 return
             draft.proposed = step.run
-            self._agree(draft, step.run, 0)
+            self._propose_run(draft, step.run, 0)
 
-    def _agree(self, draft: _Draft, run: CompactedRun | None, cleaned_until: int) -> None:
+    def _propose_run(
+        self, draft: _LeaderWork, run: CompactedRun | None, cleaned_until: int
+    ) -> None:
         plan = draft.work.plan
         command = CompactStream(plan.name, plan.stream_id, run, cleaned_until, self._log_ms())
         size = len(run.bitmap) if run is not None else 0
-        self._propose(command, size, partial(self._agreed, draft, run))
+        self._propose(command, size, partial(self._on_run_committed, draft, run))
 
-    def _agreed(self, draft: _Draft, run: CompactedRun | None, outcome: object) -> None:
+    def _on_run_committed(
+        self, draft: _LeaderWork, run: CompactedRun | None, outcome: object
+    ) -> None:
         if run is None:
             # Check again at once: this pass may not have reached the end.
             self._check_at = clock.now()
         elif outcome is True:
             draft.agreed = run
         elif run is draft.proposed:
-            self._end(draft)
+            self._end_leader_work(draft)
 
-    def _end(self, *drafts: _Draft) -> None:
+    def _end_leader_work(self, *drafts: _LeaderWork) -> None:
         for draft in drafts:
             if draft in self._drafts:
                 self._drafts.remove(draft)

@@ -6,7 +6,7 @@ other nodes may have compacted it again since, and no longer have older generati
 
 from __future__ import annotations
 
-from cute_logger.storage.compaction.merge import Made, Run, swap
+from cute_logger.storage.compaction.merge import MergedSegment, Run, swap
 from cute_logger.storage.segments.store import parse_all
 from cute_logger.storage.segments.writer import SegmentWriter
 
@@ -62,7 +62,7 @@ class FetchedSegment:
             return Outcome.CONTINUES
         assert self._chain is not None
         row = self._row
-        made = Made(self._writer.size, self._count, self._chain, row.bridge)
+        made = MergedSegment(self._writer.size, self._count, self._chain, row.bridge)
         if made != (row.size_bytes, row.records, row.digest, row.bridge):
             return Outcome.DIFFERS
         self._writer.finish(self._chain)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from cute_logger.storage.batches.segment_reference import rebased_to, source_of
-from cute_logger.storage.compaction.merge import Made
+from cute_logger.storage.compaction.merge import MergedSegment
 from cute_logger.storage.errors import OffsetOutOfRange
 from cute_logger.storage.log.log import Log
 from cute_logger.storage.log.verify import VerifyCursor, read_verified
@@ -27,7 +27,7 @@ ROOM_FACTOR = 2
 """Free space needed, as a multiple of the staged segment's size: for the copy and the log."""
 
 
-class NoRoom(NamedTuple):
+class SpaceShortage(NamedTuple):
     """A stream whose staged segment copy or compaction waits for space on this node's disk."""
 
     stream: str
@@ -57,13 +57,13 @@ def due_reference(streams: Iterable[Stream], last_id: int) -> DueReference | Non
     )
 
 
-class Move:
+class SegmentCopy:
     """Copies staged batches into the segment that replaces a reference; analogous to `Merge`."""
 
     def __init__(self, files: StreamFiles, log: Log, base_offset: int) -> None:
         """Create the segment's temporary files. Raises DamagedBatch, OffsetOutOfRange, OSError."""
         (self._reference,) = log.read(base_offset, 0, below_start=True)
-        self.made: Made | None = None
+        self.made: MergedSegment | None = None
         """Size, record count and digests of the new segment, once it is complete and durable."""
         self.records_before = self._reference.span
         self._files = files
@@ -92,7 +92,7 @@ class Move:
         self._writer.append(rebased)
         if self._cursor.offset == self._end:
             self._writer.finish(self._chain)
-            self.made = Made(
+            self.made = MergedSegment(
                 self._writer.size, self._reference.span, self._chain, self._reference.digest()
             )
         return sum(batch.size for batch in batches) // PACE_FACTOR
@@ -101,7 +101,7 @@ class Move:
         self._writer.abandon()
 
 
-def run_for(reference: SegmentReference, made: Made) -> CompactedRun:
+def run_for(reference: SegmentReference, made: MergedSegment) -> CompactedRun:
     """Return the `CompactedRun` that replaces `reference` with the segment `made`."""
     inputs = [SegmentName(reference.base_offset, 0)]
     return CompactedRun(

@@ -15,7 +15,7 @@ from cute_logger.storage.compaction.bitmap import (
     pack_bitmap,
     unpack_bitmap,
 )
-from cute_logger.storage.compaction.merge import Made, Merge, Run, swap
+from cute_logger.storage.compaction.merge import Merge, MergedSegment, Run, swap
 from cute_logger.storage.compaction.planner import PlannedMerge, Planner
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.log.log import Log
@@ -24,7 +24,7 @@ from cute_logger.storage.segments.names import SegmentName
 from ...model.derived_work import DISK_ERRORS
 from ...state.compacted_run import CompactedRun
 from ..disk.stream_files import StreamFiles
-from .materialization import DueReference, Move, run_for
+from .materialization import DueReference, SegmentCopy, run_for
 from .schedule import Pass
 
 STEP_BYTES = 64 << 10
@@ -39,7 +39,7 @@ class Outcome(Enum):
     DIFFERS = "differs from the leader's result"
 
 
-def or_error(step: Callable[[], T]) -> T | Exception:
+def result_or_error(step: Callable[[], T]) -> T | Exception:
     """Call `step`, and return its result or its exception.
 
     Disk errors other than DamagedBatch are raised instead.
@@ -60,8 +60,8 @@ def run_of(run: CompactedRun) -> Run:
     return Run(run.base_offset, run.end_offset, run.generation)
 
 
-def made_of(run: CompactedRun) -> Made:
-    return Made(run.size_bytes, run.records, run.digest, run.bridge)
+def merge_result_of(run: CompactedRun) -> MergedSegment:
+    return MergedSegment(run.size_bytes, run.records, run.digest, run.bridge)
 
 
 class RunWork:
@@ -76,7 +76,7 @@ class RunWork:
         files: StreamFiles,
         stream_id: int,
         run: CompactedRun,
-        made: Merge | Move | None = None,
+        made: Merge | SegmentCopy | None = None,
     ) -> None:
         self.stream_id = stream_id
         self.run = run
@@ -106,30 +106,30 @@ class RunWork:
         size = 0
         if self._merge.made is None:
             try:
-                size = self._make(self._merge)
+                size = self._step_merge(self._merge)
             except WrongBitmap:
                 return 0, Outcome.DIFFERS
             if self._merge.made is None:
                 return size, Outcome.CONTINUES
-        if self._merge.made != made_of(self.run):
+        if self._merge.made != merge_result_of(self.run):
             return size, Outcome.DIFFERS
         swap(log, run_of(self.run), self._merge.made, materializes=bool(self.run.staging_id))
         return size, Outcome.DONE
 
-    def _begin(self, log: Log) -> Merge | Move:
+    def _begin(self, log: Log) -> Merge | SegmentCopy:
         if self.run.staging_id:
-            return Move(self._files, log, self.run.base_offset)
+            return SegmentCopy(self._files, log, self.run.base_offset)
         self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
         return Merge(log, run_of(self.run), keeps_positions=self.run.keeps_positions)
 
-    def _make(self, merge: Merge | Move) -> int:
-        if isinstance(merge, Move):
+    def _step_merge(self, merge: Merge | SegmentCopy) -> int:
+        if isinstance(merge, SegmentCopy):
             return merge.step()
         assert self._bitmap is not None
         return merge.step(STEP_BYTES, self._bitmap)
 
     @property
-    def made(self) -> Made | None:
+    def made(self) -> MergedSegment | None:
         """Size, record count and digests of the new segment; None until it is complete."""
         return self._merge.made if self._merge is not None else None
 
@@ -211,7 +211,7 @@ class PassWork:
                 segment_bytes_max=self.plan.segment_bytes_max,
             )
         if self._merge is not None:
-            return self._make()
+            return self._step_merge()
         if not self._is_scanned:
             size = self._planner.scan(STEP_BYTES)
             self._is_scanned = size is None
@@ -225,7 +225,7 @@ class PassWork:
             self._merge = Merge(log, planned.run, keeps_positions=self.plan.keeps_positions)
         return Step(size)
 
-    def _make(self) -> Step:
+    def _step_merge(self) -> Step:
         assert self._merge is not None
         assert self._planned is not None
         assert self._bitmap is not None
@@ -259,7 +259,7 @@ class MaterializationWork:
     def __init__(self, files: StreamFiles, plan: DueReference) -> None:
         self.plan = plan
         self._files = files
-        self._move: Move | None = None
+        self._move: SegmentCopy | None = None
 
     def step(self) -> Step | None:
         """Do one step of the copy. Raises DamagedBatch.
@@ -269,14 +269,14 @@ class MaterializationWork:
         log, reference = self._files.log(self.plan.stream_id), self.plan.reference
         if log is None or not log.first_offset <= reference.base_offset < log.log_end_offset:
             return None
-        self._move = self._move or Move(self._files, log, reference.base_offset)
+        self._move = self._move or SegmentCopy(self._files, log, reference.base_offset)
         try:
             size = self._move.step()
         except OffsetOutOfRange:
             return None
         return Step(size, run_for(reference, self._move.made) if self._move.made else None)
 
-    def detach(self) -> Move | None:
+    def detach(self) -> SegmentCopy | None:
         """Transfer ownership of the finished segment, to be swapped in."""
         move, self._move = self._move, None
         return move

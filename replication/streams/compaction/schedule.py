@@ -34,11 +34,11 @@ class Pass(NamedTuple):
 def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
     """Return the most urgent pass at log time `now_ms`, if any is due."""
     compacted = (stream for stream in streams if stream.is_compacted)
-    due = (found for stream in compacted if (found := pass_over(stream, now_ms)) is not None)
+    due = (found for stream in compacted if (found := pass_for_stream(stream, now_ms)) is not None)
     return max(due, key=lambda each: each.urgency, default=None)
 
 
-def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
+def due_segment_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
     """Yield an `EndSegment` for each compacted stream whose active segment is too old.
 
     Only sealed segments can be compacted.
@@ -49,7 +49,7 @@ def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
             yield EndSegment(stream.name, stream.id, stream.next_offset, now_ms)
 
 
-def pass_over(stream: Stream, now_ms: int) -> Pass | None:
+def pass_for_stream(stream: Stream, now_ms: int) -> Pass | None:
     """Return the pass that is due for one stream, if any.
 
     Segments whose newest record is younger than `min.compaction.lag.ms` are excluded, as are those
@@ -76,7 +76,7 @@ def pass_over(stream: Stream, now_ms: int) -> Pass | None:
         return None
     ratio = dirty_bytes / (clean_bytes + dirty_bytes)
     is_overdue = 0 <= lag_ms_max < now_ms - oldest
-    if ratio < policy.ratio(stream.config) and not is_overdue:
+    if ratio < policy.dirty_ratio(stream.config) and not is_overdue:
         return None
     return Pass(
         stream.name,

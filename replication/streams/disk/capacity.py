@@ -76,7 +76,7 @@ class Capacity:
         if not self._is_measuring and clock.now() >= self._check_at:
             self._is_measuring = True
             spent = self._spent_bytes
-            self._jobs.run(WorkerThread.STREAMS, self._measure, partial(self._measured, spent))
+            self._jobs.run(WorkerThread.STREAMS, self._measure, partial(self._on_measured, spent))
 
     def _measure(self) -> tuple[int, int, int]:
         ballast, deferred = self._ballast, self._deferred_bytes()
@@ -84,12 +84,12 @@ class Capacity:
         free_bytes = self._files.free_bytes(self._path) - deferred
         return free_bytes, ballast_bytes, self._files.disk_bytes(self._path)
 
-    def _measured(self, spent_before: int, done: Future[tuple[int, int, int]]) -> None:
+    def _on_measured(self, spent_before: int, done: Future[tuple[int, int, int]]) -> None:
         self._is_measuring = False
         self._check_at = clock.now() + CHECK_S
         self._free_bytes, self._ballast_bytes, self.disk_bytes = done.result()
         self._spent_bytes -= spent_before
-        self._forecast.see(self._free_bytes)
+        self._forecast.add_sample(self._free_bytes)
 
     def spend(self, size: int) -> None:
         """Account for `size` bytes written to the write-ahead log."""
@@ -113,7 +113,7 @@ class Capacity:
         """Return the forecast ms until free space falls to the reserve; None without a trend."""
         if self._free_bytes is None:
             return None
-        gone_in_s = self._forecast.gone_in_s(max(0, self._free_bytes - self.reserve_bytes))
+        gone_in_s = self._forecast.full_in_s(max(0, self._free_bytes - self.reserve_bytes))
         return None if gone_in_s is None else int(gone_in_s * 1000)
 
     def room_bytes(self) -> float:
@@ -138,13 +138,13 @@ class Capacity:
         """
         is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
         is_below = is_below or self._lacks_inodes(CRITICAL)
-        return is_below or self.last_room_bytes() - size < FLOOR_BYTES // 2
+        return is_below or self.reserve_left_bytes() - size < FLOOR_BYTES // 2
 
     def snapshot_room_bytes(self) -> float:
         """Return the bytes that the fetch of a snapshot may write; it also creates files."""
-        return -1.0 if self._lacks_inodes(FULL) else self.last_room_bytes()
+        return -1.0 if self._lacks_inodes(FULL) else self.reserve_left_bytes()
 
-    def last_room_bytes(self) -> float:
+    def reserve_left_bytes(self) -> float:
         """Return the free bytes above `FLOOR_BYTES`, counting the ballast file as free."""
         if self._free_bytes is None:
             return float("inf")

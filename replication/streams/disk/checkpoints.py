@@ -21,7 +21,7 @@ from cute_logger.storage.log.log import LogState
 
 from ...runtime import clock, memory
 from ...runtime.runtime import WorkerThread
-from ...state.disk_backlog import Unwritten
+from ...state.disk_backlog import UnwrittenChanges
 from ...state.sections import Snapshot
 from ...state.stream import Stream
 from .work_context import WorkContext
@@ -95,7 +95,7 @@ class Persistence:
         self._pinned_index: int | None = None
         self._log_ages_at = clock.now() + limits.wal_retain_s
         self._aging_index = journal.last_index
-        """The WAL's last Raft index when `_age_log` last rolled it."""
+        """The WAL's last Raft index when `_roll_log_if_due` last rolled it."""
         self._old_index = 0
         """The previous `_aging_index`: entries up to it are older than `wal_retain_s`."""
 
@@ -108,8 +108,8 @@ class Persistence:
         self._pinned_index = pinned_index
         if not self._writing:
             self._write_if_due()
-        self._keep_cluster_id()
-        self._age_log()
+        self._persist_cluster_id()
+        self._roll_log_if_due()
         if not self._is_repaired and is_synced and self._is_counted_on():
             self._is_repaired = True
             self._jobs.run(WorkerThread.STREAMS, self._folder.end_repair)
@@ -118,7 +118,7 @@ class Persistence:
             self._replays_long, self._checkpoint_at = False, clock.now()
         self._maybe_checkpoint()
 
-    def _keep_cluster_id(self) -> None:
+    def _persist_cluster_id(self) -> None:
         cluster_id = self._machine.cluster_id
         if cluster_id is not None and not self._is_cluster_id_kept:
             self._is_cluster_id_kept = True
@@ -174,7 +174,7 @@ class Persistence:
             del created[:STEP_STREAMS]
         while (some := dict(islice(taken, STEP_STREAMS))) or created:
             self._stream_files.queue(partial(self._write, created, some, compacting))
-            self._after_queued(partial(backlog.written, some))
+            self._after_queued(partial(backlog.mark_written, some))
             created = []
 
     def _after_queued(self, then: Callable[[], None]) -> None:
@@ -185,16 +185,16 @@ class Persistence:
 
     def _write_next(self) -> None:
         job = partial(self._stream_files.run_queued, 1)
-        self._jobs.run(WorkerThread.STREAMS, job, self._written)
+        self._jobs.run(WorkerThread.STREAMS, job, self._on_written)
 
     def _write(
-        self, created: list[Stream], taken: dict[int, Unwritten], compacting: set[int]
+        self, created: list[Stream], taken: dict[int, UnwrittenChanges], compacting: set[int]
     ) -> None:
         for stream in created:
             self._stream_files.create(stream.id)
         self._stream_files.write(taken, compacting)
 
-    def _written(self, done: Future[None]) -> None:
+    def _on_written(self, done: Future[None]) -> None:
         done.result()
         then = self._writing.popleft()
         if self._writing:
@@ -266,7 +266,7 @@ class Persistence:
                 logger.warning("not enough disk space for a checkpoint", extra=extra)
                 self._no_checkpoint_until = clock.now() + CHECKPOINT_AGAIN_S
             elif step is not _Step.SAVING and index is not None:
-                self._saved(index)
+                self._on_saved(index)
             if step in (_Step.SAVING, _Step.REMOVING):
                 self._step(steps, index if step is _Step.SAVING else None, ended)
             else:
@@ -282,7 +282,7 @@ class Persistence:
         if (yield from self._save(snapshot, states)):
             # Only now: the previous checkpoint still listed these files.
             yield from self._remove(deleted, states)
-            memory.give_back()  # heavy load leaves a tenth of the memory unused
+            memory.release_free_memory()  # heavy load leaves a tenth of the memory unused
             yield _Step.DONE
         else:
             yield _Step.NO_ROOM
@@ -314,7 +314,7 @@ class Persistence:
         the files that it finds here.
         """
         files, count = self._stream_files, 0
-        trimmed = files.with_trimmed()
+        trimmed = files.logs_with_trimmed()
         while (deleted or trimmed) and not self.is_fetching:
             if deleted:
                 trimmed.pop(deleted[-1], None)
@@ -326,12 +326,12 @@ class Persistence:
             if count % STEP_STREAMS == 0:
                 yield _Step.REMOVING
 
-    def _saved(self, index: int) -> None:
+    def _on_saved(self, index: int) -> None:
         self._measures.checkpoints += 1
         self._measures.checkpoint_s = clock.now() - self._checkpoint_began
         self._checkpoint_index, self._has_obsolete_files = index, False
         self._checkpoint_at = clock.now() + self._limits.checkpoint_s
-        self._forget_log()
+        self._drop_covered_log()
 
     @property
     def covered_index(self) -> int:
@@ -349,21 +349,21 @@ class Persistence:
         if index <= self._checkpoint_index:
             self._journal.wal.forget_through(self._checkpoint_index)
         else:
-            self.renew()
+            self.start_checkpoint()
 
-    def renew(self) -> None:
+    def start_checkpoint(self) -> None:
         """Take a checkpoint now, unless one is in progress."""
         if not self._checkpointing:
             self.checkpoint(lambda: None)
 
-    def _age_log(self) -> None:
+    def _roll_log_if_due(self) -> None:
         """Roll the log every `wal_retain_s`, so that an idle cluster also drops old entries."""
         if clock.now() >= self._log_ages_at:
             self._log_ages_at = clock.now() + self._limits.wal_retain_s
             self._old_index, self._aging_index = self._aging_index, self._journal.last_index
             self._journal.wal.roll()
 
-    def _forget_log(self) -> None:
+    def _drop_covered_log(self) -> None:
         """Drop the log that the checkpoint covers, except `wal_retain_bytes` for followers.
 
         Old entries are always dropped, and their files are not reused: they hold trimmed records.

@@ -34,16 +34,16 @@ class Forecast:
         """Bytes per second by which free space shrinks; at most 0 without a trend."""
         self._ends: list[tuple[float, float]] = []
 
-    def see(self, free_bytes: int) -> None:
+    def add_sample(self, free_bytes: int) -> None:
         """Sample the free disk space and update the forecast, at most once an hour."""
         if clock.now() < self._check_at:
             return
         self._check_at = clock.now() + HOUR_S
         self._free.append(free_bytes)
-        self._pace = max(self._slowest(hours, times) for hours, times in TRENDS)
+        self._pace = max(self._lowest_fill_rate(hours, times) for hours, times in TRENDS)
         self._ends = sorted(self._bounds()) if self._pace > 0 else []
 
-    def _slowest(self, hours: int, times: int) -> float:
+    def _lowest_fill_rate(self, hours: int, times: int) -> float:
         """Return the lowest fill rate, in bytes/s, of the last `times` periods of `hours` each.
 
         Return 0 until that many periods have been sampled.
@@ -53,7 +53,7 @@ class Forecast:
             return 0.0
         return min(before - after for after, before in pairwise(seen)) / (hours * HOUR_S)
 
-    def gone_in_s(self, left_bytes: int) -> float | None:
+    def full_in_s(self, left_bytes: int) -> float | None:
         """Return the forecast seconds until `left_bytes` are used up; None if never."""
         pace, passed_s = self._pace, 0.0
         for end_s, less in self._ends:

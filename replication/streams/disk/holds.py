@@ -41,7 +41,7 @@ _BLOCK_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Pinned:
+class PinnedCheckpoint:
     """A checkpoint that is kept open for a copy, so that a newer one can replace it by name."""
 
     index: int
@@ -61,8 +61,9 @@ class _Hold:
 class Holds:
     """This node's holds, and the segments that are kept for them.
 
-    `begin` and `keep` block, and run on the streams thread like all removals, so no file vanishes
-    between opening a checkpoint and holding its segments. The rest is called on the event loop.
+    `begin` and `retain_segments` block, and run on the streams thread like all removals, so no file
+    vanishes between opening a checkpoint and holding its segments. The rest is called on the event
+    loop.
     """
 
     def __init__(self, files: FileSystem, folder: DataFolder, logs: Container[int]) -> None:
@@ -88,7 +89,7 @@ class Holds:
     def __contains__(self, hold_id: str) -> bool:
         return hold_id in self._holds
 
-    def begin(self, hold_id: str) -> Pinned | None:
+    def begin(self, hold_id: str) -> PinnedCheckpoint | None:
         """Open the newest checkpoint and hold its segments; None if there is none.
 
         The caller closes the file. Raises Damaged.
@@ -110,7 +111,7 @@ class Holds:
             self.release(min(backups, key=backups.__getitem__))
         self._holds[hold_id] = _Hold(segments, clock.now(), clock.now())
         file = self._files.open(path)
-        return Pinned(meta.applied_index, meta.applied_term, file.size(), file)
+        return PinnedCheckpoint(meta.applied_index, meta.applied_term, file.size(), file)
 
     def renew(self, hold_id: str) -> bool:
         """Extend a hold by `IDLE_S`; return False if it does not exist."""
@@ -123,26 +124,30 @@ class Holds:
         if self._holds.pop(hold_id, None) is not None:
             self._has_ended = True
 
-    def keep(self, stream_id: int, listed: Collection[SegmentName] = ()) -> list[SegmentName]:
+    def retain_segments(
+        self, stream_id: int, listed: Collection[SegmentName] = ()
+    ) -> list[SegmentName]:
         """Take over a stream's held segments, except the `listed` ones; return all that it keeps.
 
         `listed` are the stream's segments in the newest checkpoint, which must be saved.
         """
         folder = self._folder.stream_folder(stream_id)
-        for name in sorted(self._held(stream_id).difference(listed, self.kept(stream_id))):
+        for name in sorted(
+            self._held_segments(stream_id).difference(listed, self.retained_segments(stream_id))
+        ):
             path = store_path(folder, *name)
             if self._files.exists(path):  # else it was given up
                 with closing(self._files.open(path)) as file:
                     size = file.size() + _BLOCK_BYTES
                 self._kept.setdefault(stream_id, {})[name] = size
                 self.kept_bytes += size
-        return self.kept(stream_id)
+        return self.retained_segments(stream_id)
 
-    def kept(self, stream_id: int) -> list[SegmentName]:
+    def retained_segments(self, stream_id: int) -> list[SegmentName]:
         """Return the kept segments of a stream; on the streams thread."""
         return [*self._kept.get(stream_id, ())]
 
-    def _held(self, stream_id: int) -> set[SegmentName]:
+    def _held_segments(self, stream_id: int) -> set[SegmentName]:
         holds = self._holds.copy().values()
         return {name for hold in holds for name in hold.segments.get(stream_id, ())}
 
@@ -176,7 +181,7 @@ class Holds:
         """
         order = []
         for stream_id, sizes in self._kept.items():
-            held = self._held(stream_id)
+            held = self._held_segments(stream_id)
             for place, (name, size) in enumerate(sizes.items()):
                 order.append((name in held, size <= SMALL_BYTES, place, stream_id, name))
         given_up = 0

@@ -34,7 +34,7 @@ NEAR: Final = 10_000
 """Distance from the reserve within which every new file is measured and reported at once."""
 
 
-class _Measured(NamedTuple):
+class _Measurement(NamedTuple):
     free: int
     """Free inodes, minus one for each open log that has no segment."""
     reserve: int
@@ -49,7 +49,7 @@ class Inodes:
         self._context = context
         self._files = context.files if isinstance(context.files, BallastFiles) else None
         self._reports = reports
-        self._measured: _Measured | None = None
+        self._measured: _Measurement | None = None
         self._check_at = float("-inf")
         self._is_measuring = False
         self._claimed = 0
@@ -63,15 +63,15 @@ class Inodes:
             self._is_measuring, files.has_new_names = True, False
             self._context.jobs.run(WorkerThread.STREAMS, self._measure, self._note)
 
-    def _measure(self) -> _Measured | None:
+    def _measure(self) -> _Measurement | None:
         assert self._files is not None
         self._files.spare_inodes.refill()
         counts, logs = self._files.spare_inodes.counts(), self._context.stream_files
         if counts is None:
             return None
-        return _Measured(counts.free - logs.empty_count, counts.reserve, logs.count)
+        return _Measurement(counts.free - logs.empty_count, counts.reserve, logs.count)
 
-    def _note(self, done: Future[_Measured | None]) -> None:
+    def _note(self, done: Future[_Measurement | None]) -> None:
         self._is_measuring, self._check_at = False, clock.now() + CHECK_S
         self._measured = done.result()
 

@@ -23,7 +23,7 @@ from cute_logger.storage.segments.offset_index import POSITION_MAX
 from cute_logger.storage.segments.store_pool import StorePool
 
 from ...runtime.descriptors import descriptor_shares
-from ...state.disk_backlog import Unwritten
+from ...state.disk_backlog import UnwrittenChanges
 from .holds import Holds
 from .local_extent import LocalExtent, kept_ends
 
@@ -149,7 +149,7 @@ class StreamFiles:
             queued.popleft()
 
     def write(
-        self, streams: Mapping[int, Unwritten], compacting: Collection[int] = frozenset()
+        self, streams: Mapping[int, UnwrittenChanges], compacting: Collection[int] = frozenset()
     ) -> None:
         """Append to the streams' files, without fsync, and trim them.
 
@@ -287,7 +287,7 @@ class StreamFiles:
         waiting = deque(sorted(self._uncaptured))
         while waiting:
             cost_max = self._files.sync_cost + STEP_SYNC_COST
-            with self._files.syncing_together():
+            with self._files.batched_syncs():
                 for _ in range(min(STEP_LOGS, len(waiting))):
                     self._capture(waiting.popleft())
                     if self._files.sync_cost >= cost_max:
@@ -299,7 +299,7 @@ class StreamFiles:
         self._captured = {}
 
     def _capture_all(self, stream_ids: Iterable[int]) -> None:
-        with self._files.syncing_together():
+        with self._files.batched_syncs():
             for stream_id in stream_ids:
                 self._capture(stream_id)
 
@@ -310,7 +310,7 @@ class StreamFiles:
 
     def sync(self) -> dict[int, LogState]:
         """Sync all streams' files at once, and return each log's durable state, by stream id."""
-        with self._files.syncing_together():
+        with self._files.batched_syncs():
             return {stream_id: log.sync() for stream_id, log in self._logs.items()}
 
     def remove(self, stream_ids: Sequence[int]) -> None:
@@ -320,7 +320,7 @@ class StreamFiles:
         """
         for stream_id in stream_ids:
             self.remove_stream(stream_id)
-        for log in self.with_trimmed().values():
+        for log in self.logs_with_trimmed().values():
             log.remove_trimmed()
 
     def remove_stream(self, stream_id: int) -> None:
@@ -331,7 +331,7 @@ class StreamFiles:
         log.close()
         self._empty.discard(stream_id)
         folder = self._folder.stream_folder(stream_id)
-        if kept := self.held.keep(stream_id):
+        if kept := self.held.retain_segments(stream_id):
             names = self._files.listdir(folder)
             remove_new(self._files, folder, names)
             remove_files(self._files, folder, names, kept)
@@ -342,10 +342,10 @@ class StreamFiles:
         """Delete a stream's trimmed and replaced segments, unless they are held or `checkpointed`,
         the stream's state in the newest checkpoint, lists them.
         """
-        kept = self.held.keep(stream_id, checkpointed.names()) if checkpointed else []
+        kept = self.held.retain_segments(stream_id, checkpointed.names()) if checkpointed else []
         self._logs[stream_id].remove_trimmed(checkpointed, kept)
 
-    def with_trimmed(self) -> dict[int, Log]:
+    def logs_with_trimmed(self) -> dict[int, Log]:
         """Return the logs that have files of trimmed or replaced segments, by stream id."""
         return {stream_id: log for stream_id, log in self._logs.items() if log.has_trimmed}
 

@@ -10,7 +10,7 @@ from cute_logger.storage.filesystem import FileSystem
 from cute_logger.storage.folder.data_folder import DataFolder
 
 from ...config import Limits
-from ...model.measures import Measures
+from ...model.metrics import Counters
 from ...raft.core import RaftCore
 from ...runtime.runtime import Jobs
 from ...state.commands import Command
@@ -27,7 +27,7 @@ class WorkContext:
     folder: DataFolder
     files: FileSystem
     limits: Limits
-    measures: Measures
+    measures: Counters
     propose: Callable[[Command, int, Callable[[Any], None]], None]
     """Proposes a command if this node leads; takes the command, its size, and a callback."""
     wake: Callable[[], None]

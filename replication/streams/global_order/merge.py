@@ -13,7 +13,7 @@ from cute_logger.storage.batches.batch import Batch
 
 from ...state.batch_cache import from_offset
 from ...state.stream import Stream
-from .positions import Spot
+from .positions import StreamOffset
 
 HELD_BYTES_MAX: Final = 12 * MiB
 """Maximum bytes of buffered batches; beyond that they are dropped, and read again later."""
@@ -74,7 +74,7 @@ class Merge:
 
     def __init__(
         self,
-        spots: Sequence[tuple[Stream, Spot]],
+        spots: Sequence[tuple[Stream, StreamOffset]],
         last_index: int,
         read: Read,
         cached: Mapping[int, list[Batch]],
@@ -91,7 +91,7 @@ class Merge:
         self.held_bytes = 0
         """Size of the buffered batches."""
         self.swaps = 0
-        """`BatchCache.swaps` from before the first read; `Order` sets it."""
+        """`BatchCache.swaps` from before the first read; `GlobalOrder` sets it."""
         self.skip: Skip | None = None
         """Consulted before each read, if the caller sets it."""
         self.has_skipped = False
@@ -109,7 +109,7 @@ class Merge:
             if (offset > stream.log_start_offset if is_down else offset < stream.next_offset)
         ]
         if cached:
-            self._hold_cached(cached)
+            self._restore_cached(cached)
         heapify(self._heap)
 
     def _open(self, stream: Stream) -> _Source:
@@ -117,13 +117,13 @@ class Merge:
         self._sources[stream.id] = source
         return source
 
-    def _hold_cached(self, cached: Mapping[int, list[Batch]]) -> None:
+    def _restore_cached(self, cached: Mapping[int, list[Batch]]) -> None:
         """Give the streams the batches that the previous page read ahead, and their true keys."""
         for at, (_, stream) in enumerate(self._heap):
             if batches := cached.get(stream.id):
                 source = self._open(stream)
                 if batches[0].base_offset <= source.offset < batches[-1].next_offset:
-                    self._hold(source, batches)
+                    self._buffer_batches(source, batches)
                 if (head := source.head) is not None:
                     self._heap[at] = (head.index, head.number, stream.id), stream
 
@@ -141,7 +141,7 @@ class Merge:
             source = self._sources.get(stream.id) or self._open(stream)
             part = source.head
             if part is None:
-                await self._fill(source)
+                await self._fill_buffer(source)
             else:
                 if part.index != source.mark[0]:
                     source.mark = part.index, source.offset
@@ -152,8 +152,8 @@ class Merge:
                 return part
         return None
 
-    def spots(self, index: int) -> dict[int, Spot]:
-        """Return each stream's offset after Raft entry `index`, as a `Spot` by stream id.
+    def stream_offsets(self, index: int) -> dict[int, StreamOffset]:
+        """Return each stream's offset after Raft entry `index`, as a `StreamOffset` by stream id.
 
         In a descending merge, return the offset before that entry.
 
@@ -165,7 +165,11 @@ class Merge:
             offset, ahead = source.offset, coming.get(source.stream.id, index + sign)
             if source.mark[0] and sign * source.mark[0] > sign * index:
                 ahead, offset = source.mark
-            spot = Spot(offset, index, ahead) if sign > 0 else Spot(offset, ahead, index)
+            spot = (
+                StreamOffset(offset, index, ahead)
+                if sign > 0
+                else StreamOffset(offset, ahead, index)
+            )
             found[source.stream.id] = spot
         return found
 
@@ -200,7 +204,7 @@ class Merge:
         self.held_bytes -= source.held_bytes
         source.batches, source.head, source.parts, source.held_bytes = [], None, iter(()), 0
 
-    async def _fill(self, source: _Source) -> None:
+    async def _fill_buffer(self, source: _Source) -> None:
         if self.skip is not None:
             stream, at = source.stream, source.offset
             ends = (at, stream.next_offset) if self._sign > 0 else (stream.log_start_offset, at)
@@ -210,15 +214,15 @@ class Merge:
                 if not self._has_more(source):
                     return
         read = self._read if self._sign > 0 else self._read_below
-        self._hold(source, await read(source.stream, source.offset, source.piece_bytes))
+        self._buffer_batches(source, await read(source.stream, source.offset, source.piece_bytes))
         source.piece_bytes = min(2 * source.piece_bytes, PIECE_BYTES_MAX)
 
-    def _hold(self, source: _Source, batches: list[Batch]) -> None:
+    def _buffer_batches(self, source: _Source, batches: list[Batch]) -> None:
         stream, offset = source.stream, source.offset
         if self._sign > 0:
-            source.parts = _parts_up(stream, from_offset(batches, offset), offset)
+            source.parts = _parts_ascending(stream, from_offset(batches, offset), offset)
         else:
-            source.parts = _parts_down(stream, batches, offset, stream.log_start_offset)
+            source.parts = _parts_descending(stream, batches, offset, stream.log_start_offset)
         source.batches, source.head = batches, next(source.parts, None)
         source.held_bytes = sum([batch.size for batch in batches])
         self.held_bytes += source.held_bytes
@@ -235,7 +239,7 @@ class Merge:
             count = min(count // 2, end - batches[-1].next_offset)
 
 
-def _parts_up(stream: Stream, batches: Iterable[Batch], start: int) -> Iterator[Part]:
+def _parts_ascending(stream: Stream, batches: Iterable[Batch], start: int) -> Iterator[Part]:
     for batch in batches:
         for end, index, number in batch.places():
             if end > start:
@@ -243,8 +247,10 @@ def _parts_up(stream: Stream, batches: Iterable[Batch], start: int) -> Iterator[
                 start = end
 
 
-def _parts_down(stream: Stream, batches: list[Batch], end: int, lowest: int) -> Iterator[Part]:
+def _parts_descending(
+    stream: Stream, batches: list[Batch], end: int, lowest: int
+) -> Iterator[Part]:
     for batch in reversed(batches):
-        for part in reversed([*_parts_up(stream, [batch], max(batch.base_offset, lowest))]):
+        for part in reversed([*_parts_ascending(stream, [batch], max(batch.base_offset, lowest))]):
             if part.start < end:
                 yield part if part.end <= end else msgspec.structs.replace(part, end=end)

@@ -22,7 +22,7 @@ from ...state.machine import StateMachine
 from ...state.stream import Stream, identity_of
 from ..disk.stream_files import StreamFiles
 from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
-from .positions import Bracket, GlobalPosition, Spot, bracket_of, closed
+from .positions import GlobalPosition, OffsetBounds, StreamOffset, narrow_bounds, offset_bounds
 from .selections import Selection, Selections
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ class Reader(Protocol):
     async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T: ...
 
 
-class Overtaken(Exception):
+class RecordsRemoved(Exception):
     """A trim or a deletion removed records that a read needed. The read must start again."""
 
 
@@ -67,7 +67,7 @@ class LogGap(NamedTuple):
     why: Literal["trim", "deleted", "forgotten"]
 
 
-class _Ahead(NamedTuple):
+class _ReadAhead(NamedTuple):
     """Batches that were read ahead for one page, cached for the next one."""
 
     batches: dict[int, list[Batch]]
@@ -76,7 +76,7 @@ class _Ahead(NamedTuple):
     """`BatchCache.swaps` before the read: records compacted away since must not be served."""
 
 
-class Order:
+class GlobalOrder:
     """Serves reads of the global order from this node's state and files.
 
     It owns the waiting readers and bounded caches: the streams that match a pattern, the offsets at
@@ -88,9 +88,9 @@ class Order:
         self._reader = reader
         self._machine: StateMachine
         self._files: StreamFiles
-        self._spots: OrderedDict[GlobalPosition, dict[int, Spot]] = OrderedDict()
+        self._spots: OrderedDict[GlobalPosition, dict[int, StreamOffset]] = OrderedDict()
         """Each stream's offset, by stream id, for the global positions where pages ended."""
-        self._ahead: OrderedDict[GlobalPosition, _Ahead] = OrderedDict()
+        self._ahead: OrderedDict[GlobalPosition, _ReadAhead] = OrderedDict()
         self._selections: Selections
         self._trimmed: dict[int, tuple[int, int]] = {}
         """Cache for `_trimmed_through`: (log start offset, its result), by stream id."""
@@ -136,7 +136,7 @@ class Order:
         """Return an upper bound on the Raft index of any record in the matching streams."""
         return self.select(patterns).last_index
 
-    async def reaching(self, streams: Sequence[Stream], timestamp: int) -> list[Stream]:
+    async def streams_since(self, streams: Sequence[Stream], timestamp: int) -> list[Stream]:
         """Return the streams that may have a record stamped `timestamp` (ms) or later."""
         found = []
         for first in range(0, len(streams), _SEEKS_AT_A_TIME):
@@ -170,7 +170,7 @@ class Order:
         """Return a merge of `streams` from `position` to the applied Raft index `last_index`.
 
         The caller will consume about `bytes_max`. Both this method and the returned merge raise
-        Overtaken and Unreadable.
+        RecordsRemoved and Unreadable.
         """
         known = self._spots.get(position, {})
         newest = position.entry if is_down else last_index
@@ -196,85 +196,89 @@ class Order:
         if merge.has_skipped:
             return
         position = GlobalPosition(index if is_down else index + 1)
-        _remember(self._spots, position, merge.spots(index))
+        _remember(self._spots, position, merge.stream_offsets(index))
         while len(self._spots) > 2 and sum(map(len, self._spots.values())) > _SPOTS_MAX:
             self._spots.popitem(last=False)
         if merge.held_bytes and not is_down:
-            _remember(self._ahead, position, _Ahead(merge.cached(), merge.held_bytes, merge.swaps))
+            _remember(
+                self._ahead, position, _ReadAhead(merge.cached(), merge.held_bytes, merge.swaps)
+            )
             while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
                 self._ahead.popitem(last=False)
 
     async def _seek(
         self, streams: Sequence[Stream], position: GlobalPosition
-    ) -> list[tuple[Stream, Spot]]:
+    ) -> list[tuple[Stream, StreamOffset]]:
         machine = self._machine
         brackets = {
-            each: bracket_of(each, position, machine.cache.of(each.id), machine.applied_index)
+            each: offset_bounds(each, position, machine.cache.of(each.id), machine.applied_index)
             for each in streams
         }
         opened = [(each, at) for each, at in brackets.items() if at.low < at.high]
         for first in range(0, len(opened), _SEEKS_AT_A_TIME):
             some = opened[first : first + _SEEKS_AT_A_TIME]
-            found = await self._reader.run(partial(self._closed_all, some, position))
+            found = await self._reader.run(partial(self._narrow_all, some, position))
             for (stream, bracket), done in zip(some, found, strict=True):
-                job = partial(self._closed, stream, bracket, position)
-                brackets[stream] = done or await self._repairing(stream, bracket.low, job)
+                job = partial(self._narrow, stream, bracket, position)
+                brackets[stream] = done or await self._run_with_repair(stream, bracket.low, job)
         return [(stream, bracket.spot) for stream, bracket in brackets.items()]
 
-    def _closed_all(
-        self, some: list[tuple[Stream, Bracket]], position: GlobalPosition
-    ) -> list[Bracket | None]:
+    def _narrow_all(
+        self, some: list[tuple[Stream, OffsetBounds]], position: GlobalPosition
+    ) -> list[OffsetBounds | None]:
         """Narrow each bracket to the offset of `position`, on the streams thread.
 
         The result is None for a stream whose read failed, and which must be retried separately.
         """
-        found: list[Bracket | None] = []
+        found: list[OffsetBounds | None] = []
         for stream, bracket in some:
             try:
-                found.append(self._closed(stream, bracket, position))
-            except (DamagedBatch, OffsetOutOfRange, Overtaken):
+                found.append(self._narrow(stream, bracket, position))
+            except (DamagedBatch, OffsetOutOfRange, RecordsRemoved):
                 found.append(None)
         return found
 
-    def _closed(self, stream: Stream, bracket: Bracket, position: GlobalPosition) -> Bracket:
-        return closed(bracket, stream.id, position, partial(self._stored, stream.id))
+    def _narrow(
+        self, stream: Stream, bracket: OffsetBounds, position: GlobalPosition
+    ) -> OffsetBounds:
+        return narrow_bounds(bracket, stream.id, position, partial(self._stored_batch, stream.id))
 
-    def _stored(self, stream_id: int, offset: int) -> Batch:
+    def _stored_batch(self, stream_id: int, offset: int) -> Batch:
         """Return the batch at `offset`, even if trimmed, if a file has it; streams thread only."""
         log = self._files.log(stream_id)
         found = log.read(offset, 1, below_start=True) if log is not None else None
         if not found:
-            raise Overtaken
+            raise RecordsRemoved
         return found[0]
 
-    async def _repairing(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
+    async def _run_with_repair(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         try:
             return await self._reader.from_files(stream, offset, job)
         except (OffsetTrimmed, OffsetOutOfRange):
-            raise Overtaken from None
+            raise RecordsRemoved from None
 
     async def _read(self, stream: Stream, offset: int, size: int) -> list[Batch]:
-        self._check_there(stream)
+        self._check_not_removed(stream)
         if offset < stream.log_start_offset:
-            raise Overtaken
+            raise RecordsRemoved
         try:
             batches = await self._reader.batches(stream, offset, size)
         except (OffsetTrimmed, OffsetOutOfRange):
-            raise Overtaken from None
+            raise RecordsRemoved from None
         if not batches:
-            raise Overtaken
+            raise RecordsRemoved
         return batches
 
-    def _check_there(self, stream: Stream) -> None:
+    def _check_not_removed(self, stream: Stream) -> None:
         if self._machine.streams.get(stream.name) is not stream:
-            raise Overtaken
+            raise RecordsRemoved
 
     # ---- gaps
 
     async def gaps(self, patterns: Patterns, after: int, until: int) -> list[LogGap]:
         """Return the removals from matching streams that overlap the entries `(after, until]`.
 
-        Raises Overtaken, Unreadable.
+        Raises RecordsRemoved, Unreadable.
         """
         machine = self._machine
         removals = machine.removals
@@ -313,8 +317,8 @@ class Order:
         known = self._trimmed.get(stream.id)
         if known is None or known[0] != start:
             newest = self._machine.cache.newest(stream.id, start - 1, 1)
-            job = partial(self._stored, stream.id, start - 1)
-            batch = newest[0] if newest else await self._repairing(stream, start - 1, job)
+            job = partial(self._stored_batch, stream.id, start - 1)
+            batch = newest[0] if newest else await self._run_with_repair(stream, start - 1, job)
             known = start, next(index for end, index, _ in batch.places() if end >= start)
             if len(self._trimmed) > 2 * len(self._machine.removals.trims):
                 self._trimmed.clear()  # most are of deleted streams

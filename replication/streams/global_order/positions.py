@@ -25,7 +25,7 @@ class GlobalPosition(NamedTuple):
     offset: int = 0
 
 
-class Spot(NamedTuple):
+class StreamOffset(NamedTuple):
     """A global position, translated to an offset in one stream."""
 
     offset: int
@@ -36,10 +36,10 @@ class Spot(NamedTuple):
     """No record from `offset` on has a smaller Raft index."""
 
 
-class Bracket(NamedTuple):
+class OffsetBounds(NamedTuple):
     """The offset range `[low, high]` known to contain a global position, during a search.
 
-    `index_below` and `index_above` bound the Raft indexes outside it, as in `Spot`.
+    `index_below` and `index_above` bound the Raft indexes outside it, as in `StreamOffset`.
     """
 
     low: int
@@ -49,14 +49,14 @@ class Bracket(NamedTuple):
     """No record from offset `high` on has a smaller Raft index."""
 
     @property
-    def spot(self) -> Spot:
+    def spot(self) -> StreamOffset:
         assert self.low >= self.high
-        return Spot(self.low, self.index_below, self.index_above)
+        return StreamOffset(self.low, self.index_below, self.index_above)
 
 
-def bracket_of(
+def offset_bounds(
     stream: Stream, position: GlobalPosition, newest: Sequence[Batch], applied: int
-) -> Bracket:
+) -> OffsetBounds:
     """Return the offset range that contains `position`, without reading from disk.
 
     It uses only the segment table and the cached `newest` batches.
@@ -65,10 +65,10 @@ def bracket_of(
     """
     start, end, last = stream.log_start_offset, stream.next_offset, stream.segments.last_index
     if last < position.entry:
-        return Bracket(end, end, last, applied + 1)
+        return OffsetBounds(end, end, last, applied + 1)
     if position <= GlobalPosition(stream.first_index):
-        return Bracket(start, start, 0, stream.first_index)
-    bracket = Bracket(start, end, 0, last)
+        return OffsetBounds(start, start, 0, stream.first_index)
+    bracket = OffsetBounds(start, end, 0, last)
     at = bisect_left(newest, position[:3], key=lambda batch: (batch.index, batch.number, stream.id))
     for batch in newest[at - 1] if at else None, newest[at] if at < len(newest) else None:
         if batch is not None:
@@ -82,9 +82,12 @@ def bracket_of(
     return bracket
 
 
-def closed(
-    bracket: Bracket, stream_id: int, position: GlobalPosition, batch_at: Callable[[int], Batch]
-) -> Bracket:
+def narrow_bounds(
+    bracket: OffsetBounds,
+    stream_id: int,
+    position: GlobalPosition,
+    batch_at: Callable[[int], Batch],
+) -> OffsetBounds:
     """Narrow `bracket` to the single offset of `position`, reading batches with `batch_at`.
 
     This is an interpolation search, which takes three or four reads if the stream grew evenly.
@@ -105,7 +108,9 @@ def closed(
     return bracket
 
 
-def _narrowed(bracket: Bracket, batch: Batch, stream_id: int, position: GlobalPosition) -> Bracket:
+def _narrowed(
+    bracket: OffsetBounds, batch: Batch, stream_id: int, position: GlobalPosition
+) -> OffsetBounds:
     low, high, below, above = bracket
     start = batch.base_offset
     for end, index, number in batch.places():
@@ -119,4 +124,4 @@ def _narrowed(bracket: Bracket, batch: Batch, stream_id: int, position: GlobalPo
         if split < min(end, high):
             high, above = split, index
         start = end
-    return Bracket(low, high, below, above)
+    return OffsetBounds(low, high, below, above)

@@ -94,9 +94,9 @@ class IndexFiles:
         paths = {self._folder(ref) for ref in kept}
         streams = {os.path.dirname(path) for path in paths}
         found: list[IndexRef] = []
-        for name in _listed(self._root):
+        for name in _list_folder(self._root):
             stream = f"{self._root}/{name}"
-            for inner in _listed(stream):
+            for inner in _list_folder(stream):
                 path = f"{stream}/{inner}"
                 if inner in (KEY, TIMES) and stream in streams and _STREAM_NAME.fullmatch(name):
                     found.append((int(name), inner))
@@ -141,7 +141,7 @@ class IndexFiles:
         """Return the names of the index's saved filters, and delete any other files."""
         folder, kept = self._folder(ref), set()
         make_folders(folder)
-        for name in _listed(folder):
+        for name in _list_folder(folder):
             if (match := _FILTER_NAME.fullmatch(name)) and match[4] == _suffix(ref):
                 kept.add(FilterName(*map(int, match.groups()[:3])))
             else:
@@ -201,7 +201,7 @@ def _suffix(ref: IndexRef) -> str:
     return ".blocks" if ref[1] == TIMES else ".bloom"
 
 
-def _listed(folder: str) -> list[str]:
+def _list_folder(folder: str) -> list[str]:
     try:
         return sorted(os.listdir(folder))
     except (FileNotFoundError, NotADirectoryError):

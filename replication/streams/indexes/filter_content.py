@@ -16,7 +16,7 @@ from ...state.machine import StateMachine
 from ...state.stream import Stream
 from .files import FilterName, IndexFiles, IndexRef
 from .segment_content import SegmentContent
-from .steps import Plan, Read, feed_records
+from .steps import Plan, ReadStep, feed_records
 from .tree_content import find_source
 
 _PART_VALUES: Final = 4_000
@@ -49,14 +49,14 @@ class FilterContent(SegmentContent):
         assert self._filter is not None
         self._reached = max(self._reached, self.stream.log_start_offset)
         if self._reached < name.end_offset:
-            return Read(self._reached, name.end_offset)
+            return ReadStep(self._reached, name.end_offset)
         return self._save(partial(self._files.keep_filter, self.ref, name, self._filter))
 
-    def _was_kept(self, _: object) -> None:
-        super()._was_kept(_)
+    def _on_saved(self, _: object) -> None:
+        super()._on_saved(_)
         self._filter = None
 
-    def digest(self, batches: Sequence[Batch], read: Read) -> object:
+    def process_batches(self, batches: Sequence[Batch], read: ReadStep) -> object:
         assert self._filter is not None
         building, count = self._filter, 0
 
@@ -72,7 +72,7 @@ class FilterContent(SegmentContent):
         reached, _ = feed_records(batches, read, self.source, take)
         return reached, count
 
-    def digested(self, result: object, read: Read, now: float) -> None:
+    def on_processed(self, result: object, read: ReadStep, now: float) -> None:
         assert isinstance(result, tuple)
         self._reached = result[0]
         self.records += result[1]

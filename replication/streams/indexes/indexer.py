@@ -27,18 +27,18 @@ from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.indexes.value_tree import BadIndex, NoRoom
 
 from ...model.derived_work import UNDECODABLE
-from ...model.measures import Measures
+from ...model.metrics import Counters
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from ...state.index_definitions import BLOOM, IndexDefinition, IndexInfo
 from ...state.machine import StateMachine
 from ...state.stream import Stream
 from ..disk.stream_files import StreamFiles
-from ..repair.scrub import Damages
+from ..repair.scrub import DamageReceiver
 from .files import KEY, TIMES, IndexFiles, IndexRef, replacement_of
 from .filter_content import FilterContent
 from .rebuild import Rebuild, is_rebuild_due
-from .steps import Content, Read
+from .steps import Content, ReadStep
 from .time_content import BlockCache, TimeContent
 from .tree_content import TreeContent, find_source
 
@@ -87,8 +87,8 @@ class Indexer:
         machine: StateMachine,
         stream_files: StreamFiles,
         files: IndexFiles,
-        measures: Measures,
-        damages: Damages,
+        measures: Counters,
+        damages: DamageReceiver,
         is_short: Callable[[], bool],
     ) -> None:
         self.files = files
@@ -141,7 +141,7 @@ class Indexer:
                 self._add(found)
         return found
 
-    def hurry(self) -> None:
+    def poll_soon(self) -> None:
         """Check for work at once, because a search is waiting."""
         self._check_at = 0.0
 
@@ -187,7 +187,7 @@ class Indexer:
             self._postpone_rebuilds()
         else:
             for _ in range(min(len(self._order), LOOKS_MAX)):
-                if self._begin(self._next(), now):
+                if self._start_step(self._next_index(), now):
                     return
         self._check_at = now + CHECK_S
 
@@ -213,9 +213,9 @@ class Indexer:
                     self._add(TreeContent(files, machine, stream, name, ref, find_source(on)))
         if is_first:
             self._is_busy = True
-            self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._cleaned)
+            self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._on_cleaned)
 
-    def _cleaned(self, done: Future[list[IndexRef]]) -> None:
+    def _on_cleaned(self, done: Future[list[IndexRef]]) -> None:
         self._is_busy = False
         if (error := done.exception()) is not None:
             logger.warning(
@@ -224,7 +224,7 @@ class Indexer:
                 extra={"reason": str(error), "again_in_s": AGAIN_S},
             )
             self._seen = -1
-            self._rest(AGAIN_S)
+            self._pause(AGAIN_S)
             return
         found = set(done.result())
         for stream in self._machine.streams.values():
@@ -257,7 +257,7 @@ class Indexer:
         self._pending_bytes.pop(content.ref, None)
         self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), removed)
 
-    def _next(self) -> Content:
+    def _next_index(self) -> Content:
         """Return the next index to work on, round-robin.
 
         Above `PENDING_BYTES_MAX`, flush and return the index that buffers the most instead.
@@ -272,7 +272,7 @@ class Indexer:
         self._order.rotate(-1)
         return self._order[-1]
 
-    def _begin(self, content: Content, now: float) -> bool:
+    def _start_step(self, content: Content, now: float) -> bool:
         try:
             self._rebuild_if_due(content, now)
             if self._is_paused(content.ref):
@@ -286,7 +286,7 @@ class Indexer:
             self._pending_bytes.pop(content.ref, None)
             return False
         self._is_busy = True
-        if isinstance(plan, Read):
+        if isinstance(plan, ReadStep):
             self._read(content, plan)
         else:
             self._run(content, plan.job, plan.done)
@@ -310,11 +310,11 @@ class Indexer:
                 self._discard(content)
                 self._failures[content.ref] = _Failure(RETRY_S_MAX, self._now + RETRY_S_MAX)
 
-    def _read(self, content: Content, read: Read) -> None:
+    def _read(self, content: Content, read: ReadStep) -> None:
         stream_id, bytes_max = content.stream.id, PIECE_BYTES
         cache = self._machine.cache.read(stream_id, read.offset, bytes_max)
         if cache is not None:
-            self._digest(content, read, cache)
+            self._process_batches(content, read, cache)
             return
 
         def job() -> list[Batch] | DamagedBatch:
@@ -325,23 +325,23 @@ class Indexer:
             except DamagedBatch as damage:
                 return damage
 
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._was_read, content, read))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_read, content, read))
 
-    def _was_read(
-        self, content: Content, read: Read, done: Future[list[Batch] | DamagedBatch]
+    def _on_read(
+        self, content: Content, read: ReadStep, done: Future[list[Batch] | DamagedBatch]
     ) -> None:
         found = done.result()
         if isinstance(found, DamagedBatch):
             self._damages.report(content.stream.id, found)
-            self._rest(AGAIN_S)
+            self._pause(AGAIN_S)
         elif found:
-            self._digest(content, read, found)
+            self._process_batches(content, read, found)
         else:
-            self._rest(CHECK_S)
+            self._pause(CHECK_S)
 
-    def _digest(self, content: Content, read: Read, batches: Sequence[Batch]) -> None:
+    def _process_batches(self, content: Content, read: ReadStep, batches: Sequence[Batch]) -> None:
         def digested(result: object) -> None:
-            content.digested(result, read, clock.now())
+            content.on_processed(result, read, clock.now())
             for offset, reason in read.undecodable.items():
                 self._measures.derived_work_errors["index"] += 1
                 logger.warning(
@@ -350,7 +350,7 @@ class Indexer:
                     extra={"stream": content.stream.name, "index": content.name},
                 )
 
-        self._run(content, partial(content.digest, batches, read), digested)
+        self._run(content, partial(content.process_batches, batches, read), digested)
 
     def _run(
         self, content: Content, job: Callable[[], object], then: Callable[[object], None]
@@ -363,9 +363,9 @@ class Indexer:
                 result = error
             return result, clock.now() - began
 
-        self._jobs.run(WorkerThread.INDEX, timed, partial(self._ran, content, then))
+        self._jobs.run(WorkerThread.INDEX, timed, partial(self._on_job_done, content, then))
 
-    def _ran(
+    def _on_job_done(
         self,
         content: Content,
         then: Callable[[object], None],
@@ -393,7 +393,7 @@ class Indexer:
             self._pending_bytes[content.ref] = content.pending_bytes
         else:
             self._pending_bytes.pop(content.ref, None)
-        self._rest(pause_s)
+        self._pause(pause_s)
 
     def _is_paused(self, ref: IndexRef) -> bool:
         failure = self._failures.get(ref)
@@ -432,7 +432,7 @@ class Indexer:
                 extra={"reason": str(error), "again_in_s": AGAIN_S},
             )
 
-    def _rest(self, pause_s: float) -> None:
+    def _pause(self, pause_s: float) -> None:
         self._is_busy = False
         if pause_s:
             self._check_at = clock.now() + pause_s

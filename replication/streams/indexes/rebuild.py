@@ -15,7 +15,7 @@ from cute_logger.storage.batches.batch import Batch
 
 from ...state.machine import StateMachine
 from .files import IndexFiles, replacement_of
-from .steps import Do, Plan, Read
+from .steps import JobStep, Plan, ReadStep
 from .tree_content import TreeContent, is_compacting, origin_of
 
 REMOVED_RECORDS_MIN: Final = 1_000
@@ -75,18 +75,18 @@ class Rebuild:
             self._on_end(self)
             return None
         if new is not None and self._new.is_ready and not new.is_backfilling:
-            return Do(partial(old.replace_with, new), self._replaced)
+            return JobStep(partial(old.replace_with, new), self._on_replaced)
         return self._new.plan_up_to(self._old.through, now)
 
-    def _replaced(self, _: object) -> None:
-        self._old.was_replaced()
+    def _on_replaced(self, _: object) -> None:
+        self._old.on_replaced()
         self._on_end(self)
 
-    def digest(self, batches: Sequence[Batch], read: Read) -> object:
-        return self._new.digest(batches, read)
+    def process_batches(self, batches: Sequence[Batch], read: ReadStep) -> object:
+        return self._new.process_batches(batches, read)
 
-    def digested(self, result: object, read: Read, now: float) -> None:
-        self._new.digested(result, read, now)
+    def on_processed(self, result: object, read: ReadStep, now: float) -> None:
+        self._new.on_processed(result, read, now)
 
     def flush(self) -> None:
         self._new.flush()

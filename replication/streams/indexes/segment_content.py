@@ -13,7 +13,7 @@ from ...state.machine import StateMachine
 from ...state.segment_table import SegmentRow
 from ...state.stream import Stream
 from .files import FilterName, IndexFiles, IndexRef
-from .steps import Do, Plan
+from .steps import JobStep, Plan
 from .tree_content import is_compacting
 
 
@@ -45,7 +45,7 @@ class SegmentContent(ABC):
 
     @property
     def is_ready(self) -> bool:
-        self._follow_segments()
+        self._sync_with_segments()
         return self.built is not None and not self._missing
 
     def missing_records(self) -> int:
@@ -57,8 +57,8 @@ class SegmentContent(ABC):
 
     def plan(self, now: float) -> Plan:
         if self.built is None:
-            return Do(partial(self._files.kept_filters, self.ref), self._was_listed)
-        self._follow_segments()
+            return JobStep(partial(self._files.kept_filters, self.ref), self._on_listed)
+        self._sync_with_segments()
         if self._obsolete:
             return self._remove(frozenset(self._obsolete))
         if self._building is None or self._building not in self._missing:
@@ -78,14 +78,14 @@ class SegmentContent(ABC):
     def _step(self, name: FilterName) -> Plan:
         """Return the next read for the file that is being built, or else `_save`."""
 
-    def _save(self, job: Callable[[], None]) -> Do:
-        return Do(job, self._was_kept)
+    def _save(self, job: Callable[[], None]) -> JobStep:
+        return JobStep(job, self._on_saved)
 
-    def _was_listed(self, built: object) -> None:
+    def _on_listed(self, built: object) -> None:
         assert isinstance(built, set)
         self.built, self._seen, self._unusable = built - self._unusable, None, set()
 
-    def _follow_segments(self) -> None:
+    def _sync_with_segments(self) -> None:
         """Recompute which files are missing or obsolete, if the segments have changed."""
         segments = self.stream.segments
         seen = (len(segments), segments.swaps, self.stream.log_start_offset)
@@ -95,15 +95,15 @@ class SegmentContent(ABC):
             self._missing = {name: wanted[name] for name in wanted if name not in self.built}
             self._obsolete = self.built - wanted.keys()
 
-    def _remove(self, names: frozenset[FilterName]) -> Do:
+    def _remove(self, names: frozenset[FilterName]) -> JobStep:
         def done(_: object) -> None:
             assert self.built is not None
             self.built -= names
             self._obsolete -= names
 
-        return Do(partial(self._files.remove_filters, self.ref, names), done)
+        return JobStep(partial(self._files.remove_filters, self.ref, names), done)
 
-    def _was_kept(self, _: object) -> None:
+    def _on_saved(self, _: object) -> None:
         assert self.built is not None
         assert self._building is not None
         name, self._building = self._building, None

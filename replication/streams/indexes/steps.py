@@ -27,8 +27,8 @@ _YIELD_RECORDS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
-    """A step that gives `Content.digest` the batches of `[offset, end)`."""
+class ReadStep:
+    """A step that gives `Content.process_batches` the batches of `[offset, end)`."""
 
     offset: int
     end: int
@@ -37,20 +37,20 @@ class Read:
 
 
 @dataclass(frozen=True, slots=True)
-class Do:
+class JobStep:
     """A step that runs `job` on the index thread, then `done` on the loop."""
 
     job: Callable[[], object]
     done: Callable[[object], None] = lambda _: None
 
 
-Plan: TypeAlias = Read | Do | None
+Plan: TypeAlias = ReadStep | JobStep | None
 
 
 class Content(Protocol):
     """One secondary index or set of key filters, as the indexer drives it.
 
-    If `digest` or a job raises, the index stays usable and the step is retried.
+    If `process_batches` or a job raises, the index stays usable and the step is retried.
     """
 
     stream: Stream
@@ -64,11 +64,11 @@ class Content(Protocol):
     def plan(self, now: float) -> Plan:
         """Return the next step, on the loop; None if nothing is due."""
 
-    def digest(self, batches: Sequence[Batch], read: Read) -> object:
+    def process_batches(self, batches: Sequence[Batch], read: ReadStep) -> object:
         """Process the batches that were read, on the index thread."""
 
-    def digested(self, result: object, read: Read, now: float) -> None:
-        """Handle the result of `digest`, on the loop."""
+    def on_processed(self, result: object, read: ReadStep, now: float) -> None:
+        """Handle the result of `process_batches`, on the loop."""
 
     def flush(self) -> None:
         """Make the next steps write the entries that are buffered in memory."""
@@ -79,7 +79,7 @@ class Content(Protocol):
 
 def feed_records(
     batches: Sequence[Batch],
-    read: Read,
+    read: ReadStep,
     source: Source,
     take: Callable[[Sequence[StoredRecord]], int],
 ) -> tuple[int, Witness | None]:
@@ -107,7 +107,7 @@ def feed_records(
     return reached, witness
 
 
-def _records_of(batch: Batch, read: Read) -> tuple[list[StoredRecord], int]:
+def _records_of(batch: Batch, read: ReadStep) -> tuple[list[StoredRecord], int]:
     """Return the batch's records that `read` asks for, and its decompressed size."""
     try:
         body = batch.unpacked()

@@ -12,13 +12,13 @@ from functools import partial
 from typing import Final
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.indexes.time_blocks import Block, SegmentBlocks, blocks_of, joined
+from cute_logger.storage.indexes.time_blocks import Block, SegmentBlocks, blocks_of, merge_blocks
 
 from ...state.machine import StateMachine
 from ...state.stream import Stream
 from .files import TIMES, FilterName, IndexFiles
 from .segment_content import SegmentContent
-from .steps import Do, Plan, Read
+from .steps import JobStep, Plan, ReadStep
 
 BLOCKS_MAX: Final = 50_000
 """Number of blocks in memory, about 300 bytes each; enough for 12 GiB of records."""
@@ -59,18 +59,18 @@ class TimeContent(SegmentContent):
         self._known = SegmentBlocks()
         self._reads_from = 0.0
 
-    def stand_back(self, now: float) -> None:
+    def pause_reads(self, now: float) -> None:
         """Read nothing for a moment: a request is making blocks, perhaps the same."""
         self._reads_from = now + _STAND_BACK_S
 
     def plan(self, now: float) -> Plan:
         plan = super().plan(now)
-        return None if isinstance(plan, Read) and now < self._reads_from else plan
+        return None if isinstance(plan, ReadStep) and now < self._reads_from else plan
 
-    def note(self, name: FilterName, blocks: Sequence[Block]) -> None:
+    def record_total(self, name: FilterName, blocks: Sequence[Block]) -> None:
         """Remember the total of a segment's complete blocks."""
         if blocks:
-            self.totals[name] = joined(blocks)
+            self.totals[name] = merge_blocks(blocks)
 
     def _begin(self, name: FilterName, count: int) -> None:
         self._known = self._cache.of(self.stream, name)
@@ -78,21 +78,21 @@ class TimeContent(SegmentContent):
     def _step(self, name: FilterName) -> Plan:
         start = max(name.base_offset, self.stream.log_start_offset)
         if gap := self._known.first_gap(range(start, name.end_offset)):
-            return Read(gap.start, gap.stop)
+            return ReadStep(gap.start, gap.stop)
         blocks = self._known.blocks.copy()
         self._cache.of(self.stream, name)
-        self.note(name, blocks)
+        self.record_total(name, blocks)
         return self._save(partial(self._files.keep_blocks, self.ref, name, blocks))
 
-    def _remove(self, names: frozenset[FilterName]) -> Do:
+    def _remove(self, names: frozenset[FilterName]) -> JobStep:
         for name in names:
             self.totals.pop(name, None)
         return super()._remove(names)
 
-    def digest(self, batches: Sequence[Batch], read: Read) -> object:
+    def process_batches(self, batches: Sequence[Batch], read: ReadStep) -> object:
         return blocks_of([each for each in batches if each.base_offset < read.end])[0]
 
-    def digested(self, result: object, read: Read, now: float) -> None:
+    def on_processed(self, result: object, read: ReadStep, now: float) -> None:
         assert isinstance(result, list)
         for block in result:
             self._known.add(block, range(read.offset, read.end))

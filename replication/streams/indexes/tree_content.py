@@ -23,8 +23,8 @@ from ...runtime import memory
 from ...state.machine import StateMachine
 from ...state.stream import Stream
 from .files import IndexFiles, IndexRef
-from .newest import Digested, Newest
-from .steps import Do, Plan, Read, feed_records
+from .steps import JobStep, Plan, ReadStep, feed_records
+from .uncommitted_entries import ExtractedEntries, UncommittedEntries
 
 logger = logging.getLogger("cute_logger.replication.indexes.tree_content")  # the released name
 
@@ -82,7 +82,7 @@ class TreeContent:
         """Offset below which every record is in the tree."""
         self.reached = 0
         """Offset below which every record is in the tree or in `_runs`."""
-        self.newest: Newest | None = None
+        self.newest: UncommittedEntries | None = None
         """The entries above `through`, for searches; None until the tree has caught up once."""
         self.records = 0
         """Entries added since the node started."""
@@ -132,9 +132,9 @@ class TreeContent:
         start = self.stream.log_start_offset
         if self._opened is None:
             origin = origin_of(self._machine, self.stream)
-            return Do(
+            return JobStep(
                 lambda: self._files.open_tree(self.ref, origin, lambda at: end - at > FAR_RECORDS),
-                self._was_opened,
+                self._on_opened,
             )
         if self.tree is None:
             if self.through > end:
@@ -142,28 +142,28 @@ class TreeContent:
             if self.through <= start or self._witness is None:
                 self.tree = self._opened
             else:
-                return Read(self.through - 1, self.through)
+                return ReadStep(self.through - 1, self.through)
         if not self.tree.is_open:
             return self._start_over("its file could not be reopened")
         if self.tree.through != self.through:  # `replace_with` has raised after the rename
-            self.was_replaced()
+            self.on_replaced()
         if self.reached < start:
             self.reached = start
         self._note_pending(now)
         if self._is_commit_due(now, end):
             return self._commit(end)
         if self.tree.is_backfilling and end - self.through < NEAR_RECORDS:
-            return Do(partial(_end_backfill, self.tree))
+            return JobStep(partial(_end_backfill, self.tree))
         if self.reached < end:
             is_few = end - self.reached < FEW_RECORDS and now < self._digested_at + GATHER_S
-            return None if is_few and self.is_ready else self._plan_taking_in(end, now)
+            return None if is_few and self.is_ready else self._plan_ingest(end, now)
         self._has_caught_up(end)
         return self._plan_check(now)
 
     def _has_caught_up(self, end: int) -> None:
         """Mark the tree ready if it covers `end`, the stream's end when the step was planned."""
         if self.through >= end:
-            self.newest = self.newest or Newest(self.source, self.through)
+            self.newest = self.newest or UncommittedEntries(self.source, self.through)
             self.is_hurried = False
 
     def _note_pending(self, now: float) -> None:
@@ -181,27 +181,27 @@ class TreeContent:
         is_wanted = is_late or self.is_hurried or not self.is_ready
         return (self.reached >= end and is_wanted) or (is_late and self.is_ready)
 
-    def _was_opened(self, opened: object) -> None:
+    def _on_opened(self, opened: object) -> None:
         assert isinstance(opened, ValueIndex)
         self._opened = opened
         self.through = self.reached = opened.through
         self._witness = opened.witness
 
-    def _start_over(self, reason: str) -> Do:
+    def _start_over(self, reason: str) -> JobStep:
         logger.warning(
             "rebuilding unusable index %s of stream %s: %s",
             *(self.name, self.stream.name, reason),
             extra={"stream": self.stream.name, "index": self.name, "reason": reason},
         )
         self.forget()
-        return Do(partial(self._files.remove, self.ref))
+        return JobStep(partial(self._files.remove, self.ref))
 
     def forget(self) -> None:
         """Reset the index to the start of the stream, because its files are being removed."""
         self._opened = self.tree = self.newest = None
         self._restart_at(0, None)
 
-    def was_replaced(self) -> None:
+    def on_replaced(self) -> None:
         """Resume indexing from the end of the rebuilt tree that has replaced the old one.
 
         Uncommitted entries are dropped: they may be of records that were removed since.
@@ -209,7 +209,7 @@ class TreeContent:
         assert self.tree is not None
         self._restart_at(self.tree.through, self.tree.witness)
         if self.newest is not None:
-            self.newest = Newest(self.source, self.through)
+            self.newest = UncommittedEntries(self.source, self.through)
 
     def _restart_at(self, through: int, witness: Witness | None) -> None:
         self.through = self.reached = through
@@ -224,13 +224,15 @@ class TreeContent:
 
     # ---- extracting entries
 
-    def _plan_taking_in(self, end: int, now: float) -> Plan:
-        read = Read(self.reached, end)
+    def _plan_ingest(self, end: int, now: float) -> Plan:
+        read = ReadStep(self.reached, end)
         if self.newest is None or (added := self.newest.take_added(self.reached)) is None:
             return read
-        return Do(partial(self._gather, added), partial(self.digested, read=read, now=now))
+        return JobStep(
+            partial(self._buffer_entries, added), partial(self.on_processed, read=read, now=now)
+        )
 
-    def digest(self, batches: Sequence[Batch], read: Read) -> object:
+    def process_batches(self, batches: Sequence[Batch], read: ReadStep) -> object:
         if self.tree is None:
             return batches[0] if batches else None
         entries: list[bytes] = []
@@ -241,9 +243,9 @@ class TreeContent:
             return len(found)
 
         reached, witness = feed_records(batches, read, self.source, take)
-        return self._gather(Digested(reached, entries, witness))
+        return self._buffer_entries(ExtractedEntries(reached, entries, witness))
 
-    def _gather(self, digested: Digested) -> Digested:
+    def _buffer_entries(self, digested: ExtractedEntries) -> ExtractedEntries:
         """Sort extracted entries and buffer them for the next commit, on the index thread."""
         entries = _sorted(digested.entries)
         self._sum = self._sum.plus(TreeSum.of(entries))
@@ -251,11 +253,11 @@ class TreeContent:
         self.pending_bytes += sum(map(len, entries)) + _ENTRY_OVERHEAD_BYTES * len(entries)
         return digested._replace(entries=entries)
 
-    def digested(self, result: object, read: Read, now: float) -> None:
+    def on_processed(self, result: object, read: ReadStep, now: float) -> None:
         if self.tree is None:
             self._check_witness(result, read.offset)
             return
-        assert isinstance(result, Digested)
+        assert isinstance(result, ExtractedEntries)
         self.reached, entries, self._witness = result
         self._count += len(entries)
         self._digested_at = now
@@ -273,7 +275,7 @@ class TreeContent:
         else:
             self.tree = self._opened
 
-    def _commit(self, end: int) -> Do:
+    def _commit(self, end: int) -> JobStep:
         """Return a step that writes the next part of the buffered entries to the tree.
 
         Only the last part advances `through`.
@@ -284,7 +286,7 @@ class TreeContent:
 
         def job() -> bool:
             if self._parts is None:
-                self._parts = in_parts(self._runs)
+                self._parts = split_entries(self._runs)
             part, is_last = next(self._parts)
             through, proof = (reached, witness) if is_last else (tree.through, tree.witness)
             try:
@@ -296,7 +298,7 @@ class TreeContent:
                 self._runs, self._parts, self._sum = [], None, TreeSum()
                 self.pending_bytes = 0
                 if tree.is_backfilling:
-                    memory.give_back()
+                    memory.release_free_memory()
             return is_last
 
         def done(is_last: object) -> None:
@@ -309,7 +311,7 @@ class TreeContent:
                 self._pending_since, self._must_commit = None, False
                 self._has_caught_up(end)
 
-        return Do(job, done)
+        return JobStep(job, done)
 
     # ---- integrity check
 
@@ -334,10 +336,10 @@ class TreeContent:
                 self._check = None
                 self._check_at = now + CHECK_PAUSE_S
 
-        return Do(job, done)
+        return JobStep(job, done)
 
 
-def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
+def split_entries(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
     """Yield the runs' entries in order, in parts of about PART_ENTRIES, with an is-last flag.
 
     The entries are never sorted as a whole: that would hold the GIL for too long.
@@ -411,4 +413,4 @@ def _end_backfill(tree: ValueIndex) -> None:
     tree.end_backfill()
     # A backfill frees tens of thousands of entries and pages. Without this, a node that has built
     # an index of five million entries would retain 150 MB.
-    memory.give_back()
+    memory.release_free_memory()

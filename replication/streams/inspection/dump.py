@@ -87,7 +87,7 @@ class Dump:
         """Yield the selected rows. Raises OSError."""
         selection = self._selection
         if selection.is_everything:
-            yield from self._mark()
+            yield from self._node_file_rows()
         if selection.is_everything or selection.checkpoint:
             for suffix in ("", FETCHING, FETCHED):
                 yield from self._checkpoint(checkpoint.path_in(self._folder.path) + suffix)
@@ -105,10 +105,10 @@ class Dump:
         known = {name: number for name, number in fields.items() if number is not None}
         return self._row(finding.path, finding.position, kind, **known, reason=finding.reason)
 
-    def _mark(self) -> Iterator[Row]:
+    def _node_file_rows(self) -> Iterator[Row]:
         folder = self._folder
         if folder.mark is not None:
-            yield self._row(f"{folder.path}/node", 0, "mark", **_shown(folder.mark))
+            yield self._row(f"{folder.path}/node", 0, "mark", **_struct_row(folder.mark))
         yield from map(self._finding, folder.findings)
 
     # ---- checkpoints
@@ -128,8 +128,8 @@ class Dump:
             except BadCheckpoint as error:
                 yield self._finding(Finding(path, position, str(error)))
                 continue
-            kind = _RELEASED_KINDS.get(type(decoded)) or _words(type(decoded).__name__)
-            fields = _shown(decoded)
+            kind = _RELEASED_KINDS.get(type(decoded)) or _snake_case(type(decoded).__name__)
+            fields = _struct_row(decoded)
             yield self._row(path, position, kind, size=len(section), **fields)
 
     # ---- the write-ahead log
@@ -245,7 +245,7 @@ def summary(payload: bytes) -> Row:
     try:
         if kind == MEMBERS:
             members = decode_config(body).members
-            return {"commands": ["members"], "members": [_shown(member) for member in members]}
+            return {"commands": ["members"], "members": [_struct_row(member) for member in members]}
         if kind == COMMAND:
             return {"commands": [_command(command) for command in decode_commands(body)]}
     except BadEntry as error:
@@ -254,10 +254,10 @@ def summary(payload: bytes) -> Row:
 
 
 def _command(command: msgspec.Struct) -> Row:
-    return {"command": _words(type(command).__name__)} | _shown(command)
+    return {"command": _snake_case(type(command).__name__)} | _struct_row(command)
 
 
-def _shown(struct: msgspec.Struct) -> Row:
+def _struct_row(struct: msgspec.Struct) -> Row:
     fields = zip(struct.__struct_encode_fields__, msgspec.structs.astuple(struct), strict=True)
     return {name: _value(value) for name, value in fields if value is not msgspec.UNSET}
 
@@ -266,7 +266,7 @@ def _value(value: Any) -> Any:
     if isinstance(value, bytes):
         return value.hex() if len(value) <= ITEMS_SHOWN else f"{len(value)} bytes"
     if isinstance(value, msgspec.Struct):
-        return _shown(value)
+        return _struct_row(value)
     if isinstance(value, Mapping):
         return {str(name): _value(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
@@ -275,7 +275,7 @@ def _value(value: Any) -> Any:
     return value
 
 
-def _words(name: str) -> str:
+def _snake_case(name: str) -> str:
     """Convert a class name to snake case: `CreateStream` → `create_stream`."""
     parts = "".join(f" {letter.lower()}" if letter.isupper() else letter for letter in name)
     return "_".join(parts.split())

@@ -7,7 +7,7 @@ from itertools import dropwhile, takewhile
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
-from cute_logger.storage.batches.segment_reference import is_reference, resolved, source_of
+from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
 from cute_logger.storage.errors import Damaged
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.node_mark import Succession
@@ -66,7 +66,7 @@ class Export:
                 start = max(start, shared_until(fence, stream, stored) if fence else 0)
                 if stored.next_offset <= start:
                     continue
-                for batch in self._referenced(stored) if is_reference(stored) else [stored]:
+                for batch in self._referenced_batches(stored) if is_reference(stored) else [stored]:
                     yield from ((label, record) for record in batch.records_from(start))
         if self._damages:
             raise Damaged(self._folder.wal_folder, 0, self._damages[0])
@@ -75,14 +75,14 @@ class Export:
         """Yield a stream's batches, beginning with the segment that holds offset `start`."""
         log = self._logs.get(stream_id, LogState())
         first = max((base for base, _ in log.segments if base <= start), default=0)
-        yield from _of_files(self._folder, stream_id, log, first)
+        yield from _batches_in_files(self._folder, stream_id, log, first)
         yield from self._newest.get(stream_id, ())
 
-    def _referenced(self, reference: Batch) -> Iterator[Batch]:
+    def _referenced_batches(self, reference: Batch) -> Iterator[Batch]:
         staging_id, start = source_of(reference)
         later = dropwhile(lambda each: each.base_offset < start, self._batches(staging_id, start))
         end = start + reference.span
-        return resolved(reference, takewhile(lambda each: each.base_offset < end, later))
+        return resolve_batches(reference, takewhile(lambda each: each.base_offset < end, later))
 
 
 def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
@@ -103,7 +103,9 @@ def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
     return end if end > batch.base_offset else 0
 
 
-def _of_files(folder: StoppedFolder, stream_id: int, log: LogState, start: int) -> Iterator[Batch]:
+def _batches_in_files(
+    folder: StoppedFolder, stream_id: int, log: LogState, start: int
+) -> Iterator[Batch]:
     scan = LogScan(folder.files)
     seams = {each.base_offset: each for each in log.compacted}
     for name, (base_offset, size) in zip(log.names(), log.segments, strict=True):

@@ -47,7 +47,7 @@ class Tally:
 
 
 @dataclass(slots=True)
-class _Checkpointed:
+class _CheckpointContents:
     """The contents of the current checkpoint."""
 
     path: str
@@ -93,7 +93,7 @@ class Verification:
 
     # ---- checkpoints
 
-    def _read_checkpoints(self) -> _Checkpointed:
+    def _read_checkpoints(self) -> _CheckpointContents:
         """Return the current checkpoint: a committed snapshot's, else the node's own."""
         own_path = checkpoint.path_in(self._folder.path)
         own = self._read_checkpoint(own_path)
@@ -106,8 +106,8 @@ class Verification:
         fetched.findings = [*own.findings, remark, *fetched.findings]
         return fetched
 
-    def _read_checkpoint(self, path: str) -> _Checkpointed:
-        folder, checkpointed = self._folder, _Checkpointed(path)
+    def _read_checkpoint(self, path: str) -> _CheckpointContents:
+        folder, checkpointed = self._folder, _CheckpointContents(path)
         if not folder.files.exists(path):
             return checkpointed
         try:
@@ -205,7 +205,7 @@ class Verification:
             if isinstance(seen, Finding):
                 yield seen
                 return
-            index.show(seen)
+            index.check_batch(seen)
             self.tally.batches += 1
             self.tally.records += seen.batch.count
             self._count(seen.batch.size)

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from cute_logger.storage.errors import BadCopy, DamagedBatch
 from cute_logger.storage.segments.names import generation_of
 
-from ...model.measures import DamagedPlace
+from ...model.metrics import DamagedPlace
 from ...raft.messages import RepairData, RepairRead
 from ...runtime import clock
 from ...runtime.runtime import WorkerThread
@@ -82,7 +82,7 @@ class PendingRepair:
         return {"path": damage.path, "position": damage.position, "reason": damage.reason}
 
 
-class Repaired(NamedTuple):
+class RepairResult(NamedTuple):
     """The outcome of overwriting damaged batches with a peer's copy."""
 
     written_bytes: int = 0
@@ -114,11 +114,11 @@ class Repairs:
         self._fetcher = Fetcher(self._jobs, self._post)
         self._scrub = Scrub(context, self, renew_checkpoint)
         for stream_id, damage in self._stream_files.detected_damage:
-            self._note(stream_id, damage)
+            self._register_damage(stream_id, damage)
 
     def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
         """Repair a batch. Call `then(True)` if the read can be retried, else `then(False)`."""
-        pending = self._note(damage.side or stream_id, damage)
+        pending = self._register_damage(damage.side or stream_id, damage)
         self._wake()
         if then is None:
             return
@@ -127,7 +127,7 @@ class Repairs:
         else:
             pending.waiting.append(then)
 
-    def _note(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
+    def _register_damage(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
         pending = self._pending.get((stream_id, damage.offset))
         if pending is None and len(self._pending) < PENDING_MAX:
             names = (s.name for s in self._machine.with_staging_streams() if s.id == stream_id)
@@ -183,11 +183,11 @@ class Repairs:
         due = (pending for pending in self._pending.values() if pending.again_at <= now)
         pending = next(due, None)
         if pending is not None:
-            self._take_up(pending)
+            self._start_repair(pending)
 
     # ---- this node's damage
 
-    def _take_up(self, pending: PendingRepair) -> None:
+    def _start_repair(self, pending: PendingRepair) -> None:
         peers = self._core.connected_members()
         others = [member.id for member in self._core.members.newest.members]
         node_id = self._core.members.node_id
@@ -202,7 +202,7 @@ class Repairs:
         """Request the damaged batches from each peer in turn, until one sends a valid copy."""
         generation = yield partial(self._stream_files.generation_at, *pending.key)
         if generation != pending.generation:
-            self._end(pending, "the damaged segment is gone")
+            self._finish_repair(pending, "the damaged segment is gone")
             return
         for peer in peers:
             wanted = (*pending.key, PIECE_BYTES, generation)
@@ -212,9 +212,9 @@ class Repairs:
             if response.data is None:
                 pending.copies[peer] = DAMAGED
                 continue
-            repaired: Repaired = yield partial(self._write, pending, response.data)
+            repaired: RepairResult = yield partial(self._write, pending, response.data)
             if repaired.refused is None:
-                self._repaired(pending, repaired)
+                self._on_repaired(pending, repaired)
                 return
             facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
             text = "rejected %s's copy of a damaged batch in %s: %s"
@@ -226,23 +226,23 @@ class Repairs:
         """Handle a peer's copy, or its refusal."""
         self._fetcher.on_response(peer, message)
 
-    def _write(self, pending: PendingRepair, data: bytes) -> Repaired:
+    def _write(self, pending: PendingRepair, data: bytes) -> RepairResult:
         files, (stream_id, offset) = self._stream_files, pending.key
         if files.generation_at(stream_id, offset) != pending.generation:
-            return Repaired(end_offset=offset)
+            return RepairResult(end_offset=offset)
         try:
             following, written = files.repair(stream_id, offset, data)
         except DamagedBatch as damage:
-            return Repaired(damage=damage)
+            return RepairResult(damage=damage)
         except BadCopy as error:
-            return Repaired(refused=str(error))
+            return RepairResult(refused=str(error))
         try:
             files.verify(stream_id, following, PIECE_BYTES)
         except DamagedBatch as damage:
-            return Repaired(written, following.offset, damage)
-        return Repaired(written, following.offset)
+            return RepairResult(written, following.offset, damage)
+        return RepairResult(written, following.offset)
 
-    def _repaired(self, pending: PendingRepair, repaired: Repaired) -> None:
+    def _on_repaired(self, pending: PendingRepair, repaired: RepairResult) -> None:
         written, end_offset, damage, _ = repaired
         pending.repaired_bytes += written
         self._measures.repaired_bytes += written
@@ -252,7 +252,7 @@ class Repairs:
             self._resume(pending, damage)
             return
         else:
-            self._end(pending, "repaired a damaged batch")
+            self._finish_repair(pending, "repaired a damaged batch")
         if damage is not None:
             self.report(pending.stream_id, damage)
 
@@ -263,7 +263,7 @@ class Repairs:
         pending.damage = damage
         self._pending.setdefault(pending.key, pending)
 
-    def _end(self, pending: PendingRepair, event: str) -> None:
+    def _finish_repair(self, pending: PendingRepair, event: str) -> None:
         facts = {**pending.facts(), "bytes": pending.repaired_bytes}
         logger.info("%s: %s", event, pending.location, extra=facts)
         del self._pending[pending.key]
@@ -290,7 +290,7 @@ class Repairs:
     def on_read(self, peer: str, request: RepairRead) -> None:
         """Send the batches that another node lacks, if they are intact here."""
         job = partial(self._copy, request)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._copied, peer, request))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_copied, peer, request))
 
     def _copy(self, request: RepairRead) -> bytes | DamagedBatch | None:
         bytes_max = min(request.bytes_max, COPY_BYTES_MAX)
@@ -301,7 +301,7 @@ class Repairs:
         except DamagedBatch as damage:
             return damage
 
-    def _copied(
+    def _on_copied(
         self, peer: str, request: RepairRead, done: Future[bytes | DamagedBatch | None]
     ) -> None:
         data = done.result()

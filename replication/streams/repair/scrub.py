@@ -22,7 +22,7 @@ from cute_logger.storage.filesystem import FileSystem
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.log.verify import VerifyCursor
 
-from ...model.measures import Measures
+from ...model.metrics import Counters
 from ...runtime.runtime import WorkerThread
 from ..disk.work_context import WorkContext
 
@@ -50,7 +50,7 @@ class _Extent(NamedTuple):
     end_offset: int
 
 
-class Damages(Protocol):
+class DamageReceiver(Protocol):
     """The receiver of damage reports."""
 
     def report(self, stream_id: int, damage: DamagedBatch) -> None: ...
@@ -61,11 +61,11 @@ class Scrub:
     """Verifies the checkpoint and every stream in rounds, at `scrub_bytes_per_s`.
 
     It owns only its progress in the current round, and has at most one job in flight. It writes
-    nothing itself: it reports damage to `Damages`, or requests a new checkpoint.
+    nothing itself: it reports damage to `DamageReceiver`, or requests a new checkpoint.
     """
 
     def __init__(
-        self, context: WorkContext, damages: Damages, renew_checkpoint: Callable[[], None]
+        self, context: WorkContext, damages: DamageReceiver, renew_checkpoint: Callable[[], None]
     ) -> None:
         self._jobs = context.jobs
         self._machine = context.machine
@@ -108,22 +108,22 @@ class Scrub:
             self._checkpoint.begin()
         if self._is_at_checkpoint:
             step = partial(self._checkpoint.step, JOB_STEPS)
-            self._jobs.run(WorkerThread.STREAMS, step, self._checkpoint_stepped)
+            self._jobs.run(WorkerThread.STREAMS, step, self._on_checkpoint_step)
             return
         skips, self._waits_for = self._waits_for, None
         job = partial(self._steps, self._streams[-JOB_STEPS:], self._cursor, skips)
-        self._jobs.run(WorkerThread.STREAMS, job, self._stepped)
+        self._jobs.run(WorkerThread.STREAMS, job, self._on_step)
 
-    def _checkpoint_stepped(self, done: Future[checkpoint.SectionCursor | Damaged | None]) -> None:
+    def _on_checkpoint_step(self, done: Future[checkpoint.SectionCursor | Damaged | None]) -> None:
         self._is_reading = False
-        size = self._checkpoint.stepped(done.result())
+        size = self._checkpoint.on_step(done.result())
         if size is None:
             self._is_at_checkpoint = False
         else:
             self._measures.scrubbed_bytes += size
-        self._next(max(size or 0, self._checkpoint.stepped_count * STEP_BYTES_MIN))
+        self._schedule_next(max(size or 0, self._checkpoint.stepped_count * STEP_BYTES_MIN))
 
-    def _next(self, size: int) -> None:
+    def _schedule_next(self, size: int) -> None:
         """Schedule the next step after `size` bytes were read, or the next round if finished."""
         assert self._next_at is not None
         if self._streams or self._is_at_checkpoint:
@@ -168,7 +168,7 @@ class Scrub:
         except DamagedBatch as damage:
             return damage
 
-    def _stepped(self, done: Future[list[_Found]]) -> None:
+    def _on_step(self, done: Future[list[_Found]]) -> None:
         self._is_reading = False
         for found in done.result():
             self._advance(found)
@@ -187,7 +187,7 @@ class Scrub:
         else:
             self._streams.pop()
             self._cursor = VerifyCursor()
-        self._next(size)
+        self._schedule_next(size)
 
 
 class CheckpointScrub:
@@ -198,7 +198,7 @@ class CheckpointScrub:
     """
 
     def __init__(
-        self, files: FileSystem, folder: str, measures: Measures, renew: Callable[[], None]
+        self, files: FileSystem, folder: str, measures: Counters, renew: Callable[[], None]
     ) -> None:
         self._files = files
         self._path = checkpoint.path_in(folder)
@@ -227,7 +227,7 @@ class CheckpointScrub:
             return damage
         return at if at is not self._at else None
 
-    def stepped(self, found: checkpoint.SectionCursor | Damaged | None) -> int | None:
+    def on_step(self, found: checkpoint.SectionCursor | Damaged | None) -> int | None:
         """Process the result of `step`; return the bytes verified, or None when finished."""
         self.stepped_count = 0
         if self._measures.checkpoints != self._saved:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from cute_logger.storage.batches.record import StoredRecord
-from cute_logger.storage.indexes.tree_entries import Found, Hit, entry, split
+from cute_logger.storage.indexes.tree_entries import Hit, TreeResult, entry, split
 from cute_logger.storage.indexes.value_tree import BadIndex
 from cute_logger.storage.indexes.values import encode
 
@@ -22,7 +22,7 @@ from ...errors import NotReady
 from ...state.stream import Stream
 from ..indexes.tree_content import TreeContent
 from .parts import Page, index_newest
-from .scan import ON_LOOP_HITS, ROUNDS, SCAN_BYTES, VISITS_MAX, Scan, Shared
+from .scan import ON_LOOP_HITS, ROUNDS, SCAN_BYTES, VISITS_MAX, Scan, SearchContext
 from .terms import Terms
 
 TAIL_RECORDS_MAX: Final = 20_000
@@ -64,7 +64,7 @@ class ValueSearch(Scan):
         stream: Stream,
         terms: Terms,
         page: Page,
-        shared: Shared,
+        shared: SearchContext,
         identity: Hashable,
         *,
         tree: TreeContent | None,
@@ -84,7 +84,9 @@ class ValueSearch(Scan):
         # The last round skips the remaining elements of large arrays.
         for least in (*ROUNDS, VISITS_MAX):
             hits, stop = await self._hits(after, max(least, self.page.room + 1))
-            done = await self._take([hit.offset for hit in hits], [hash(hit.value) for hit in hits])
+            done = await self._add_hits(
+                [hit.offset for hit in hits], [hash(hit.value) for hit in hits]
+            )
             if done < len(hits):
                 return hits[done - 1] if done else after
             after = stop
@@ -100,13 +102,13 @@ class ValueSearch(Scan):
             high = _key(after)
         elif after is not None:
             low = _key(after) + b"\0"
-        uncommitted, covered = self._uncommitted(low, high)
+        uncommitted, covered = self._uncommitted_entries(low, high)
         through, hits, stop = await self._look_up(low, high, count)
         newer: list[Hit] = []
         if through in covered:  # otherwise the tree has failed, or has advanced meanwhile
             newer = [hit for hit in map(split, uncommitted) if through <= hit.offset < self._end]
             through = covered.stop
-        newer += await self._tail(max(through, self.stream.log_start_offset), low, high)
+        newer += await self._unindexed_hits(max(through, self.stream.log_start_offset), low, high)
         if not newer:
             return hits, stop
         hits = sorted(hits + newer, key=_key, reverse=is_reverse)
@@ -115,7 +117,7 @@ class ValueSearch(Scan):
             hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
         return hits, stop
 
-    def _uncommitted(self, low: bytes, high: bytes) -> tuple[list[bytes], range]:
+    def _uncommitted_entries(self, low: bytes, high: bytes) -> tuple[list[bytes], range]:
         """Return the range's entries that are not in the tree yet, and the offsets they cover."""
         if self._tree is None:
             return [], range(0)
@@ -128,14 +130,14 @@ class ValueSearch(Scan):
         # Arrays may have far more entries than records, and then a scan is cheaper.
         return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
 
-    def _mark(self, offset: int) -> int:
+    def _hit_mark(self, offset: int) -> int:
         return hash(self._firsts[offset])
 
-    async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
+    async def _look_up(self, low: bytes, high: bytes, count: int) -> TreeResult:
         """Look up `[low, high)` in the tree; if it is unusable, the result covers nothing."""
         opened = self._tree.tree if self._tree is not None else None
         if opened is None:
-            return Found(0, [], None)
+            return TreeResult(0, [], None)
         find = partial(
             opened.find,
             low,
@@ -144,16 +146,16 @@ class ValueSearch(Scan):
             count_max=count,
             is_reverse=self._terms.is_descending,
         )
-        found = self._on_loop(partial(find, visits_max=ON_LOOP_HITS, waits=False))
+        found = self._may_run_on_loop(partial(find, visits_max=ON_LOOP_HITS, waits=False))
         if found and found.through and (found.stopped_at is None or len(found.hits) == count):
             return found
         try:
             found = await self._reader.run(partial(find, visits_max=VISITS_MAX))
         except BadIndex:
-            return Found(0, [], None)
-        return found if found.through else Found(0, [], None)
+            return TreeResult(0, [], None)
+        return found if found.through else TreeResult(0, [], None)
 
-    def _covered(self) -> int:
+    def _covered_offset(self) -> int:
         tree = self._tree
         return tree.through if tree is not None and tree.tree is not None else 0
 
@@ -165,18 +167,20 @@ class ValueSearch(Scan):
     async def _catch_up(self) -> None:
         """Wait until the tree lags by `TAIL_RECORDS_MAX` at most. Raises NotReady."""
         waited_s = 0.0
-        while self._end - max(self._covered(), self.stream.log_start_offset) > TAIL_RECORDS_MAX:
+        while (
+            self._end - max(self._covered_offset(), self.stream.log_start_offset) > TAIL_RECORDS_MAX
+        ):
             if self._tree is None or waited_s >= TAIL_WAIT_S:
                 raise NotReady(
                     "the index is too far behind to return results ordered by value",
-                    covered=self._covered(),
+                    covered=self._covered_offset(),
                     high_watermark=self._end,
                 )
             self._wake_indexer()
             await asyncio.sleep(TAIL_CHECK_S)
             waited_s += TAIL_CHECK_S
 
-    async def _tail(self, start: int, low: bytes, high: bytes) -> list[Hit]:
+    async def _unindexed_hits(self, start: int, low: bytes, high: bytes) -> list[Hit]:
         """Return the hits among the records that the secondary index does not cover."""
         hits: list[Hit] = []
         at: int | None = start

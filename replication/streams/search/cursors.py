@@ -25,7 +25,7 @@ _TEXT: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CHARS_MAX}}}", re.ASCII)
 _Value: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=511)]
 
 
-class Moment(msgspec.Struct, frozen=True, array_like=True):
+class QueryBounds(msgspec.Struct, frozen=True, array_like=True):
     """The bounds that the first page of a search by query fixes for all pages."""
 
     start: Number
@@ -47,7 +47,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The next offset in a search by offset; the last one examined in a search by value."""
     value: _Value | None
     """Encoded value of the last record looked at; None in a search by offset."""
-    moment: Moment | None = None
+    moment: QueryBounds | None = None
 
     @property
     def hit(self) -> Hit | None:
@@ -60,7 +60,7 @@ def pack_cursor(
     digest: bytes,
     applied_index: int,
     position: int | Hit,
-    moment: Moment | None = None,
+    moment: QueryBounds | None = None,
 ) -> str:
     offset, value = position, None
     if isinstance(position, Hit):

@@ -16,8 +16,8 @@ from cute_logger.storage.indexes.values import Source
 
 from ...errors import Unreadable
 from ...state.stream import Stream
-from ..indexes.newest import STEP_BYTES
 from ..indexes.tree_content import TreeContent
+from ..indexes.uncommitted_entries import STEP_BYTES
 from .sieve import Sieve
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ JOB_COST: Final = 2 << 20
 """Cost at which a job on the streams thread ends; one batch or record may exceed it."""
 
 
-class Wanted(Protocol):
+class Predicate(Protocol):
     """The predicate that selects a search's records."""
 
     values_seen: int
@@ -73,7 +73,7 @@ class Reader(Protocol):
     async def give_way(self) -> None:
         """Pause a long scan between two of its steps, so that it delays no write."""
 
-    def scan_turn(self) -> AbstractAsyncContextManager[None]:
+    def scan_slot(self) -> AbstractAsyncContextManager[None]:
         """Wait until no other scan by fields runs a step, and no write is in flight."""
 
     async def run_together(self, job: Callable[[], T]) -> T:
@@ -141,7 +141,7 @@ def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> No
             newest.add_batches(reader.cached(tree.stream, newest.end, bytes_max), bytes_max)
 
 
-class Scanned(NamedTuple):
+class ScanResult(NamedTuple):
     """The result of one job of a scan."""
 
     records: list[StoredRecord]
@@ -157,7 +157,7 @@ class Hints(NamedTuple):
     sieve: Sieve | None = None
     times: range | None = None
 
-    def candidates(self, batch: Batch, wanted: Wanted) -> tuple[list[StoredRecord], int]:
+    def candidates(self, batch: Batch, wanted: Predicate) -> tuple[list[StoredRecord], int]:
         """Return the batch's records that may match, and its decompressed size in bytes.
 
         With an exact sieve, all of them match. Raises CorruptBatch.
@@ -167,7 +167,10 @@ class Hints(NamedTuple):
             scan = TextScan(batch, contains)
             records, size = scan.records(), scan.size
             if sieve is not None:
-                records = [records[at] for at in sieve.passing([each.value for each in records])]
+                records = [
+                    records[at]
+                    for at in sieve.candidate_positions([each.value for each in records])
+                ]
         else:
             size = len(body := batch.unpacked())
             if sieve is not None:
@@ -185,11 +188,11 @@ NO_HINTS: Final = Hints()
 def matches(
     batches: Iterable[Batch],
     offsets: range,
-    wanted: Wanted,
+    wanted: Predicate,
     *,
     is_down: bool = False,
     hints: Hints = NO_HINTS,
-) -> Scanned:
+) -> ScanResult:
     """Scan `batches` for the records within `offsets` that `wanted` accepts.
 
     The scan stops early once the matches exceed `MATCH_BYTES`, or its cost exceeds `JOB_COST`.
@@ -201,9 +204,9 @@ def matches(
     left, size, seen = MATCH_BYTES, 0, wanted.values_seen
     seen_max = seen + JOB_COST // VALUE_COST
 
-    def result(reached: int) -> Scanned:
+    def result(reached: int) -> ScanResult:
         reached = min(max(reached, offsets.start), offsets.stop)
-        return Scanned(found, reached, size + VALUE_COST * (wanted.values_seen - seen))
+        return ScanResult(found, reached, size + VALUE_COST * (wanted.values_seen - seen))
 
     for batch in batches:
         if size >= JOB_COST:
@@ -225,7 +228,7 @@ def matches(
     return result(offsets.start if is_down else offsets.stop)
 
 
-def is_match(wanted: Wanted, record: StoredRecord) -> bool:
+def is_match(wanted: Predicate, record: StoredRecord) -> bool:
     """Return whether the record matches. Raises Unreadable if that cannot be determined."""
     try:
         return wanted.accepts(record)

@@ -90,7 +90,7 @@ class Query:
                 term.include_unknown()
         return self
 
-    def sieved(self) -> Query:
+    def with_prefilter(self) -> Query:
         """Give the query a sieve, which makes scans faster but knows no conditions; return it."""
         items = [
             [SieveTerm(t.source, t.values, t.is_negated) for t in item] for item in self._items
@@ -98,10 +98,12 @@ class Query:
         self.sieve = Sieve(items)
         return self
 
-    def kept(self, records: Sequence[StoredRecord]) -> list[StoredRecord]:
+    def matching_records(self, records: Sequence[StoredRecord]) -> list[StoredRecord]:
         """Return the records that match a query without `times`. Raises Unreadable."""
         if (sieve := self.sieve) is not None:
-            records = [records[number] for number in sieve.passing([r.value for r in records])]
+            records = [
+                records[number] for number in sieve.candidate_positions([r.value for r in records])
+            ]
             if not sieve.is_exact:
                 return [record for record in records if is_match(self, record)]
         return [r for r in records if self.contains is None or self.contains.matches(r.value)]

@@ -18,16 +18,16 @@ from cute_logger.storage.batches.record import StoredRecord
 from ...errors import BadSearch
 from ...model.types import AskedItems
 from ...state.stream import Stream
-from .cursors import Moment, pack_cursor
+from .cursors import QueryBounds, pack_cursor
 from .parts import Page
 from .query import Query
-from .searches import Searches, check_kept, checked_cursor, definition_of
-from .tally import AskedCount
+from .searches import Searches, check_retained, checked_cursor, definition_of
+from .tally import CountRequest
 from .where import terms_of
 
 
 @dataclass(frozen=True, slots=True)
-class AskedQuery:
+class QueryRequest:
     """A client's search by query."""
 
     items: AskedItems
@@ -42,7 +42,7 @@ class AskedQuery:
     """Text that the value must contain. No cursor depends on it, so older nodes can continue."""
     where: Groups | None = None
     """A filter that the records must match too."""
-    count: AskedCount | None = None
+    count: CountRequest | None = None
     """The way to count the matches, if they are not to be returned."""
 
     @property
@@ -69,7 +69,7 @@ class QueryPage(NamedTuple):
 async def query_page(
     searches: Searches,
     stream: Stream,
-    asked: AskedQuery,
+    asked: QueryRequest,
     page: Page,
     *,
     cursor: str | None,
@@ -94,10 +94,10 @@ async def query_page(
     if cursor is None:
         end, start = stream.next_offset, 0 if asked.after is None else asked.after + 1
         if asked.after is not None:
-            check_kept(stream, start)
+            check_retained(stream, start)
         if asked.from_ms:
             start = max(start, await find_timestamp(asked.from_ms))
-        moment = Moment(min(start, end), end, asked.from_ms, asked.to_ms)
+        moment = QueryBounds(min(start, end), end, asked.from_ms, asked.to_ms)
         at = end if asked.is_descending else moment.start
     else:
         known = checked_cursor(cursor, stream, 0, digest)
@@ -112,17 +112,19 @@ async def query_page(
         # A count scans: fetching the hits of an index takes far longer, unless they are rare.
         indexed = () if asked.count else (partial(searches.term_on, stream),)
         groups = terms_of(asked.where, sources or {}, *indexed)
-        query = Query([[*item, *group] for item in query.items for group in groups], times).sieved()
+        query = Query(
+            [[*item, *group] for item in query.items for group in groups], times
+        ).with_prefilter()
     query.contains = asked.contains
     # `KnownMatches` would keep each text alive, and has no bound on their size.
     identity = (stream.id, digest, times) if asked.contains is None else None
     search = searches.of(stream, query, page, identity)
     if asked.is_descending:
-        start, position = moment.start, await search.down(moment.start, at)
+        start, position = moment.start, await search.fill_descending(moment.start, at)
     else:
-        start, position = at, await search.up(at, moment.high_watermark)
+        start, position = at, await search.fill_ascending(at, moment.high_watermark)
     if asked.after is not None:
-        check_kept(stream, start)  # a search skips trimmed records
+        check_retained(stream, start)  # a search skips trimmed records
     if position is not None:
         cursor = pack_cursor(stream.id, 0, digest, applied_index, position, moment)
     return QueryPage(page.records, None if position is None else cursor, moment.high_watermark)

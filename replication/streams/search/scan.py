@@ -22,9 +22,8 @@ from cute_logger.storage.indexes.value_tree import BadIndex
 from cute_logger.storage.indexes.values import DECODED_BYTES_MAX, Source
 
 from ...errors import OffsetTrimmed, unknown_stream
-from ...runtime.mapped import MappedReads
+from ...runtime.mapped_reads import MappedReads
 from ...state.stream import Stream
-from .fetched import CHUNK, Fetched, KnownMatches, RecordCache
 from .parts import (
     JOB_COST,
     NO_HINTS,
@@ -32,12 +31,13 @@ from .parts import (
     VALUE_COST,
     Page,
     Part,
+    Predicate,
     Reader,
-    Scanned,
-    Wanted,
+    ScanResult,
     is_match,
     matches,
 )
+from .record_loader import CHUNK, KnownMatches, RecordCache, RecordLoader
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ _NO_MATCH: Final = -1
 """The verdict on a record that is gone or does not match. No hash, and so no mark, equals it."""
 
 
-class Shared(NamedTuple):
+class SearchContext(NamedTuple):
     """The parts of a node that its searches share."""
 
     reader: Reader
@@ -81,7 +81,12 @@ class Scan:
     _pieces_a_read = 1
 
     def __init__(
-        self, stream: Stream, wanted: Wanted, page: Page, shared: Shared, identity: Hashable
+        self,
+        stream: Stream,
+        wanted: Predicate,
+        page: Page,
+        shared: SearchContext,
+        identity: Hashable,
     ) -> None:
         """Prepare one page. Searches with the same `identity` must have the same stream and
         predicate; with None, no matches are remembered.
@@ -92,29 +97,29 @@ class Scan:
         self._reader, cache, self._known, self._mapped = shared
         self._identity = identity
         self._left_bytes = SCAN_BYTES
-        self._fetched = Fetched(stream, self._reader, cache)
+        self._fetched = RecordLoader(stream, self._reader, cache)
         self._misses = 0
         """Number of hits whose record was gone or did not match."""
         self._verdicts: dict[int, int] = {}
         """Each checked record's mark or `_NO_MATCH`: an array has many hits, but is parsed once."""
         self._parsed_on_loop = 0
 
-    def _on_loop(self, find: Callable[[], T]) -> T | None:
+    def _may_run_on_loop(self, find: Callable[[], T]) -> T | None:
         """Return the result of a short look-up in trees; None if a worker thread has to do it."""
         if self._mapped is not None:
             with suppress(BadIndex):
                 return self._mapped.attempt(find)
         return None
 
-    def _mark(self, offset: int) -> int:
+    def _hit_mark(self, offset: int) -> int:
         """Return the mark of the hit at which the matching record at `offset` is returned."""
         return 0
 
-    async def _take(self, offsets: Sequence[int], marks: Sequence[int] | None = None) -> int:
+    async def _add_hits(self, offsets: Sequence[int], marks: Sequence[int] | None = None) -> int:
         """Add the matching records at the hit `offsets` to the page.
 
-        A hit is skipped unless its mark, by default 0, is its record's `_mark`. Return the number
-        of hits processed: fewer than all if the page is full or its read budget is used up.
+        A hit is skipped unless its mark, by default 0, is its record's `_hit_mark`. Return the
+        number of hits processed: fewer than all if the page is full or its read budget is used up.
         """
         page, fetched, verdicts = self.page, self._fetched, self._verdicts
         if self._identity is not None:
@@ -125,20 +130,20 @@ class Scan:
                 self._misses += verdict == _NO_MATCH
                 continue
             if offset not in fetched.records:
-                if page.is_full or fetched.is_spent:
+                if page.is_full or fetched.is_budget_spent:
                     return number
                 await fetched.load(offsets[number : number + page.room + self._misses])
-            elif verdict is None and fetched.is_spent:
+            elif verdict is None and fetched.is_budget_spent:
                 return number
             if verdict is None:
-                await self._check(offsets[number : number + CHUNK])
+                await self._check_records(offsets[number : number + CHUNK])
             if (found := fetched.records[offset]) is None or verdicts[offset] != mark:
                 self._misses += 1
             elif not page.take(*found):
                 return number
         return len(offsets)
 
-    async def _check(self, offsets: Sequence[int]) -> None:
+    async def _check_records(self, offsets: Sequence[int]) -> None:
         """Evaluate the predicate on the loaded records at `offsets`, until `JOB_COST` is spent."""
         wanted, verdicts, loaded = self._wanted, self._verdicts, self._fetched.records
         due = {each: loaded[each] for each in offsets if each in loaded and each not in verdicts}
@@ -149,7 +154,7 @@ class Scan:
         def job() -> None:
             for offset, found in due.items():
                 if found is not None and is_match(wanted, found[0]):
-                    verdicts[offset] = marks[offset] = self._mark(offset)
+                    verdicts[offset] = marks[offset] = self._hit_mark(offset)
                 else:
                     verdicts[offset] = _NO_MATCH
                 if wanted.values_seen >= seen_max:
@@ -192,14 +197,16 @@ class Scan:
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool
     ) -> tuple[list[StoredRecord], int]:
         size = sum(batch.size for batch in batches)
-        job = partial(self._scanned, batches, offsets, is_down=is_down)
+        job = partial(self._scan_batches, batches, offsets, is_down=is_down)
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
         records, reached, cost = await (self._parse if is_small else self._run)(job, size)
         self._left_bytes -= cost
         self.page.scanned_bytes += cost
         return records, reached
 
-    def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
+    def _scan_batches(
+        self, batches: Sequence[Batch], offsets: range, *, is_down: bool
+    ) -> ScanResult:
         return matches(batches, offsets, self._wanted, is_down=is_down, hints=self._hints)
 
     @property

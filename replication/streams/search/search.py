@@ -13,7 +13,7 @@ from typing import Final
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
-from cute_logger.storage.indexes.leapfrog import Items, Matched, find_matches
+from cute_logger.storage.indexes.leapfrog import Items, MatchResult, find_matches
 from cute_logger.storage.indexes.value_tree import BadIndex
 from cute_logger.storage.indexes.values import Source
 
@@ -22,11 +22,11 @@ from ...runtime import clock
 from ...state.stream import Stream
 from ..indexes.files import FilterName, IndexFiles
 from ..indexes.segment_content import filter_name
-from .downward import Descent
-from .parts import MATCH_BYTES, FilterCounts, Hints, Page, Scanned, size_of
+from .parts import MATCH_BYTES, FilterCounts, Hints, Page, ScanResult, size_of
 from .query import Query
-from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, Shared
-from .tally import Tally
+from .reverse_reader import ReverseReader
+from .scan import ON_LOOP_HITS, PIECE_BYTES, ROUNDS, VISITS_MAX, Scan, SearchContext
+from .tally import CountingPage
 from .time_skip import TimeSkip
 
 ON_LOOP_SEEKS: Final = 500
@@ -48,7 +48,7 @@ class Search(Scan):
         stream: Stream,
         query: Query,
         page: Page,
-        shared: Shared,
+        shared: SearchContext,
         identity: Hashable,
         *,
         files: IndexFiles,
@@ -58,7 +58,9 @@ class Search(Scan):
         super().__init__(stream, query, page, shared, identity)
         self._query = query
         self._hints = Hints(query.contains, query.sieve, query.times)
-        self._late_at = clock.now() + PAGE_S if isinstance(page, Tally) or query.sieve else None
+        self._late_at = (
+            clock.now() + PAGE_S if isinstance(page, CountingPage) or query.sieve else None
+        )
         """The time at which the page ends; set for a filter by fields and for a count."""
         if self._late_at is not None and query.times is None:  # else blocks may be skipped
             self._pieces_a_read = 4
@@ -69,35 +71,35 @@ class Search(Scan):
         self._maybe: set[int] = set()
         """Base offsets of segments that no filter could rule out."""
 
-    async def up(self, start: int, end: int) -> int | None:
+    async def fill_ascending(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`, ascending; return the next `start`, None if done."""
         start = max(start, self.stream.log_start_offset)
         items, covered = self._query.indexed(self._reader, end)
         if offsets := range(start, min(covered, end)):
-            rest, needs_scan = await self._by_index(items, offsets, is_reverse=False)
+            rest, needs_scan = await self._add_index_matches(items, offsets, is_reverse=False)
             if rest and not needs_scan:
                 return rest.start
             start = rest.start
-        return await self._scan_up(start, end)
+        return await self._scan_ascending(start, end)
 
-    async def down(self, start: int, end: int) -> int | None:
+    async def fill_descending(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`, descending; return the next `end`, None if done."""
         start = max(start, self.stream.log_start_offset)
         items, covered = self._query.indexed(self._reader, end)
         if end > covered:
-            if (top := await self._scan_down(max(covered, start), end)) is not None:
+            if (top := await self._scan_descending(max(covered, start), end)) is not None:
                 return top
             end = covered
         if start >= end:
             return None
-        rest, needs_scan = await self._by_index(items, range(start, end), is_reverse=True)
+        rest, needs_scan = await self._add_index_matches(items, range(start, end), is_reverse=True)
         if needs_scan:
-            return await self._scan_down(start, rest.stop)
+            return await self._scan_descending(start, rest.stop)
         return rest.stop if rest else None
 
     # ---- index entries
 
-    async def _by_index(
+    async def _add_index_matches(
         self, items: Items, offsets: range, *, is_reverse: bool
     ) -> tuple[range, bool]:
         """Add the matches that the indexes find among `offsets` to the page.
@@ -109,9 +111,9 @@ class Search(Scan):
             if self._query.times is not None:
                 start, end = offsets.start, offsets.stop
                 if is_reverse:
-                    offsets = range(start, await self._skip.down(self.stream, start, end))
+                    offsets = range(start, await self._skip.skip_backward(self.stream, start, end))
                 else:
-                    offsets = range(await self._skip.up(self.stream, start, end), end)
+                    offsets = range(await self._skip.skip_forward(self.stream, start, end), end)
                 if not offsets:
                     return offsets, False
             count = max(least, page.room + page.looks_ahead)
@@ -119,7 +121,7 @@ class Search(Scan):
             if matched is None:
                 return offsets, True
             hits, offsets = matched
-            done = await self._take(hits)
+            done = await self._add_hits(hits)
             if done < len(hits) and is_reverse:
                 return range(offsets.start, hits[done] + 1), False
             if done < len(hits):
@@ -131,7 +133,7 @@ class Search(Scan):
 
     async def _look_up(
         self, items: Items, offsets: range, count: int, *, is_reverse: bool
-    ) -> Matched | None:
+    ) -> MatchResult | None:
         """Return the first `count` offsets whose entries match; None if a tree cannot be used."""
         find = partial(find_matches, items, is_reverse=is_reverse)
         values = sum([len(each) for item in items for _, each in item])
@@ -141,17 +143,17 @@ class Search(Scan):
         hits: list[int] = []
         most = min(count, ON_LOOP_HITS)
         quick = partial(find, offsets, count_max=most, seeks_max=MAPPED_SEEKS, waits=False)
-        if values <= MAPPED_SEEKS and (first := self._on_loop(quick)) is not None:
+        if values <= MAPPED_SEEKS and (first := self._may_run_on_loop(quick)) is not None:
             hits, offsets = first
             if len(hits) == count or not offsets:
                 return first
 
-        def job() -> Matched:
+        def job() -> MatchResult:
             more, rest = find(offsets, count_max=count - len(hits), seeks_max=VISITS_MAX)
             if more and count == 1:
                 # A second thread switch would cost more than the read.
                 self._fetched.load_from_file(more[0])
-            return Matched(hits + more, rest)
+            return MatchResult(hits + more, rest)
 
         try:
             return await self._reader.run_together(job)
@@ -168,12 +170,12 @@ class Search(Scan):
             return await super()._matches(batches, offsets, is_down=is_down)
         found: list[StoredRecord] = []
         reached, last = (offsets.stop, offsets.start) if is_down else (offsets.start, offsets.stop)
-        for step in _steps(batches):
+        for step in _split_batches(batches):
             if is_down:
                 end = min(reached, max(offsets.start, step[-1].base_offset))
             else:
                 end = max(reached, min(offsets.stop, step[-1].next_offset))
-            async with self._reader.scan_turn():
+            async with self._reader.scan_slot():
                 part = range(end, reached) if is_down else range(reached, end)
                 records, reached = await self._step(step, part, is_down=is_down)
             found += records
@@ -185,37 +187,39 @@ class Search(Scan):
                 return found, reached
         return found, last
 
-    def _scanned(self, batches: Sequence[Batch], offsets: range, *, is_down: bool) -> Scanned:
-        if isinstance(self.page, Tally):
+    def _scan_batches(
+        self, batches: Sequence[Batch], offsets: range, *, is_down: bool
+    ) -> ScanResult:
+        if isinstance(self.page, CountingPage):
             return self.page.scan(batches, offsets, self._query, is_down=is_down)
-        return super()._scanned(batches, offsets, is_down=is_down)
+        return super()._scan_batches(batches, offsets, is_down=is_down)
 
     @property
     def _sources(self) -> Collection[Source]:
-        by = self.page.by if isinstance(self.page, Tally) else None
+        by = self.page.by if isinstance(self.page, CountingPage) else None
         return self._query.sources if by is None else [*self._query.sources, by]
 
-    async def _scan_up(self, start: int, end: int) -> int | None:
+    async def _scan_ascending(self, start: int, end: int) -> int | None:
         at: int | None = start
         while at is not None and at < end:
             if self.page.is_full or self._left_bytes <= 0:
                 return at
-            at = await self._skip.up(self.stream, at, end)
-            records, at = await self._read_matches(await self.skip_up(at), end)
+            at = await self._skip.skip_forward(self.stream, at, end)
+            records, at = await self._read_matches(await self.skip_ascending(at), end)
             for record in records:
                 if not self.page.take(record, size_of(record)):
                     return record.offset
         return None
 
-    async def _scan_down(self, start: int, end: int) -> int | None:
+    async def _scan_descending(self, start: int, end: int) -> int | None:
         """Scan from `end` down to `start`; return the next `end`, or None if done."""
         count = self.stream.next_offset - self.stream.log_start_offset
-        descent = Descent(self._read, end, self.stream.size_bytes / max(1, count))
+        descent = ReverseReader(self._read, end, self.stream.size_bytes / max(1, count))
         while descent.at > start:
             if self.page.is_full or self._left_bytes <= 0:
                 return descent.at
-            top = await self._skip.down(self.stream, start, descent.at)
-            top, bottom = await self.skip_down(start, top)
+            top = await self._skip.skip_backward(self.stream, start, descent.at)
+            top, bottom = await self.skip_descending(start, top)
             bottom, descent.at = max(bottom, start), top
             try:
                 batches = await descent.next(bottom, self._pieces_a_read * PIECE_BYTES)
@@ -231,10 +235,10 @@ class Search(Scan):
 
     # ---- filters
 
-    async def skip_up(self, start: int) -> int:
+    async def skip_ascending(self, start: int) -> int:
         """Return the first offset from `start` on whose segment may hold a match."""
         at = start
-        while (rows := self._filtered(at, is_down=False)) and rows[0][0] <= at:
+        while (rows := self._next_filters(at, is_down=False)) and rows[0][0] <= at:
             skipped = await self._count_skipped(rows)
             if not skipped:
                 return at
@@ -243,12 +247,12 @@ class Search(Scan):
                 return at
         return at
 
-    async def skip_down(self, start: int, top: int) -> tuple[int, int]:
+    async def skip_descending(self, start: int, top: int) -> tuple[int, int]:
         """Skip, downward from `top`, the segments that Bloom filters rule out.
 
         Return the end offset (at most `top`) and base offset of the next segment that may match.
         """
-        while top > start and (rows := self._filtered(top, is_down=True)) and rows[0][1] >= top:
+        while top > start and (rows := self._next_filters(top, is_down=True)) and rows[0][1] >= top:
             skipped = await self._count_skipped(rows)
             if not skipped:
                 return top, rows[0][0]
@@ -259,7 +263,7 @@ class Search(Scan):
             return top, start
         return top, self.stream.segments.base_of(top - 1)
 
-    def _filtered(self, at: int, *, is_down: bool) -> list[FilterName]:
+    def _next_filters(self, at: int, *, is_down: bool) -> list[FilterName]:
         """Return the Bloom filters of the next few consecutive segments from offset `at`."""
         content = self._filter_term.filters if self._filter_term is not None else None
         if content is None or content.built is None:
@@ -297,7 +301,7 @@ class Search(Scan):
         return skipped
 
 
-def _steps(batches: Sequence[Batch]) -> Iterator[list[Batch]]:
+def _split_batches(batches: Sequence[Batch]) -> Iterator[list[Batch]]:
     """Split batches into runs that decompress to about PIECE_BYTES."""
     step, size = [], 0
     for batch in batches:

@@ -16,9 +16,9 @@ from cute_logger.storage.indexes.value_tree import BadIndex
 from cute_logger.storage.indexes.values import Value, source_of, text
 
 from ...errors import BadSearch, NotReady, OffsetTrimmed, UnknownKey, unknown_index
-from ...model.types import AskedItems, AskedTerm
+from ...model.types import AskedItems, RequestedTerm
 from ...runtime import clock
-from ...runtime.mapped import MappedReads
+from ...runtime.mapped_reads import MappedReads
 from ...state.index_definitions import BLOOM, BTREE, IndexDefinition
 from ...state.stream import Stream
 from ..indexes.files import KEY
@@ -27,12 +27,12 @@ from ..indexes.indexer import Indexer
 from ..indexes.tree_content import TreeContent, find_source
 from .by_value import ValueSearch
 from .cursors import Cursor, pack_cursor, unpack_cursor
-from .fetched import KnownMatches, RecordCache
 from .parts import ON_LOOP_BYTES, FilterCounts, Page, Reader
 from .query import Query, Term
-from .scan import Shared
+from .record_loader import KnownMatches, RecordCache
+from .scan import SearchContext
 from .search import MAPPED_SEEKS, Search
-from .terms import Asked, Terms, parsed
+from .terms import SearchRequest, Terms, parse_term
 from .time_skip import TimeSkip
 
 logger = logging.getLogger("cute_logger.replication.search.searches")  # the released name
@@ -63,7 +63,7 @@ class Searches:
         self._reader = reader
         self._is_leader = is_leader
         # A follower reads no tree on the loop, so that it serves from memory while its disk hangs.
-        self._following = Shared(reader, RecordCache(), KnownMatches(), None)
+        self._following = SearchContext(reader, RecordCache(), KnownMatches(), None)
         self._leading = self._following._replace(mapped=MappedReads())
         self._mapped = MappedReads()
         """For conditions only, so that a search's page fault does not slow appends down."""
@@ -74,7 +74,7 @@ class Searches:
         self,
         stream: Stream,
         index: str,
-        asked: Asked,
+        asked: SearchRequest,
         *,
         limit: int,
         bytes_max: int,
@@ -96,18 +96,20 @@ class Searches:
         identity = stream.id, definition.id, digest
         position: int | Hit | None
         if terms.eq is None:
-            tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.hurry
+            tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.poll_soon
             by_value = ValueSearch(
-                stream, terms, page, self._shared(), identity, tree=tree, hurry=hurry
+                stream, terms, page, self._context(), identity, tree=tree, hurry=hurry
             )
             position = await by_value.after(at.hit if at is not None else None)
         else:
             query = Query([[self._term(stream, definition, [terms.eq])]])
             search = self.of(stream, query, page, identity)
             if asked.is_descending:
-                position = await search.down(0, min(at.offset, end) if at is not None else end)
+                position = await search.fill_descending(
+                    0, min(at.offset, end) if at is not None else end
+                )
             else:
-                position = await search.up(at.offset if at is not None else 0, end)
+                position = await search.fill_ascending(at.offset if at is not None else 0, end)
         if position is None:
             return page.records, None
         next_cursor = pack_cursor(stream.id, definition.id, digest, applied_index, position)
@@ -120,7 +122,7 @@ class Searches:
         Raises UnknownKey; OffsetTrimmed if everything up to `as_of` was trimmed; NotReady if a scan
         took too long, in which case filters are being built that shorten the next one.
         """
-        return kept(await self.last(stream, key, as_of))
+        return require_live_record(await self.last(stream, key, as_of))
 
     async def last(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord | None:
         """Like `newest`, but return a tombstone too, and None instead of raising UnknownKey."""
@@ -139,14 +141,14 @@ class Searches:
             if term.tree is None:
                 self._warn_of_scan(stream, 0, stream.next_offset)
             search = self.of(stream, Query([[term]]), _one_record())
-            top = await search.down(0, top)
+            top = await search.fill_descending(0, top)
             if search.page.records:
                 return search.page.records[0]
             if clock.now() > deadline:
                 raise NotReady("timed out scanning for the key; create a btree index on key")
         return None
 
-    async def of_key(
+    async def records_of_key(
         self, stream: Stream, key: bytes, offsets: range, page: Page, *, is_descending: bool
     ) -> int | None:
         """Fill `page` with the key's records among `offsets`, and return where to continue.
@@ -156,8 +158,10 @@ class Searches:
         if self._key_tree(stream) is None:
             self._warn_of_scan(stream, offsets.start, offsets.stop)
             return None
-        search = self._for_key(stream, key, page)
-        at = await (search.down if is_descending else search.up)(offsets.start, offsets.stop)
+        search = self._key_search(stream, key, page)
+        at = await (search.fill_descending if is_descending else search.fill_ascending)(
+            offsets.start, offsets.stop
+        )
         if at is None:
             return offsets.start if is_descending else offsets.stop
         return at
@@ -166,15 +170,15 @@ class Searches:
         """Return the first offset from `offset` on that the key's filters do not rule out."""
         if not stream.log_start_offset <= offset < stream.next_offset:
             return offset
-        return await self._for_key(stream, key).skip_up(offset)
+        return await self._key_search(stream, key).skip_ascending(offset)
 
-    async def skip_absent_down(
+    async def skip_absent_descending(
         self, stream: Stream, key: bytes, start: int, top: int
     ) -> tuple[int, int]:
-        """Skip the segments whose Bloom filters rule out `key`; see `Search.skip_down`."""
+        """Skip the segments whose Bloom filters rule out `key`; see `Search.skip_descending`."""
         if not stream.log_start_offset <= start < top <= stream.next_offset:
             return top, start
-        return await self._for_key(stream, key).skip_down(start, top)
+        return await self._key_search(stream, key).skip_descending(start, top)
 
     async def first_match(self, stream: Stream, query: Query, offsets: range) -> int | None:
         """Return the first of the offsets whose record matches; None if there is none.
@@ -184,10 +188,10 @@ class Searches:
         at: int | None = self.skip_on_loop(stream, query, offsets)
         while at is not None and at < offsets.stop:
             search = self.of(stream, query, _one_record())
-            start, at = at, await search.up(at, offsets.stop)
+            start, at = at, await search.fill_ascending(at, offsets.stop)
             if search.page.records:
                 return search.page.records[0].offset
-            check_kept(stream, start)  # a search skips records that are trimmed while it waits
+            check_retained(stream, start)  # a search skips records that are trimmed while it waits
         return None
 
     def skip_on_loop(self, stream: Stream, query: Query, offsets: range) -> int:
@@ -196,7 +200,7 @@ class Searches:
         This is for conditions, which only the leader checks: if its disk hangs on a page fault, the
         other nodes elect a new leader, as they would have done anyway. Raises OffsetTrimmed.
         """
-        check_kept(stream, offsets.start)
+        check_retained(stream, offsets.start)
         items, covered = query.indexed(self._reader, 0)
         if self._bytes_rule_out(stream, query, range(max(covered, offsets.start), offsets.stop)):
             at = self._seek(items, range(offsets.start, min(covered, offsets.stop)))
@@ -234,7 +238,7 @@ class Searches:
 
     def of(self, stream: Stream, query: Query, page: Page, identity: Hashable = None) -> Search:
         """Return a search that fills `page`; see `Scan` for `identity`."""
-        files, shared = self._indexer.files, self._shared()
+        files, shared = self._indexer.files, self._context()
         has_index = any(term.tree or term.filters for item in query.items for term in item)
         skip = self.time_skip(query.times, may_read=not has_index)
         return Search(
@@ -245,7 +249,7 @@ class Searches:
         """Return the means for one page to skip records outside `times`; see `TimeSkip`."""
         return TimeSkip(self._indexer, self._reader, times, may_read=may_read)
 
-    def _shared(self) -> Shared:
+    def _context(self) -> SearchContext:
         return self._leading if self._is_leader() else self._following
 
     def query(
@@ -262,17 +266,19 @@ class Searches:
         Raises UnknownIndex, BadSearch.
         """
         parsed_items = [
-            [self._parsed(stream, term, start, topic) for term in item] for item in items
+            [self._parse_term(stream, term, start, topic) for term in item] for item in items
         ]
         return Query(parsed_items, times)
 
-    def _parsed(self, stream: Stream, asked: AskedTerm, start: int, topic: Stream | None) -> Term:
+    def _parse_term(
+        self, stream: Stream, asked: RequestedTerm, start: int, topic: Stream | None
+    ) -> Term:
         if asked.index is None:
             self._warn_of_scan(stream, start, stream.next_offset)
             return self._key_term(stream, [text(key) for key, _ in asked.values])
         definition = definition_of(stream, asked.index, topic)
         source = find_source(definition.on)
-        return self._term(stream, definition, [parsed(*each, source) for each in asked.values])
+        return self._term(stream, definition, [parse_term(*each, source) for each in asked.values])
 
     def term_on(self, stream: Stream, on: str, values: list[Value]) -> Term:
         """Return a term for the source `on`, with the stream's best index on it, if any."""
@@ -303,7 +309,7 @@ class Searches:
                 extra={"stream": stream.name, "remedy": remedy},
             )
 
-    def _for_key(self, stream: Stream, key: bytes, page: Page | None = None) -> Search:
+    def _key_search(self, stream: Stream, key: bytes, page: Page | None = None) -> Search:
         query = Query([[self._key_term(stream, [text(key)])]])
         return self.of(stream, query, page or _one_record())
 
@@ -356,7 +362,7 @@ def index_on(stream: Stream, on: str) -> str | None:
     return min(names, key=lambda name: stream.indexes[name].kind != BTREE, default=None)
 
 
-def kept(record: StoredRecord | None) -> StoredRecord:
+def require_live_record(record: StoredRecord | None) -> StoredRecord:
     """Return a key's newest record. Raises UnknownKey if there is none, or it is a tombstone."""
     if record is None:
         raise UnknownKey("no record has this key")
@@ -369,7 +375,7 @@ def _one_record() -> Page:
     return Page(1, 1, looks_ahead=False)
 
 
-def check_kept(stream: Stream, offset: int) -> None:
+def check_retained(stream: Stream, offset: int) -> None:
     """Raise OffsetTrimmed if `offset` is below the stream's log start offset."""
     if offset < stream.log_start_offset:
         raise OffsetTrimmed(

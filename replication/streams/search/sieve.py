@@ -57,7 +57,9 @@ class Sieve:
         A pattern takes a third less time per call than `bytes.find`.
         """
 
-    def passing(self, values: Sequence[bytes | None], slow_bytes: float = inf) -> Sequence[int]:
+    def candidate_positions(
+        self, values: Sequence[bytes | None], slow_bytes: float = inf
+    ) -> Sequence[int]:
         """Return the positions of those records' `values` that may match; see `columns`."""
         numbers: Sequence[int] = range(len(values))
         if (needle := self._rare_needle(values)) is not None:
@@ -83,7 +85,7 @@ class Sieve:
         self, batch: Batch, offsets: Sequence[int], rows: Sequence[Row], slow_bytes: float = inf
     ) -> list[StoredRecord]:
         """Return those of a batch's `rows`, which are at `offsets`, that may match."""
-        passing = self.passing([row[1] for row in rows], slow_bytes)
+        passing = self.candidate_positions([row[1] for row in rows], slow_bytes)
         return [batch.stored(offsets[at] - batch.base_offset, rows[at]) for at in passing]
 
     def _rare_needle(self, values: Sequence[bytes | None]) -> Callable[[bytes], object] | None:

@@ -17,7 +17,7 @@ from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.indexes.members import Cell, cell_of, columns, is_member
 from cute_logger.storage.indexes.values import Source, Value
 
-from .parts import JOB_COST, VALUE_COST, Page, Scanned, is_match
+from .parts import JOB_COST, VALUE_COST, Page, ScanResult, is_match
 from .query import Query
 from .sieve import pieces
 
@@ -30,7 +30,7 @@ Counts: TypeAlias = Counter[tuple[int, Cell]]
 _value, _timestamp = itemgetter(1), itemgetter(3)
 
 
-class AskedCount(NamedTuple):
+class CountRequest(NamedTuple):
     """The way in which a client wants the matches of a query counted."""
 
     step_ms: int | None = None
@@ -38,7 +38,7 @@ class AskedCount(NamedTuple):
     """The name of a field, as in a filter."""
 
 
-class Tally(Page):
+class CountingPage(Page):
     """A page that counts matches instead of holding them.
 
     Its limits are checked between the pieces of a batch, so it ends early but drops no value.
@@ -56,13 +56,13 @@ class Tally(Page):
 
     def scan(
         self, batches: Iterable[Batch], offsets: range, query: Query, *, is_down: bool
-    ) -> Scanned:
+    ) -> ScanResult:
         """Count the matches among `offsets`, as far as `parts.matches` would scan."""
         size, seen = 0, query.values_seen
 
-        def result(reached: int) -> Scanned:
+        def result(reached: int) -> ScanResult:
             reached = min(max(reached, offsets.start), offsets.stop)
-            return Scanned([], reached, size + VALUE_COST * (query.values_seen - seen))
+            return ScanResult([], reached, size + VALUE_COST * (query.values_seen - seen))
 
         for batch in batches:
             if size >= JOB_COST or self.is_full:
@@ -115,7 +115,7 @@ def _matching(batch: Batch, rows: list[Row], query: Query) -> list[Row]:
         if min(times) not in wanted or max(times) not in wanted:
             rows = [*compress(rows, map(wanted.__contains__, times))]
     if (sieve := query.sieve) is not None:
-        rows = [rows[number] for number in sieve.passing([*map(_value, rows)])]
+        rows = [rows[number] for number in sieve.candidate_positions([*map(_value, rows)])]
         if not sieve.is_exact:
             return [row for row in rows if is_match(query, batch.stored(0, row))]
     if query.contains is not None:

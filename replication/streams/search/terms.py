@@ -39,7 +39,7 @@ _LAST: Final = b"\xff" * 9
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class SearchRequest:
     """A client's search: `eq`, or `prefix`, or a range by `ge`, `lt` or both."""
 
     eq: bytes | None = None
@@ -63,18 +63,18 @@ class Asked:
 class Terms:
     """A client's search, with its terms parsed into the values of the index's source."""
 
-    def __init__(self, asked: Asked, source: Source) -> None:
+    def __init__(self, asked: SearchRequest, source: Source) -> None:
         """Parse `asked`. Raises BadSearch."""
         _check(asked)
         self.is_descending = asked.is_descending
         self.source = source
         self._prefix = asked.prefix
         self.eq, self._ge, self._lt = (
-            None if term is None else parsed(term, asked.type, source)
+            None if term is None else parse_term(term, asked.type, source)
             for term in (asked.eq, asked.ge, asked.lt)
         )
         bounds = [each for each in (self._ge, self._lt) if each is not None]
-        self._ranks = _ranks_like(bounds[0]) if len(bounds) == 1 else range(NULL, TEXT + 1)
+        self._ranks = _ranks_of_type(bounds[0]) if len(bounds) == 1 else range(NULL, TEXT + 1)
         """The value types (ranks) that the range covers: with one bound, only that bound's type."""
 
     def types(self) -> dict[str, str]:
@@ -108,7 +108,7 @@ class Terms:
         return (self._ge is None or value >= self._ge) and (self._lt is None or value < self._lt)
 
 
-def parsed(term: bytes, type_: TermType, source: Source) -> Value:
+def parse_term(term: bytes, type_: TermType, source: Source) -> Value:
     """Parse a search or condition term into an index value. Raises BadSearch."""
     if type_ == "auto":
         return source.parse(term)
@@ -124,7 +124,7 @@ def parsed(term: bytes, type_: TermType, source: Source) -> Value:
     return value
 
 
-def _check(asked: Asked) -> None:
+def _check(asked: SearchRequest) -> None:
     ranges = asked.ge is not None or asked.lt is not None
     given = [asked.eq is not None, asked.prefix is not None, ranges]
     if not any(given):
@@ -136,7 +136,7 @@ def _check(asked: Asked) -> None:
         )
 
 
-def _ranks_like(value: Value) -> range:
+def _ranks_of_type(value: Value) -> range:
     """Return the ranks of the values that have the type of `value`."""
     rank = value.rank
     return range(FALSE, TRUE + 1) if rank in (FALSE, TRUE) else range(rank, rank + 1)

@@ -19,8 +19,8 @@ from ...state.stream import Stream
 from ..indexes.indexer import Indexer
 from ..indexes.segment_content import filter_name
 from ..indexes.time_content import TimeContent
-from .downward import Descent
 from .parts import Reader
+from .reverse_reader import ReverseReader
 
 BUDGET_BYTES: Final = 512 << 20
 """Cost that one page may spend on making and loading blocks."""
@@ -36,7 +36,7 @@ _STEP_COST: Final = 1 << 10
 _STEPS_AT_A_TIME: Final = 1_000
 
 
-class _Gone(Exception):
+class _StreamDeleted(Exception):
     """The stream was deleted."""
 
 
@@ -63,20 +63,20 @@ class TimeSkip:
         self._steps = 0
         self._spent_s = 0.0
 
-    async def up(self, stream: Stream, start: int, end: int) -> int:
+    async def skip_forward(self, stream: Stream, start: int, end: int) -> int:
         """Return the first offset from `start` on that may be in the range; at most `end`."""
         end = min(end, stream.next_offset)
-        while start < end and (block := await self._outside(stream, start, is_down=False)):
+        while start < end and (block := await self._skippable_block(stream, start, is_down=False)):
             start = min(block.end, end)
         return start
 
-    async def down(self, stream: Stream, start: int, end: int) -> int:
+    async def skip_backward(self, stream: Stream, start: int, end: int) -> int:
         """Return the last offset below `end` that may be in the range, plus 1; at least `start`."""
-        while start < end and (block := await self._outside(stream, end - 1, is_down=True)):
+        while start < end and (block := await self._skippable_block(stream, end - 1, is_down=True)):
             end = max(block.start, start, min(end - 1, stream.log_start_offset))
         return end
 
-    async def _outside(self, stream: Stream, offset: int, *, is_down: bool) -> Block | None:
+    async def _skippable_block(self, stream: Stream, offset: int, *, is_down: bool) -> Block | None:
         """Return a block that holds `offset` and has no record in the range, if there is one."""
         is_spent = self._left <= 0 or self._spent_s > BUDGET_S
         if self._times is None or is_spent or offset < stream.log_start_offset:
@@ -105,8 +105,8 @@ class TimeSkip:
         if isinstance(found, range) and self._may_read and not _is_newest(stream, row, found):
             began = clock.now()
             if content is not None:
-                content.stand_back(began)
-            for block in await self._made(stream, row, found, offset, is_down=is_down):
+                content.pause_reads(began)
+            for block in await self._build_block(stream, row, found, offset, is_down=is_down):
                 known.add(block, offsets)
             self._spent_s += clock.now() - began
             self._indexer.blocks.of(stream, name)
@@ -126,27 +126,27 @@ class TimeSkip:
             content.discard(name)
         else:
             known.blocks = blocks
-            content.note(name, blocks)
+            content.record_total(name, blocks)
             self._indexer.blocks.of(content.stream, name)
 
-    async def _made(
+    async def _build_block(
         self, stream: Stream, row: SegmentRow, gap: range, offset: int, *, is_down: bool
     ) -> list[Block]:
         """Read the part of `gap` that begins or ends with `offset`, and return its blocks."""
 
         async def read(start: int, bytes_max: int) -> list[Batch]:
             if not (found := await self._reader.batches(stream, start, bytes_max)):
-                raise _Gone
+                raise _StreamDeleted
             return found
 
         try:
             if is_down:
-                descent = Descent(read, offset + 1, _offset_bytes(row))
+                descent = ReverseReader(read, offset + 1, _offset_bytes(row))
                 batches = await descent.next(gap.start, _PIECE_BLOCKS * BLOCK_BYTES)
             else:
                 batches = await read(offset, _PIECE_BLOCKS * BLOCK_BYTES)
                 batches = [each for each in batches if each.base_offset < gap.stop]
-        except (OffsetTrimmed, _Gone):
+        except (OffsetTrimmed, _StreamDeleted):
             return []  # the caller's read finds out
         if not batches:
             return []

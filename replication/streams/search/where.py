@@ -9,7 +9,7 @@ from cute_logger.common.contains import Contains
 from cute_logger.common.where import Groups, source_named
 from cute_logger.storage.indexes.values import Value, text
 
-from ...model.partitions import whole_of
+from ...model.partitions import base_stream_name
 from ...state.stream import Stream
 from ..indexes.tree_content import find_source
 from .query import Query, Term
@@ -19,19 +19,19 @@ def sources_in(
     streams: Mapping[str, Stream], stream: Stream, names: Iterable[str]
 ) -> dict[str, str]:
     """Return the source of each name. A partition also knows the index names of the first one."""
-    first = streams.get(whole_of(stream.name), stream)
+    first = streams.get(base_stream_name(stream.name), stream)
     indexes = {name: each.on for name, each in (first.indexes | stream.indexes).items()}
     return {name: source_named(name, indexes) for name in names}
 
 
-def _unindexed(on: str, values: list[Value]) -> Term:
+def _unindexed_term(on: str, values: list[Value]) -> Term:
     return Term(find_source(on), values)
 
 
 def terms_of(
     where: Groups,
     sources: Mapping[str, str],
-    term_of: Callable[[str, list[Value]], Term] = _unindexed,
+    term_of: Callable[[str, list[Value]], Term] = _unindexed_term,
 ) -> list[list[Term]]:
     """Return the items of a query. `term_of` makes those terms that an index may serve."""
     items: list[list[Term]] = [[] for _ in where]
@@ -48,10 +48,10 @@ def terms_of(
 
 
 @lru_cache(maxsize=128)
-def scanning(
+def scan_filter(
     where: Groups | None, sources: tuple[tuple[str, str], ...], contains: Contains | None
 ) -> Query:
     """Return the filter of a read, which uses no index. Reads share it, and must not change it."""
-    query = Query([[]]) if where is None else Query(terms_of(where, dict(sources))).sieved()
+    query = Query([[]]) if where is None else Query(terms_of(where, dict(sources))).with_prefilter()
     query.contains = contains
     return query

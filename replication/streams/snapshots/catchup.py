@@ -3,7 +3,7 @@
 The bytes in flight and their rate are limited, so that the leader's other work and this
 connection's heartbeats are not starved. Pieces fetched before an interruption are reused, even
 under a new leader, because replicas are identical byte for byte. For the same reason a nearby node
-can send the segments instead of a distant leader (`neighbours.py`).
+can send the segments instead of a distant leader (`source_choice.py`).
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from ...raft.messages import NO_SNAPSHOT, Message, SnapshotData, SnapshotOffer, 
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from ...state.sections import BadCheckpoint, StreamRow, decode_section, log_states
-from ...transport.fetcher import PIECE_BYTES, Asked, DiskJob, Fetcher, GiveUp, Pause, Steps
+from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, PendingRequest, Steps
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
-from .neighbours import Neighbours
+from .source_choice import SourceChooser
 from .staging import BadSnapshot, Piece, Staging, plan
 
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
@@ -43,7 +43,7 @@ WAIT_S = 0.1
 """Polling interval while waiting for a nearby node's fetch, or for disk space."""
 
 
-class Ask(NamedTuple):
+class ByteRange(NamedTuple):
     """A byte range to request: of a segment or, without a stream, of the checkpoint."""
 
     stream_id: int | None
@@ -62,8 +62,8 @@ class _Request:
     """A range in flight, and where to write it."""
 
     write: Write
-    ask: Ask
-    asked: Asked
+    ask: ByteRange
+    asked: PendingRequest
 
     @property
     def data(self) -> bytes | None:
@@ -87,7 +87,7 @@ class Catchup:
         send: Callable[[str, Message], object],
         on_fetched: Callable[[], None],
         bytes_per_s: int,
-        neighbours: Neighbours | None = None,
+        neighbours: SourceChooser | None = None,
         room_bytes: Callable[[], float] = lambda: float("inf"),
     ) -> None:
         """Create the fetcher.
@@ -115,7 +115,7 @@ class Catchup:
         """Raft index of the snapshot being fetched; None if none is."""
         return self._offer.index if self._offer is not None and self._fetcher.is_busy else None
 
-    def offered(self, leader: str, offer: SnapshotOffer) -> None:
+    def on_offer(self, leader: str, offer: SnapshotOffer) -> None:
         """Start or continue fetching the offered snapshot; an offer comes with each heartbeat."""
         known = self._offer
         same = known is not None and (known.index, known.size) == (offer.index, offer.size)
@@ -133,7 +133,7 @@ class Catchup:
             self._keep_alive_at = clock.now() + KEEP_ALIVE_S
             self._send(self._leader, SnapshotRead(0, offer.index, None, 0, 0, 1))
         if self._fetcher.awaited_peer == self._leader:
-            self._fetcher.ask_again()
+            self._fetcher.resend_if_overdue()
         else:
             self._fetcher.stop_waiting(clock.now())
 
@@ -142,7 +142,7 @@ class Catchup:
         self._fetcher.give_up()
         self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
 
-    def arrived(self, peer: str, message: SnapshotData) -> None:
+    def on_data(self, peer: str, message: SnapshotData) -> None:
         """Handle received snapshot data.
 
         If the leader sends none, its snapshot is gone, and the fetch waits for a new offer.
@@ -157,25 +157,29 @@ class Catchup:
     def _fetch(self, offer: SnapshotOffer) -> Steps:
         staging = self._staging
         yield staging.begin
-        for path in (yield staging.doubtful):
+        for path in (yield staging.unsynced_paths):
             yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
-        checkpoint = _asks(None, 0, 0, offer.size)
+        checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
-        pieces, local = yield from self._unless_bad(self._compare)
+        pieces, local = yield from self._run_or_give_up(self._compare)
         starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
-            for piece, start in sorted(zip(pieces, starts, strict=True), key=_urgency)
-            for ask in _asks(piece.stream_id, piece.base_offset, start, piece.end, piece.generation)
+            for piece, start in sorted(zip(pieces, starts, strict=True), key=_fetch_priority)
+            for ask in _byte_ranges(
+                piece.stream_id, piece.base_offset, start, piece.end, piece.generation
+            )
         )
         # A piece that continues a segment is copied when it is installed.
-        yield from self._room_for(max((p.end - p.start for p in pieces if p.start), default=0))
-        yield from self._unless_bad(partial(staging.commit, pieces, local))
+        yield from self._wait_for_space(
+            max((p.end - p.start for p in pieces if p.start), default=0)
+        )
+        yield from self._run_or_give_up(partial(staging.commit, pieces, local))
         size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
 
-    def _receive(self, wanted: Iterable[tuple[Write, Ask]]) -> Steps:
+    def _receive(self, wanted: Iterable[tuple[Write, ByteRange]]) -> Steps:
         """Request all ranges, many at a time, and write them in order."""
         in_flight, size = deque[_Request](), 0
         for write, ask in wanted:
@@ -186,11 +190,11 @@ class Catchup:
                 yield Pause(clock.now() + WAIT_S)
             if self._next_ask_at > clock.now():
                 yield Pause(self._next_ask_at)
-            in_flight.append(_Request(write, ask, self._ask_for(ask, source)))
+            in_flight.append(_Request(write, ask, self._request_range(ask, source)))
         while in_flight:
             yield from self._write_oldest(in_flight)
 
-    def _room_for(self, size: int) -> Steps:
+    def _wait_for_space(self, size: int) -> Steps:
         """Wait until the disk has room for `size` more bytes; the leader need not wait too."""
         if size <= self._room_bytes():
             return
@@ -200,7 +204,7 @@ class Catchup:
             yield Pause(clock.now() + WAIT_S)
         self._keep_alive_at = clock.now()
 
-    def _source_of(self, ask: Ask) -> str | None:
+    def _source_of(self, ask: ByteRange) -> str | None:
         """Return the node to request a range from; None to wait for a nearby node's fetch."""
         assert self._offer is not None
         if self._neighbours is not None and ask.stream_id is not None:
@@ -220,7 +224,7 @@ class Catchup:
             for each in in_flight:
                 if each.asked.peer == asked.peer and each.data is None:
                     self._fetcher.forget(each.asked)
-                    each.asked = self._ask_for(each.ask, self._leader)
+                    each.asked = self._request_range(each.ask, self._leader)
             return 0
         writes, size = list[Callable[[], None]](), 0
         # Only a file's last range is short, so no two of these writes are to the same file.
@@ -231,8 +235,8 @@ class Catchup:
             size += len(data)
             if len(writes) == STEP_WRITES:
                 break
-        yield from self._room_for(size)
-        yield partial(self._staging.write_together, writes)
+        yield from self._wait_for_space(size)
+        yield partial(self._staging.write_pieces, writes)
         self.fetched_bytes += size
         return size
 
@@ -250,7 +254,7 @@ class Catchup:
         local = self._stream_files.local_extents(wanted)
         return plan(wanted, local, {row.id: row.chain for row in rows}), local
 
-    def _unless_bad(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
+    def _run_or_give_up(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
         """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""
 
         def checked() -> Any:
@@ -266,7 +270,7 @@ class Catchup:
             raise GiveUp
         return result
 
-    def _ask_for(self, ask: Ask, source: str) -> Asked:
+    def _request_range(self, ask: ByteRange, source: str) -> PendingRequest:
         assert self._offer is not None
         due = max(self._next_ask_at, clock.now() - PACE_SLACK_S)
         self._next_ask_at = due + ask.length / self.bytes_per_s
@@ -276,7 +280,7 @@ class Catchup:
         return self._fetcher.ask(source, SnapshotRead, index, *ask)
 
 
-def _urgency(planned: tuple[Piece, int]) -> tuple[bool, int]:
+def _fetch_priority(planned: tuple[Piece, int]) -> tuple[bool, int]:
     """Return the sort key of a piece and the position at which its fetch starts.
 
     If the leader holds no segments, an attempt must reach the short-lived ones before they vanish.
@@ -286,9 +290,9 @@ def _urgency(planned: tuple[Piece, int]) -> tuple[bool, int]:
     return start > 0, -piece.stream_id
 
 
-def _asks(
+def _byte_ranges(
     stream_id: int | None, base_offset: int, start: int, end: int, generation: int = 0
-) -> Iterator[Ask]:
+) -> Iterator[ByteRange]:
     for position in range(start, end, PIECE_BYTES):
         length = min(PIECE_BYTES, end - position)
-        yield Ask(stream_id, base_offset, position, length, generation)
+        yield ByteRange(stream_id, base_offset, position, length, generation)

@@ -10,8 +10,8 @@ from ...raft.messages import SnapshotData, SnapshotRead
 from ...raft.progress import SnapshotMark
 from ..disk.work_context import WorkContext
 from .catchup import Catchup
-from .neighbours import Neighbours
 from .source import SegmentSource, SnapshotSource
+from .source_choice import SourceChooser
 from .staging import Staging
 
 
@@ -19,7 +19,7 @@ class SnapshotExchange:
     def __init__(
         self,
         context: WorkContext,
-        neighbours: Neighbours,
+        neighbours: SourceChooser,
         *,
         on_fetched: Callable[[], None],
         on_damaged: Callable[[], None],
@@ -75,7 +75,7 @@ class SnapshotExchange:
         core, source, catchup = self._core, self._source, self._catchup
         if core.needs_snapshot:
             core.needs_snapshot = False
-            source.want()
+            source.pin()
         source.poll()
         if source.pinned is not None and core.all_caught_up():
             source.release()  # a pinned snapshot pauses compaction
@@ -85,7 +85,7 @@ class SnapshotExchange:
             core.snapshot = SnapshotMark(pinned.index, pinned.term, pinned.size)
         offered, core.offered = core.offered, None
         if offered is not None:
-            catchup.offered(*offered)
+            catchup.on_offer(*offered)
         if catchup.index is not None and core.commit_index() >= catchup.index:
             catchup.cancel()
 
@@ -100,4 +100,4 @@ class SnapshotExchange:
         self._source.serve(request, callback)
 
     def on_data(self, peer: str, message: SnapshotData) -> None:
-        self._catchup.arrived(peer, message)
+        self._catchup.on_data(peer, message)

@@ -25,7 +25,7 @@ from ...raft.messages import NO_SNAPSHOT, SnapshotRead
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
 from ..disk.holds import SNAPSHOT
-from ..disk.holds import Pinned as Pinned
+from ..disk.holds import PinnedCheckpoint as Pinned
 from ..disk.stream_files import StreamFiles
 
 logger = logging.getLogger("cute_logger.replication.snapshots.source")  # the released name
@@ -46,14 +46,14 @@ class DamagedRead(NamedTuple):
     damage: DamagedBatch
 
 
-class Outdated(NamedTuple):
+class OutdatedRead(NamedTuple):
     """The result of reading a damaged segment that was trimmed, replaced or deleted.
 
     Only an old checkpoint lists the segment, so a new checkpoint is needed.
     """
 
 
-SegmentBytes: TypeAlias = bytes | DamagedRead | Outdated | None
+SegmentBytes: TypeAlias = bytes | DamagedRead | OutdatedRead | None
 
 
 class SegmentSource:
@@ -81,15 +81,15 @@ class SegmentSource:
         )
         if not is_current and (position == 0 or self._sound_until.get(path, 0.0) <= clock.now()):
             self._sound_until.pop(path, None)
-            if not self._is_sound(path):
-                return Outdated()
+            if not self._is_intact(path):
+                return OutdatedRead()
             if len(self._sound_until) >= _SOUND_MAX:
                 del self._sound_until[next(iter(self._sound_until))]
             self._sound_until[path] = clock.now() + _SOUND_S
         with closing(self._files.open(path)) as segment:
             return segment.read_at(position, length) or None
 
-    def _is_sound(self, path: str) -> bool:
+    def _is_intact(self, path: str) -> bool:
         """Return whether a whole segment is intact; no log verifies one that has left it."""
         store = Store.open(self._files, path, is_durable=True)
         try:
@@ -125,14 +125,16 @@ class SnapshotSource:
         self._opening = False
         self._read_at = 0.0
 
-    def want(self) -> None:
+    def pin(self) -> None:
         """Pin the newest checkpoint for a follower, unless one is pinned."""
         if self.pinned is None and not self._opening:
             self._opening = True
             self._read_at = clock.now()
-            self._jobs.run(WorkerThread.STREAMS, partial(self._holds.begin, SNAPSHOT), self._opened)
+            self._jobs.run(
+                WorkerThread.STREAMS, partial(self._holds.begin, SNAPSHOT), self._on_opened
+            )
 
-    def _opened(self, done: Future[Pinned | None]) -> None:
+    def _on_opened(self, done: Future[Pinned | None]) -> None:
         self._opening = False
         try:
             self.pinned = done.result()
@@ -158,7 +160,7 @@ class SnapshotSource:
         """
         if request.index == NO_SNAPSHOT and request.stream_id is not None:
             job = partial(self._read_segment, request.stream_id, request)
-            self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, callback, False))
+            self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_served, callback, False))
             return
         pinned = self.pinned
         if pinned is None or request.index != pinned.index:
@@ -167,7 +169,7 @@ class SnapshotSource:
         self._read_at = clock.now()
         self._holds.renew(SNAPSHOT)
         job = partial(self._read, pinned.file, request)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, callback, True))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_served, callback, True))
 
     def _read(self, file: File, request: SnapshotRead) -> SegmentBytes:
         if request.stream_id is None:
@@ -179,11 +181,11 @@ class SnapshotSource:
         length = min(request.length, PIECE_BYTES_MAX)
         return self._segments.read(stream_id, name, request.position, length)
 
-    def _served(
+    def _on_served(
         self, callback: Callable[[bytes | None], None], is_pinned: bool, done: Future[SegmentBytes]
     ) -> None:
         data = done.result()
-        if isinstance(data, Outdated):
+        if isinstance(data, OutdatedRead):
             self._on_damaged()
             data = None
         if isinstance(data, DamagedRead):

@@ -25,7 +25,7 @@ from functools import partial
 
 from cute_logger.storage.batches.batch import CHAIN_START
 from cute_logger.storage.errors import CorruptBatch, Damaged, StorageError
-from cute_logger.storage.filesystem import FileSystem, write_again
+from cute_logger.storage.filesystem import FileSystem, rewrite_file
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.log import LogState
@@ -117,7 +117,7 @@ class Staging:
         with closing(self._files.open(path)) as file:
             return min(file.size(), piece.end - piece.start)
 
-    def doubtful(self) -> list[str]:
+    def unsynced_paths(self) -> list[str]:
         """Return the paths of pieces left by an earlier process, which may not be durable.
 
         Call `make_durable` on each before appending to it.
@@ -134,7 +134,7 @@ class Staging:
             return  # it was discarded
         with closing(self._files.open(path)) as file:
             size = file.size()
-            write_again(file, max(0, size - length), size)
+            rewrite_file(file, max(0, size - length), size)
             file.sync()
         self._sure.add(path)
 
@@ -149,7 +149,7 @@ class Staging:
         self._write(path, position - piece.start, data, syncs=True)
         self._sure.add(path)
 
-    def write_together(self, writes: Sequence[Callable[[], None]]) -> None:
+    def write_pieces(self, writes: Sequence[Callable[[], None]]) -> None:
         """Make calls of `write_piece` for different pieces at once, so their fsyncs overlap."""
         call_all(writes, sync_threads(self._files))
 
@@ -199,7 +199,7 @@ class Staging:
         for piece in pieces:
             if piece.stream_id != stream_id or piece.start or piece.base_offset != due:
                 stream_id = piece.stream_id
-                chain, due = _joint(piece, local.get(stream_id))
+                chain, due = _expected_link(piece, local.get(stream_id))
             chain, due = self._verify_piece(piece, chain, due)
 
     def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
@@ -268,7 +268,7 @@ def plan(
     return pieces
 
 
-def _joint(piece: Piece, local: LocalExtent | None) -> tuple[bytes | None, int]:
+def _expected_link(piece: Piece, local: LocalExtent | None) -> tuple[bytes | None, int]:
     """Return the chain digest and offset expected at the start of `piece`.
 
     This is for a piece that does not follow another piece. The digest is None if it is unknown.

@@ -25,7 +25,7 @@ class Cluster(World):
             self.nodes[node_id] = node
             self.network.add(node)
 
-    def begin_again(self, checks: Checks | None = None) -> None:
+    def reset(self, checks: Checks | None = None) -> None:
         """Drop all scheduled steps, and use `checks` or new checks. All nodes must be down."""
         self.scheduler.clear()
         self.checks = checks or Checks(self, self.nodes)

@@ -71,7 +71,7 @@ class Mode:
     varies: bool = True
     """True if each seed plays only some of the faults, at its own rate and load."""
 
-    def drawn(self, rng: Random) -> Mode:
+    def variant_for(self, rng: Random) -> Mode:
         """Return the variation of this mode that one seed plays.
 
         Runs that differ find more than runs that all do a little of everything, and most bugs need

@@ -18,7 +18,7 @@ from cute_logger.replication.engine import forced_recovery, log_writer
 from cute_logger.replication.raft import core as raft
 from cute_logger.replication.raft import following, leading
 from cute_logger.replication.raft.upstream import Peer
-from cute_logger.replication.runtime import clock, descriptors, mapped, memory
+from cute_logger.replication.runtime import clock, descriptors, mapped_reads, memory
 from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.disk import checkpoints, stream_files
@@ -56,7 +56,7 @@ def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
     folders, pages = Random(f"folders {seed}"), Random(f"pages {seed}")
     replaced: list[tuple[Any, str, Any]] = [
         (clock, "now", monotonic),
-        (clock, "sleep", _nothing),
+        (clock, "sleep", _no_op),
         (forced_recovery, "time", SimpleNamespace(time_ns=lambda: int(monotonic() * 1e9))),
         (flush, "perf_counter", monotonic),
         (syncobj, "monotonicTime", monotonic),
@@ -64,8 +64,8 @@ def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
         (Peer, "__hash__", _stable_hash),
         (secrets, "randbelow", Random(f"segments {seed}").randrange),
         (secrets, "token_hex", lambda size: folders.randbytes(size).hex()),
-        (memory, "give_back", _nothing),
-        (mapped, "page_faults", lambda: pages.random() < PAGE_FAULT_SHARE),
+        (memory, "release_free_memory", _no_op),
+        (mapped_reads, "page_faults", lambda: pages.random() < PAGE_FAULT_SHARE),
         *BOUNDS,
     ]
     originals = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
@@ -78,7 +78,7 @@ def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
             setattr(owner, name, value)
 
 
-def _nothing(*_: object) -> None:
+def _no_op(*_: object) -> None:
     """Do nothing, in place of sleeping or of giving memory back to the system."""
 
 
@@ -93,7 +93,7 @@ def _stable_hash_of(node_id: str) -> int:
 
 
 @contextmanager
-def no_collection() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Collect garbage only once, at the end: a seed is short."""
     was_enabled = gc.isenabled()
     gc.disable()

@@ -28,14 +28,14 @@ from .clients.keyed_appenders import KeyedAppender
 from .clients.operators import Operator
 from .clients.order_readers import OrderReader
 from .clients.readers import Reader
-from .clients.remakers import Remaker
+from .clients.stream_recreators import StreamRecreator
 from .clients.transactors import Transactor
 from .clients.workers import Worker
 from .cluster import Cluster
 from .error_log import captured_errors
 from .faults.faults import Faults
 from .modes import MODES, Mode
-from .patching import no_collection, patched
+from .patching import gc_disabled, patched
 from .site_failover import SiteFailover
 from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
@@ -81,7 +81,7 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
         listening = captured_errors(world)
-        with closing(simulation), patched(world.monotonic, seed), listening, no_collection():
+        with closing(simulation), patched(world.monotonic, seed), listening, gc_disabled():
             simulation.run()
     return simulation.result()
 
@@ -111,18 +111,18 @@ class Simulation:
         self._faults.begin()
         world.scheduler.run_until(world.mode.duration_s)
         for _ in range(LONGER_S):
-            if not self._has_substance():
+            if not self._has_enough_activity():
                 world.scheduler.run_until(world.scheduler.now + 1)
         world.trace.add("faults end")
         world.is_healing = True
         self._faults.heal()
         if self._converge_and_check():
             self._lose_all_power()
-        self._check_substance()
+        self._check_activity()
         if world.mode.is_restored and not world.checks.violations:
-            self._restore([each for each in clients if not isinstance(each, Remaker)])
+            self._restore([each for each in clients if not isinstance(each, StreamRecreator)])
         if world.mode.is_made_again and not world.checks.violations:
-            self._make_again()
+            self._recreate_cluster()
         if world.mode.has_second_site and not world.checks.violations:
             SiteFailover(world).run()
 
@@ -158,7 +158,7 @@ class Simulation:
             yield from (Decider(world, Random(f"decider {n} {seed}"), n) for n in numbers)
         if world.mode.has_operator:
             yield Operator(world, Random(f"operator {seed}"))
-            yield Remaker(world, Random(f"remaker {seed}"))
+            yield StreamRecreator(world, Random(f"remaker {seed}"))
         if world.mode.readers:
             yield OrderReader(world, Random(f"order {seed}"))
 
@@ -173,7 +173,7 @@ class Simulation:
             node.start_after(0.1)
         self._converge_and_check()
 
-    def _make_again(self) -> None:
+    def _recreate_cluster(self) -> None:
         """Bootstrap another cluster on the same machines, with empty data folders.
 
         Their secondary indexes, on another disk, are still those of the former cluster.
@@ -183,7 +183,7 @@ class Simulation:
         for node in world.nodes.values():
             node.kill(power=False)
             node.empty_disk()
-        world.begin_again()
+        world.reset()
         self._history = History()
         self._resume([*self._clients()], AGAIN_S)
         world.is_healing = True
@@ -210,7 +210,7 @@ class Simulation:
             node.kill(power=False)
         copy, checks, copied_at = deepcopy(source.disk), world.copied_checks(), world.scheduler.now
         world.is_set_back = True
-        world.begin_again(world.checks)
+        world.reset(world.checks)
         self._resume(clients, SINCE_COPY_S)
         if world.checks.violations:
             return
@@ -221,7 +221,7 @@ class Simulation:
         self._history.forget_since(copied_at)
         source.restore(copy, cluster_id)
         checks.continue_after(world.checks)
-        world.begin_again(checks)
+        world.reset(checks)
         self._resume(clients, AGAIN_S)
         world.is_healing = True
         self._converge_and_check()
@@ -276,7 +276,7 @@ class Simulation:
             machine.staging_streams.keys() - machine.open_transactions.staging_ids()
             for machine in machines
         )
-        written &= all(map(self._world.checks.ages.are_over, machines))
+        written &= all(map(self._world.checks.ages.all_expired, machines))
         is_raised = all(machine.feature_level == NEWEST_LEVEL for machine in machines)
         synced = all(process.core.synced for process in processes)
         is_converged = last == applied and len(last) == 1 and written and is_raised and synced
@@ -296,14 +296,14 @@ class Simulation:
             checks.violate, {name: _by_offset(batches.get(name, [])) for name in STREAMS}
         )
 
-    def _has_substance(self) -> bool:
+    def _has_enough_activity(self) -> bool:
         """Return whether anything was acknowledged and read: an idle run proves nothing."""
         has_read = self._world.checks.reads or not self._world.mode.readers
         return bool(self._history.acked() and has_read)
 
-    def _check_substance(self) -> None:
+    def _check_activity(self) -> None:
         checks = self._world.checks
-        if not checks.violations and not self._has_substance():
+        if not checks.violations and not self._has_enough_activity():
             text = f"{len(self._history.acked())} acknowledged, {checks.reads} reads"
             checks.violate("vacuous", text)
 

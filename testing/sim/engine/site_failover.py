@@ -16,7 +16,7 @@ from cute_logger.replication.api.writes import batch_of
 from cute_logger.replication.engine import fenced_folder, forced_recovery
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.model.types import Append
-from cute_logger.replication.raft.members import added
+from cute_logger.replication.raft.members import with_member
 from cute_logger.storage.batches.record import Record, encode_records
 
 from .checks.site_checks import SiteChecks
@@ -61,21 +61,21 @@ class SiteFailover:
         self._checks.violations = before.violations
         for node in world.nodes.values():
             node.kill(power=False)
-        world.begin_again(self._checks)
+        world.reset(self._checks)
         world.network.far = {self._successor.id, self._other.id}
         world.network.line_s = self._rng.uniform(0.02, 0.1)
         for node in world.nodes.values():
             node.start_after(0.1)
         self._append()
         with suppress(Failed):
-            self._play()
+            self._run_failover()
         world.checks = before
 
-    def _play(self) -> None:
+    def _run_failover(self) -> None:
         rng, successor, other = self._rng, self._successor, self._other
         self._add(self._old, [successor, other], as_voter=False)
         self._cut(self._first)
-        self._pass(rng.uniform(0.5, 3.0))
+        self._run_for(rng.uniform(0.5, 3.0))
         self._check_loss()
         burns, is_rehearsal, has_sibling = (rng.random() < share for share in (0.6, 0.2, 0.25))
         for node in self._first if burns else ():
@@ -83,7 +83,7 @@ class SiteFailover:
         self._checks.replaced = None if is_rehearsal else self._old
         successors = [successor, other] if has_sibling else [successor]
         new = [self._force(node, is_rehearsal=is_rehearsal) for node in successors]
-        self._pass(1.0)
+        self._run_for(1.0)
         met_at, is_whole = self._world.scheduler.now, rng.random() < 0.6
         self._world.network.heal()
         # the others must learn it from that one node
@@ -91,17 +91,17 @@ class SiteFailover:
         for node in self._first:
             node.start_after(rng.uniform(0.0, 0.2))
         if is_rehearsal:
-            self._pass(3.0)
-            self._see_appends(self._old, *new)
+            self._run_for(3.0)
+            self._wait_for_appends(self._old, *new)
             return
         old = [node for node in self._world.nodes.values() if node not in successors]
-        self._until(lambda: all(node.id in self._checks.fenced for node in old), "a fence")
+        self._run_until(lambda: all(node.id in self._checks.fenced for node in old), "a fence")
         if burns and is_whole and self._checks.acks_of(self._old, met_at):
             self._fail("the old site acknowledges on its return", str(self._checks.acks[-1]))
         self._restart_alone()
-        self._see_appends(*new)
+        self._wait_for_appends(*new)
         if not has_sibling:
-            (self._way_out if rng.random() < 0.25 else self._way_back)(old, new[0])
+            (self._lift_fences if rng.random() < 0.25 else self._fail_back)(old, new[0])
 
     def _restart_alone(self) -> None:
         """Power-cycle the first site during a partition, to check that the fence is durable."""
@@ -109,21 +109,21 @@ class SiteFailover:
         for node in self._first:
             node.kill(power=True)
             node.start_after(0.1)
-        self._pass(3.0)
+        self._run_for(3.0)
         self._world.network.heal()
 
-    def _way_out(self, old: list[SimNode], new: str) -> None:
+    def _lift_fences(self, old: list[SimNode], new: str) -> None:
         """Lift the fence on each old node; the running new cluster must not fence it again."""
         for node in old:
             with _stopped(node) as disk:
                 fenced_folder.overrule(DATA, new, files=disk)
             self._checks.fenced.remove(node.id)
-            self._pass(0.5)
+            self._run_for(0.5)
         self._checks.replaced = None
-        self._pass(2.0)
-        self._see_appends(self._old)
+        self._run_for(2.0)
+        self._wait_for_appends(self._old)
 
-    def _way_back(self, old: list[SimNode], new: str) -> None:
+    def _fail_back(self, old: list[SimNode], new: str) -> None:
         """Add the old nodes to the new cluster, by rejoin or on empty disks; compare the data."""
         for node in old:
             with _stopped(node) as disk:
@@ -136,11 +136,11 @@ class SiteFailover:
             self._world.scheduler.after(self._rng.uniform(5.0, 10.0), partial(_crash, node))
         self._add(new, old, as_voter=False)
         self._add(new, self._first, as_voter=True)
-        self._see_appends(new)
+        self._wait_for_appends(new)
         self._world.is_healing = True
         acked = {each.receipt.first_offset: each.value for each in self._checks.acks_of(new)}
         nodes = list(self._world.nodes.values())
-        self._until(lambda: all(_has_written(node, max(acked)) for node in nodes), "a rest")
+        self._run_until(lambda: all(_has_written(node, max(acked)) for node in nodes), "a rest")
         values = [_values(node)[: max(acked) + 1] for node in nodes]
         if any(each != values[0] for each in values):
             self._fail("nodes differ in the end", "after the way back")
@@ -154,7 +154,7 @@ class SiteFailover:
             return
         has, told = self._successor.process.core.journal.last_index, list[float]()
         lost = [each.at for each in self._checks.acks if each.receipt.index > has]
-        behind = partial(leader.process.engine.background.lag.behind, self._successor.id)
+        behind = partial(leader.process.engine.background.lag.lag_of, self._successor.id)
         leader.enter(lambda: told.extend(each.ms / 1000 for each in [behind()] if each))
         if lost and sum(told) < self._world.scheduler.now - lost[0] - UNDERSTATED_S:
             self._fail("the loss is understated", f"{told} s, the first at {lost[0]}")
@@ -188,15 +188,19 @@ class SiteFailover:
 
             def add() -> None:
                 with suppress(MembershipConflict):
-                    engine.change_members(added(members, node.id, (node.id, 0), as_voter=as_voter))
+                    engine.change_members(
+                        with_member(members, node.id, (node.id, 0), as_voter=as_voter)
+                    )
 
             leader.enter(add)
             return False
 
         for node in nodes:
-            self._until(partial(is_added, node), f"{node.id} as a member")
-        self._until(lambda: all(n.process and n.process.core.synced for n in nodes), "a catch-up")
-        self._pass(1.0)
+            self._run_until(partial(is_added, node), f"{node.id} as a member")
+        self._run_until(
+            lambda: all(n.process and n.process.core.synced for n in nodes), "a catch-up"
+        )
+        self._run_for(1.0)
 
     def _force(self, node: SimNode, *, is_rehearsal: bool) -> str:
         self._world.trace.add(f"{node.id} takes over")
@@ -218,19 +222,19 @@ class SiteFailover:
         leaders = (node for node in self._world.nodes.values() if node.is_leader)
         return next((node for node in leaders if node.members.cluster_id == cluster_id), None)
 
-    def _see_appends(self, *cluster_ids: str | None) -> None:
+    def _wait_for_appends(self, *cluster_ids: str | None) -> None:
         since = self._world.scheduler.now
         for each in cluster_ids:
-            self._until(partial(self._checks.acks_of, each, since), f"an append in {each}")
+            self._run_until(partial(self._checks.acks_of, each, since), f"an append in {each}")
 
-    def _until(self, condition: Callable[[], object], what: str) -> None:
+    def _run_until(self, condition: Callable[[], object], what: str) -> None:
         end = self._world.scheduler.now + DEADLINE_S
         while not condition():
             if self._world.scheduler.now > end:
                 self._fail("no convergence", f"{what} is missing")
-            self._pass(0.1)
+            self._run_for(0.1)
 
-    def _pass(self, seconds: float) -> None:
+    def _run_for(self, seconds: float) -> None:
         self._world.scheduler.run_until(self._world.scheduler.now + seconds)
         if self._checks.violations:
             raise Failed

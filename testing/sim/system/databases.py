@@ -28,13 +28,13 @@ class Cursor(sqlite3.Cursor):
     connection: Connection
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
-        return self.connection.patiently(partial(super().execute, sql, parameters))
+        return self.connection.retry_while_locked(partial(super().execute, sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
-        return self.connection.patiently(partial(super().executemany, sql, list(rows)))
+        return self.connection.retry_while_locked(partial(super().executemany, sql, list(rows)))
 
     def executescript(self, script: str, /) -> sqlite3.Cursor:
-        return self.connection.patiently(partial(super().executescript, script))
+        return self.connection.retry_while_locked(partial(super().executescript, script))
 
 
 class Connection(sqlite3.Connection):
@@ -56,7 +56,7 @@ class Connection(sqlite3.Connection):
         return self.cursor().executescript(*args)
 
     def commit(self) -> None:
-        self.patiently(super().commit)
+        self.retry_while_locked(super().commit)
 
     def __exit__(self, kind: type[BaseException] | None, *_: Any) -> Literal[False]:
         try:
@@ -66,7 +66,7 @@ class Connection(sqlite3.Connection):
             self.rollback()
         return False
 
-    def patiently(self, statement: Callable[[], T]) -> T:
+    def retry_while_locked(self, statement: Callable[[], T]) -> T:
         """Run a statement, retrying in virtual time while the database is locked.
 
         SQLite's own busy timeout would block the interpreter, so the lock's holder could never run.

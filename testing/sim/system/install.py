@@ -39,14 +39,14 @@ class LibraryNotSimulated(NotSimulated, ImportError):
     """A refused import; also an ImportError, so that an optional library counts as missing."""
 
 
-class _Refuser:
+class _ImportBlocker:
     @staticmethod
     def find_spec(name: str, *_: object) -> None:
         if name in REFUSED_LIBRARIES:
             raise LibraryNotSimulated(f"{name} opens real sockets: {REFUSED_LIBRARIES[name]}")
 
 
-def _refusing(what: str) -> Callable[..., None]:
+def _blocked_call(what: str) -> Callable[..., None]:
     return lambda *_, **__: kernel.refuse(what)
 
 
@@ -58,22 +58,26 @@ def install() -> None:
     from . import threads
 
     threads.install()  # before `logging` and `sqlite3` make their locks
-    from . import chance, databases, polling, process_state, sockets
+    from . import databases, determinism, polling, process_state, sockets
 
-    for part in (sockets, polling, chance, databases, process_state):
+    for part in (sockets, polling, determinism, databases, process_state):
         part.install()
     import ssl
 
     for name in ("wrap_socket", "wrap_bio"):
-        setattr(ssl.SSLContext, name, _refusing("TLS is not simulated: use http://, and no `ca`"))
+        setattr(
+            ssl.SSLContext, name, _blocked_call("TLS is not simulated: use http://, and no `ca`")
+        )
     for name in ("start_new", "start_new_thread", "start_joinable_thread"):
-        setattr(_thread, name, _refusing("a real thread is not simulated: use threading.Thread"))
+        setattr(
+            _thread, name, _blocked_call("a real thread is not simulated: use threading.Thread")
+        )
     for name in ("alarm", "setitimer"):
-        setattr(signal, name, _refusing("alarms are not simulated: use timeouts, or a thread"))
-    sys.meta_path.insert(0, _Refuser)
+        setattr(signal, name, _blocked_call("alarms are not simulated: use timeouts, or a thread"))
+    sys.meta_path.insert(0, _ImportBlocker)
 
 
-def refuse_the_rest(imported: list[str]) -> None:
+def block_unsimulated(imported: list[str]) -> None:
     """Block real sockets and subprocesses from now on; append imported modules to `imported`."""
 
     def audit(event: str, args: tuple[Any, ...]) -> None:

@@ -83,7 +83,7 @@ class Process:
         return now
 
     @contextmanager
-    def taking_no_time(self) -> Iterator[None]:
+    def frozen_time(self) -> Iterator[None]:
         """Undo the block's readings of the clock, so that it leaves no trace in the simulation."""
         before = self._time
         try:
@@ -168,9 +168,9 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
 
     def _set_alarm(self) -> None:
         self._alarm_at = self._deadline
-        kernel.scheduler.at(self._deadline, self._ring)
+        kernel.scheduler.at(self._deadline, self._on_alarm)
 
-    def _ring(self) -> None:
+    def _on_alarm(self) -> None:
         now = kernel.scheduler.now
         if self._alarm_at > now:  # an earlier alarm has taken this one's place
             return

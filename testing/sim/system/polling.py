@@ -42,8 +42,8 @@ class Epoll:
             raise ValueError(f"invalid file descriptor {descriptor}")
         endpoint = endpoints[descriptor]
         self._watched[descriptor] = endpoint, events | select.POLLHUP
-        endpoint.watchers[self._number] = partial(self._note, descriptor)
-        self._note(descriptor)
+        endpoint.watchers[self._number] = partial(self._mark_ready, descriptor)
+        self._mark_ready(descriptor)
 
     modify = register
 
@@ -74,7 +74,7 @@ class Epoll:
                 self._maybe_ready[descriptor] = self._maybe_ready.pop(descriptor)
         return ready
 
-    def _note(self, descriptor: int) -> None:
+    def _mark_ready(self, descriptor: int) -> None:
         endpoint, wanted = self._watched[descriptor]
         if endpoint.events(wanted):
             self._maybe_ready[descriptor] = None
@@ -98,7 +98,7 @@ class Poll(Epoll):
         return super().poll(None if timeout is None else timeout / 1000)
 
 
-def select_among(
+def select_descriptors(
     readers: Iterable[Any],
     writers: Iterable[Any],
     exceptional: Iterable[Any],
@@ -125,4 +125,4 @@ def install() -> None:
     vars(select).pop("kqueue", None)
     vars(select).update(epoll=Epoll, EPOLLIN=select.POLLIN, EPOLLOUT=select.POLLOUT)
     sys.modules.pop("selectors", None)  # `socket` may have imported it, with the real functions
-    vars(select).update(poll=Poll, select=select_among)
+    vars(select).update(poll=Poll, select=select_descriptors)

@@ -93,7 +93,7 @@ def run_exit_hooks() -> None:
     _close_handlers()
 
 
-def _exchange(key: object, default: object, value: object) -> object:
+def _swap_value(key: object, default: object, value: object) -> object:
     own = kernel.process.own
     former, own[key] = own.get(key, default), value
     return former
@@ -129,9 +129,9 @@ def install() -> None:
     vars(atexit).update(register=_at_exit)
     vars(os).update(_exit=lambda status: kernel.process.exit(status), kill=_kill)
     vars(signal).update(
-        signal=lambda number, handler: _exchange(("signal", number), signal.SIG_DFL, handler),
+        signal=lambda number, handler: _swap_value(("signal", number), signal.SIG_DFL, handler),
         getsignal=lambda number: kernel.process.own.get(("signal", number), signal.SIG_DFL),
-        set_wakeup_fd=lambda descriptor, **_: _exchange("wakeup", -1, descriptor),
+        set_wakeup_fd=lambda descriptor, **_: _swap_value("wakeup", -1, descriptor),
         raise_signal=lambda number: _kill(kernel.process.pid, number),
         siginterrupt=lambda number, flag: None,
     )

@@ -158,7 +158,7 @@ class Endpoint:
         """Send `data`, which must fit in the send window (`room`)."""
         if self.remote is None:  # a socket pair
             assert self._other is not None
-            self._other._take(data)
+            self._other._receive(data)
             return
         kernel.trace.add_digest(self._machine.name, xxhash.xxh3_64_digest(data), str)
         self._way_bytes += len(data)
@@ -236,7 +236,7 @@ class Endpoint:
                 kernel.scheduler.after(pause_s, self._arrive)
                 return
             self._way.clear()
-            self._break(errno.ETIMEDOUT)
+            self._break_connection(errno.ETIMEDOUT)
         if self._way:
             kernel.scheduler.at(self._way[0].arrives_at, self._arrive)
 
@@ -244,12 +244,12 @@ class Endpoint:
         if isinstance(content, bytes):
             self._way_bytes -= len(content)
         if self._other is not None:
-            self._other._take(content)
+            self._other._receive(content)
         elif content is Flag.SYN:
             assert self.remote is not None
             listener = _listeners.get((self._target.name, self.remote[1]))
             if listener is None:
-                refuse = partial(self._break, errno.ECONNREFUSED)
+                refuse = partial(self._break_connection, errno.ECONNREFUSED)
                 kernel.scheduler.after(kernel.delay_s(LATENCY_S), refuse)
             else:
                 listener._accept(self)
@@ -264,9 +264,9 @@ class Endpoint:
         self.accepted.append(server)
         self._notify()
 
-    def _take(self, content: bytes | Flag) -> None:
+    def _receive(self, content: bytes | Flag) -> None:
         if content is Flag.RST:
-            self._break(errno.EPIPE if self.has_ended else errno.ECONNRESET)
+            self._break_connection(errno.EPIPE if self.has_ended else errno.ECONNRESET)
         elif self.state in (State.CLOSED, State.BROKEN):
             if content is not Flag.FIN:
                 self._emit(Flag.RST)
@@ -277,7 +277,7 @@ class Endpoint:
             self.state = State.OPEN
             self._notify()
 
-    def _break(self, error: int) -> None:
+    def _break_connection(self, error: int) -> None:
         if self.state in (State.CONNECTING, State.OPEN):
             self.state, self.error = State.BROKEN, error
             self._notify()
@@ -288,11 +288,11 @@ class Endpoint:
             return
         if not self._machine.reaches(self._target):
             if misses >= self._option("TCP_KEEPCNT", 9):
-                self._break(errno.ETIMEDOUT)
+                self._break_connection(errno.ETIMEDOUT)
             again_s = self._option("TCP_KEEPINTVL", 75)
             kernel.scheduler.after(again_s, partial(self._probe, misses + 1))
         elif other.state != State.OPEN and not other._way and not self.has_ended:
-            self._break(errno.ECONNRESET)
+            self._break_connection(errno.ECONNRESET)
         else:
             kernel.scheduler.after(self._option("TCP_KEEPIDLE", 7200), partial(self._probe, 0))
 

@@ -64,19 +64,19 @@ class Local:
         return self
 
     def __getattribute__(self, name: str) -> Any:
-        return _get(_switched(self), name)
+        return _get(_for_current_thread(self), name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        object.__setattr__(_switched(self), name, value)
+        object.__setattr__(_for_current_thread(self), name, value)
 
     def __delattr__(self, name: str) -> None:
-        object.__delattr__(_switched(self), name)
+        object.__delattr__(_for_current_thread(self), name)
 
 
 _get = object.__getattribute__
 
 
-def _switched(local: Local) -> Local:
+def _for_current_thread(local: Local) -> Local:
     """Return `local` with the running thread's attributes in place."""
     dicts, ident = _get(local, "_Local__dicts"), get_ident()
     is_new = ident not in dicts

@@ -58,18 +58,18 @@ class ConsumerProtocolGroup(Reader):
 
     async def run(self) -> None:
         member = _Member()
-        async for _ in self._ledger.turns():
+        async for _ in self._ledger.append_slots():
             if random.random() < 0.1:
                 member.epoch, member.owned, member.safe_until = LEAVE, set(), 0.0
             elif random.random() < 0.5:
                 member.topics = random.sample(TOPICS, random.randint(1, len(TOPICS)))
-            await self._heartbeats(member, 3)
+            await self._send_heartbeats(member, 3)
             member = _Member() if member.epoch == LEAVE else member
         member.topics = list(TOPICS)
         while True:
-            self._served |= await self._heartbeats(member, 10)
+            self._served |= await self._send_heartbeats(member, 10)
 
-    async def _heartbeats(self, member: _Member, count: int) -> set[str]:
+    async def _send_heartbeats(self, member: _Member, count: int) -> set[str]:
         """Find the leader and send it some heartbeats; return the topics that the member owns."""
         while True:
             with suppress(OSError, EOFError):
@@ -87,7 +87,7 @@ class ConsumerProtocolGroup(Reader):
         """Send a heartbeat and commits; return False if the node refuses the heartbeat."""
         if random.random() < 0.5:
             member.owned &= member.assigned
-        sent_at, shared = time.monotonic(), self._lost(member) & member.owned
+        sent_at, shared = time.monotonic(), self._lost_topics(member) & member.owned
         response = await ask(
             "ConsumerGroupHeartbeat",
             1,
@@ -117,12 +117,12 @@ class ConsumerProtocolGroup(Reader):
         if await self._commit(ask, member, EVENTS, member.epoch):
             self._expect(not shared, f"{sorted(shared)} has two owners")
             member.safe_until = sent_at + 0.9 * KAFKA_SESSION_S
-        for name in sorted(self._lost(member))[:1]:
+        for name in sorted(self._lost_topics(member))[:1]:
             is_accepted = await self._commit(ask, member, name, member.claims[name])
             self._expect(not is_accepted, f"a former owner of {name} has committed")
         return True
 
-    def _lost(self, member: _Member) -> set[str]:
+    def _lost_topics(self, member: _Member) -> set[str]:
         """Return the topics that were assigned again since the member last owned them."""
         return {name for name, epoch in member.claims.items() if epoch < self._assigned_at[name]}
 

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from aiokafka.record.default_records import DefaultRecordBatch
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.node.kafka.broker import address_in
+from cute_logger.node.kafka.broker import parse_host_port
 from cute_logger.node.kafka.protocol.envelope import bytes_of, parse_response
 from cute_logger.node.kafka.protocol.errors import (
     FENCED_LEADER_EPOCH,
@@ -72,7 +72,7 @@ class EpochReader(Reader):
             await asyncio.sleep(RETRY_S)
 
     def _next_address(self) -> tuple[str, int]:
-        return address_in(random.choice(self._ledger.urls))
+        return parse_host_port(random.choice(self._ledger.urls))
 
     async def _follow(self, ask: Ask) -> None:
         """Fetch from one node until it returns an error."""
@@ -89,13 +89,13 @@ class EpochReader(Reader):
             if reply["error"] == FENCED_LEADER_EPOCH and not self._compares:
                 await self._validate(ask)
             elif reply["error"] == OFFSET_OUT_OF_RANGE:
-                self._go_back(0, -1)
+                self._rewind(0, -1)
             if reply["error"]:
                 return
-            self._take(bytes(reply["records"]))
+            self._consume(bytes(reply["records"]))
 
     async def _fetch(self, ask: Ask, topics: list[Values]) -> Values:
-        return _only(await ask("Fetch", 12, **FETCH, topics=topics))
+        return _only_partition(await ask("Fetch", 12, **FETCH, topics=topics))
 
     async def _validate(self, ask: Ask) -> bool:
         """Rewind to the end of the last record's leader epoch, if that is before the position.
@@ -103,21 +103,21 @@ class EpochReader(Reader):
         Returns False if the node answers OffsetForLeaderEpoch with an error.
         """
         topics = _topics(leader_epoch=self._epoch)
-        reply = _only(await ask("OffsetForLeaderEpoch", 4, replica=-1, topics=topics))
+        reply = _only_partition(await ask("OffsetForLeaderEpoch", 4, replica=-1, topics=topics))
         if not reply["error"] and reply["offset"] < self._offset:
-            self._go_back(max(0, reply["offset"]), reply["leader_epoch"])
+            self._rewind(max(0, reply["offset"]), reply["leader_epoch"])
         return not reply["error"]
 
-    def _go_back(self, offset: int, epoch: int) -> None:
+    def _rewind(self, offset: int, epoch: int) -> None:
         assert self._ledger.is_replaced, f"it is sent back from offset {self._offset} to {offset}"
         self._offset, self._epoch = offset, epoch
 
-    def _take(self, batches: bytes) -> None:
+    def _consume(self, batches: bytes) -> None:
         while batches:
             size, epoch = 12 + int.from_bytes(batches[8:12]), int.from_bytes(batches[12:16])
             for record in DefaultRecordBatch(batches[:size]):
                 if record.offset >= self._offset:
-                    self.got(record.offset, record.value, self._offset)
+                    self.record_delivery(record.offset, record.value, self._offset)
                     self._offset, self._epoch = record.offset + 1, epoch
                     if self._ledger.current([record.value]):
                         known = self._epochs.setdefault(record.value, epoch)
@@ -159,7 +159,9 @@ class RackReader(EpochReader):
 
     async def _fetch(self, ask: Ask, topics: list[Values]) -> Values:
         end = self._ledger.end
-        reply = _only(await ask("Fetch", 12, **FETCH | {"rack": self._rack}, topics=topics))
+        reply = _only_partition(
+            await ask("Fetch", 12, **FETCH | {"rack": self._rack}, topics=topics)
+        )
         if reply["replica"] >= 0:
             self._preferred = self._brokers.get(reply["replica"])
             return {"error": NOT_LEADER}
@@ -194,7 +196,7 @@ async def connected(ledger: Ledger, address: tuple[str, int] | None = None) -> A
             data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
         return parse_response(_BY_NAME[name], version, data)
 
-    address = address or address_in(random.choice(ledger.urls))
+    address = address or parse_host_port(random.choice(ledger.urls))
     async with asyncio.timeout(RESPONSE_S):
         reader, writer = await asyncio.open_connection(*address)
     try:
@@ -211,6 +213,6 @@ def _topics(**partition: int) -> list[Values]:
     return [{"name": EVENTS, "partitions": [{"index": 0, **partition}]}]
 
 
-def _only(response: Values) -> Values:
+def _only_partition(response: Values) -> Values:
     partition: Values = response["topics"][0]["partitions"][0]
     return partition

@@ -28,7 +28,7 @@ def _records_url(ledger: Ledger) -> str:
 async def post(ledger: Ledger) -> None:
     """Append with and without an Idempotency-Key; check that reads on any node see the writes."""
     async with _session(ledger) as http:
-        async for _ in ledger.turns():
+        async for _ in ledger.append_slots():
             value, end = ledger.new_value(), ledger.end
             headers = random.choice(({}, {"Idempotency-Key": value.decode()}))
             body, is_refused = {"records": [{"value": value.decode()}]}, True
@@ -62,7 +62,7 @@ async def _read(ledger: Ledger, http: ClientSession, query: dict[str, str], offs
         if got.ok and not ledger.may_be_replaced:
             assert page["high_watermark"] > offset, f"a read with {query} lacks offset {offset}"
             for record in page["records"]:
-                ledger.placed(record["offset"], record["value"].encode())
+                ledger.record_offset(record["offset"], record["value"].encode())
 
 
 class Browser(Reader):
@@ -89,4 +89,6 @@ class Browser(Reader):
                     kind = text.strip()
                 elif name == b"data" and kind == b"record":
                     record = json.loads(text)
-                    self.got(record["offset"], record["value"].encode(), self.next_offset)
+                    self.record_delivery(
+                        record["offset"], record["value"].encode(), self.next_offset
+                    )

@@ -49,7 +49,7 @@ async def produce(ledger: Ledger) -> None:
         ledger.appended(receipt.offset, value, end)
 
     async with AIOKafkaProducer(**_settings(ledger), enable_idempotence=True) as steady:
-        async for _ in ledger.turns():
+        async for _ in ledger.append_slots():
             if random.random() < 0.3:
                 async with AIOKafkaProducer(**_settings(ledger), enable_idempotence=True) as brief:
                     await send(brief)
@@ -60,9 +60,9 @@ async def produce(ledger: Ledger) -> None:
 async def transact(ledger: Ledger) -> None:
     """Commit or abort transactions of two records, open for long enough to meet faults."""
     async with AIOKafkaProducer(**_settings(ledger), transactional_id="pairs") as producer:
-        async for _ in ledger.turns():
+        async for _ in ledger.append_slots():
             values, commits = [ledger.new_value(), ledger.new_value()], random.random() < 0.7
-            ledger.together(values)
+            ledger.record_transaction(values)
             await producer.begin_transaction()
             for value in values:
                 if not commits:
@@ -74,7 +74,7 @@ async def transact(ledger: Ledger) -> None:
                 ledger.written(value)
 
 
-class _Handover(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types
+class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types
     """A listener that delays a rebalance while `busy` is held.
 
     Otherwise aiokafka would retry a commit in the next generation.
@@ -97,7 +97,7 @@ class _Members(Reader):
 
     outlives_cluster = False
 
-    def _consumer(self, handover: _Handover) -> AIOKafkaConsumer:
+    def _consumer(self, handover: _RebalanceListener) -> AIOKafkaConsumer:
         consumer = AIOKafkaConsumer(
             **_settings(self._ledger),
             group_id=self._name,
@@ -117,16 +117,16 @@ class KafkaGroup(_Members):
     _committed = 0
 
     async def run(self) -> None:
-        straggler = asyncio.create_task(self._straggle())
+        straggler = asyncio.create_task(self._commit_as_evicted())
         for task in asyncio.as_completed([straggler, self._consume()]):
             await task
 
     async def _consume(self) -> None:
-        committed, handover = self._committed, _Handover()
+        committed, handover = self._committed, _RebalanceListener()
         async with self._consumer(handover) as consumer:
             async for record in consumer:
                 async with handover.busy:
-                    self.got(record.offset, record.value, committed)
+                    self.record_delivery(record.offset, record.value, committed)
                     await consumer.commit({PARTITION: record.offset + 1})
                 committed = record.offset + 1
                 self._committed = max(self._committed, committed)
@@ -134,7 +134,7 @@ class KafkaGroup(_Members):
                 stored = await consumer.committed(PARTITION) or 0
                 assert stored >= committed, f"{committed} was committed, and {stored} is stored"
 
-    async def _straggle(self) -> None:
+    async def _commit_as_evicted(self) -> None:
         """Keep committing offset 0 as an evicted member, and check that the commit is refused."""
         client = AIOKafkaClient(**_settings(self._ledger))
         commit = OffsetCommitRequest(self._name, 1, "thrown-out", -1, [(EVENTS, [(0, 0, "")])])
@@ -152,7 +152,7 @@ class KafkaCopiers(_Members):
     """A group that copies each record in a transaction with its offset, exactly once."""
 
     async def run(self) -> None:
-        handover, fenced_in, producer = _Handover(), None, None
+        handover, fenced_in, producer = _RebalanceListener(), None, None
         async with self._consumer(handover) as consumer:
             async for record in consumer:
                 async with handover.busy:

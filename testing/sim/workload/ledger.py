@@ -57,10 +57,10 @@ class Ledger:
     @property
     def end(self) -> int:
         """The offset after the newest record that was acknowledged or read."""
-        return max(self._by_offset[self._letter], default=-1) + 1
+        return max(self._by_offset[self._cluster_prefix], default=-1) + 1
 
     @property
-    def _letter(self) -> bytes:
+    def _cluster_prefix(self) -> bytes:
         return NEW if self.is_replaced else OLD
 
     def client(self) -> AsyncClient:
@@ -68,9 +68,9 @@ class Ledger:
 
     def current(self, values: Iterable[bytes | None]) -> set[bytes]:
         """Return the subset of `values` that were generated for the current cluster."""
-        return {value for value in values if value and value.startswith(self._letter)}
+        return {value for value in values if value and value.startswith(self._cluster_prefix)}
 
-    async def turns(self) -> AsyncIterator[None]:
+    async def append_slots(self) -> AsyncIterator[None]:
         """Yield once per append that a writer should make, until the fault period ends."""
         while time.time() < self._writes_until:
             yield
@@ -78,27 +78,27 @@ class Ledger:
 
     def new_value(self) -> bytes:
         self._count += 1
-        return b"%s%d" % (self._letter, self._count)
+        return b"%s%d" % (self._cluster_prefix, self._count)
 
-    def placed(self, offset: int | None, value: bytes | None) -> None:
+    def record_offset(self, offset: int | None, value: bytes | None) -> None:
         """Record that a receipt or a read showed `value` at `offset`."""
         assert offset is not None
         assert value is not None, f"a record without a value at {offset}"
         if self.current([value]):
-            known = self._by_offset[self._letter].setdefault(offset, value)
+            known = self._by_offset[self._cluster_prefix].setdefault(offset, value)
             assert known == value, f"{known!r} was at offset {offset}, and now {value!r} is"
 
     def appended(self, offset: int, value: bytes, end_before: int) -> None:
         """Record an append's receipt; `end_before` is the value of `end` when it began."""
         if self.current([value]):
             assert offset >= end_before, f"{value!r} got offset {offset}, after {end_before - 1}"
-        self.placed(offset, value)
+        self.record_offset(offset, value)
 
     def written(self, value: bytes) -> None:
         """Record that `value` was acknowledged, without an offset."""
         self._written.add(value)
 
-    def together(self, values: Iterable[bytes]) -> None:
+    def record_transaction(self, values: Iterable[bytes]) -> None:
         """Record that `values` form one transaction: either all or none must be written."""
         self._together.append(set(values))
 
@@ -108,7 +108,7 @@ class Ledger:
 
     async def check(self, log: AsyncClient) -> list[bytes | None]:
         """Return the stream's values, after comparing them with all responses that clients got."""
-        told, written = dict(self._by_offset[self._letter]), self.current(self._written)
+        told, written = dict(self._by_offset[self._cluster_prefix]), self.current(self._written)
         values = await values_of(log, EVENTS)
         for offset, value in told.items():
             found = values[offset] if offset < len(values) else None
@@ -144,9 +144,9 @@ class Reader(ABC):
     def run(self) -> object:
         """Read forever, as the main function of a process; may be an `async def`."""
 
-    def got(self, offset: int | None, value: bytes | None, lowest: int) -> None:
+    def record_delivery(self, offset: int | None, value: bytes | None, lowest: int) -> None:
         """Record a delivery, which must skip nothing, and repeat nothing below `lowest`."""
-        self._ledger.placed(offset, value)
+        self._ledger.record_offset(offset, value)
         assert offset is not None
         if not self._ledger.is_replaced:
             assert lowest <= offset <= self.next_offset, (

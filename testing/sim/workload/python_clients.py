@@ -31,7 +31,7 @@ REVOKED_S: Final = 1.0
 async def append(ledger: Ledger) -> None:
     """Append single records with random keys, conditions and timeouts, and read each back."""
     async with ledger.client() as log:
-        async for _ in ledger.turns():
+        async for _ in ledger.append_slots():
             value, end = ledger.new_value(), ledger.end
             key = random.choice((None, None, value.decode()))
             if_offset = random.choice((None, None, end))
@@ -50,13 +50,13 @@ async def append(ledger: Ledger) -> None:
                 own = await log.read(EVENTS, offset=receipt.first_offset, limit=1)
                 if ledger.current([value]):
                     assert own, f"a session does not see its own {value!r}"
-                    ledger.placed(own[0].offset, own[0].value)
+                    ledger.record_offset(own[0].offset, own[0].value)
 
 
 async def send(ledger: Ledger) -> None:
     """Send bursts of small batches through a producer, several of them in flight."""
     async with ledger.client() as log, log.producer(EVENTS, linger_ms=0) as producer:
-        async for _ in ledger.turns():
+        async for _ in ledger.append_slots():
             futures, end = {}, ledger.end
             for value in [ledger.new_value() for _ in range(random.randint(1, 4))]:
                 futures[value] = await producer.send(value)
@@ -73,10 +73,10 @@ async def send(ledger: Ledger) -> None:
                     end = offset + 1
 
 
-async def visit(ledger: Ledger) -> None:
+async def check_tokens(ledger: Ledger) -> None:
     """Check that new tokens work at once, only on their own stream, and not after revocation."""
     async with AsyncClient(ledger.urls, token=ledger.root_token) as root:
-        async for _ in ledger.turns():
+        async for _ in ledger.append_slots():
             name, allowed, late = uuid.uuid4().hex, ledger.new_value(), ledger.new_value()
             token = await root.create_token(name, "write", streams=EVENTS, groups=name)
             async with AsyncClient(ledger.urls, token=token) as log:
@@ -107,7 +107,7 @@ class Subscriber(Reader):
             start = 0 if self._ledger.may_be_replaced else self.next_offset
             for offset, record in enumerate(log.tail(EVENTS, start), start):
                 patience.cancel()
-                self.got(record.offset, record.value, offset)
+                self.record_delivery(record.offset, record.value, offset)
 
 
 class Consumers(Reader):
@@ -119,7 +119,7 @@ class Consumers(Reader):
             async with log.consume(EVENTS, group=self._name) as records:
                 async for record in records:
                     await asyncio.sleep(random.expovariate(1 / 0.05))
-                    self.got(record.offset, record.value, committed)
+                    self.record_delivery(record.offset, record.value, committed)
 
 
 class Copiers(Reader):
@@ -154,7 +154,7 @@ class Workers(Reader):
             ) as jobs,
         ):
             async for job in jobs:
-                self._ledger.placed(job.record.offset, job.record.value)
+                self._ledger.record_offset(job.record.offset, job.record.value)
                 async with job:
                     self._begun[job.record.value] += 1
                     await asyncio.sleep(random.expovariate(1 / 0.05))

@@ -28,7 +28,7 @@ from cute_logger.testing.sim.workload.ledger import EVENTS, Ledger, Reader
 WRITERS: Final = {
     "appender": python_clients.append,
     "producer": python_clients.send,
-    "guest": python_clients.visit,
+    "guest": python_clients.check_tokens,
     "http": http_clients.post,
     "kafka": kafka_clients.produce,
     "kafka-tx": kafka_clients.transact,
@@ -65,24 +65,26 @@ EXPLAINED: Final = (
 """Errors re-raised unchanged: AssertionError fails the seed, the others restart the client."""
 
 
-def drawn(names: Iterable[str]) -> list[str]:
+def random_subset(names: Iterable[str]) -> list[str]:
     return random.sample(list(names), KINDS)
 
 
 def simulate(sim: Sim) -> None:
     if sim.faults == list(FAULTS) and random.random() > LASTING_SHARE:
         sim.faults = USUAL_FAULTS
-    names = drawn(WRITERS)
+    names = random_subset(WRITERS)
     ledger = Ledger(sim, sim.require_tokens() if "guest" in names else None)
     replaced = threading.Event()
     sim.run("admin", _set_up, ledger, replaced, crashes=False)
     for name in names:
-        sim.run(name, _strictly, ledger, replaced, partial(WRITERS[name], ledger))
+        sim.run(name, _run_or_fail, ledger, replaced, partial(WRITERS[name], ledger))
     writers, readers = sim._programs[1:], []
     # Last-Event-ID does not say which cluster it is from.
-    for name in drawn(each for each in READERS if each != "browser" or not ledger.may_be_replaced):
+    for name in random_subset(
+        each for each in READERS if each != "browser" or not ledger.may_be_replaced
+    ):
         readers.append(reader := READERS[name](ledger, name))
-        sim.run(name, _strictly, ledger, replaced, reader.run, reader, copies=reader.copies)
+        sim.run(name, _run_or_fail, ledger, replaced, reader.run, reader, copies=reader.copies)
     if ledger.may_be_replaced:
         sim.run("watch", _watch, sim, ledger, replaced, crashes=False)
 
@@ -130,7 +132,7 @@ def _watch(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
     replaced.set()
 
 
-def _strictly(
+def _run_or_fail(
     ledger: Ledger,
     replaced: threading.Event,
     client: Callable[[], object],

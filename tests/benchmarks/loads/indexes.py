@@ -18,7 +18,7 @@ from cute_logger.client import AsyncClient, Record, UnknownKey
 from cute_logger.node.cli.local_cluster import NodeProcess
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.replication.streams.search.terms import SearchRequest
 from support.ports import free_ports
 
 STREAM, INDEX = "big", "key"
@@ -118,7 +118,7 @@ async def _look_in_process(data: str, keys: list[bytes]) -> dict[str, float]:
     replica = await Replica.start(config)
 
     async def look() -> None:
-        asked = Asked(eq=random.choice(keys), is_descending=True)
+        asked = SearchRequest(eq=random.choice(keys), is_descending=True)
         await replica.indexes.search(STREAM, INDEX, asked, limit=1, bytes_max=MIB)
 
     try:

@@ -12,7 +12,7 @@ from benchmarks.peers.report import OURS, QUICK, RATIO_HEADINGS, Findings, matri
 from benchmarks.tools.figures import Measured
 from benchmarks.tools.systems import CuteByHttp, CuteSystem, title_of
 from cute_logger.node.cli.bench.histogram import Histogram
-from cute_logger.node.cli.bench.share import Outcome
+from cute_logger.node.cli.bench.results import Outcome
 
 PLAN = dataclasses.replace(QUICK, seconds=1.0)
 BY_CLIENT = title_of(CuteSystem())

@@ -39,8 +39,8 @@ from benchmarks.tools.svg import number
 from benchmarks.tools.systems import ADMIN, CuteSystem, cute_cluster
 from cute_logger.client import AsyncClient
 from cute_logger.node.cli.bench.case import Case, Kind
+from cute_logger.node.cli.bench.results import Outcome
 from cute_logger.node.cli.bench.runner import measure
-from cute_logger.node.cli.bench.share import Outcome
 from cute_logger.node.cli.bench.target import CuteTarget
 
 RATE_HZ = 200

@@ -14,8 +14,8 @@ from pathlib import Path
 from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import System
 from cute_logger.node.cli.bench.case import Case, Kind
+from cute_logger.node.cli.bench.results import Outcome
 from cute_logger.node.cli.bench.runner import measure
-from cute_logger.node.cli.bench.share import Outcome
 from cute_logger.node.cli.bench.target import Target
 
 START_TIMEOUT_S = 120.0

@@ -17,7 +17,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.node.cli.bench.case import Case, Kind
 from cute_logger.node.cli.bench.runner import WORKER
 from cute_logger.node.cli.bench.target import CuteTarget, Target
-from cute_logger.node.cli.local_cluster import NodePlace, NodeProcess, leader_of, start_node
+from cute_logger.node.cli.local_cluster import NodeLayout, NodeProcess, start_node, wait_for_leader
 from support.ports import free_ports
 
 ADMIN = Case(Kind.ONE_IN_FLIGHT)
@@ -73,7 +73,7 @@ class CuteSystem:
     def __init__(self, size: int = 3) -> None:
         self.nodes: dict[str, NodeProcess] = {}
         self._size = size
-        self._places: list[NodePlace] = []
+        self._places: list[NodeLayout] = []
         self._frozen: list[NodeProcess] = []
 
     @property
@@ -87,7 +87,7 @@ class CuteSystem:
     async def start(self, folder: Path) -> None:
         ports = free_ports(2 * self._size)
         self._places = [
-            NodePlace(f"n{i + 1}", ports[2 * i], ports[2 * i + 1], str(folder / f"n{i + 1}"))
+            NodeLayout(f"n{i + 1}", ports[2 * i], ports[2 * i + 1], str(folder / f"n{i + 1}"))
             for i in range(self._size)
         ]
         for place in self._places:
@@ -99,7 +99,7 @@ class CuteSystem:
 
     async def leader(self) -> NodeProcess:
         """Wait until all running nodes agree on a leader."""
-        return self.nodes[await leader_of([*self.nodes.values()])]
+        return self.nodes[await wait_for_leader([*self.nodes.values()])]
 
     async def follower(self) -> NodeProcess:
         leader = await self.leader()

@@ -26,7 +26,7 @@ from campaigns.drills.drilled import Figures, note_drill
 from cute_logger import AsyncClient, Client, Record
 from cute_logger.testing.drill.checks import check_history
 from cute_logger.testing.drill.drill import Report
-from cute_logger.testing.drill.observations import Append, Served, Violation, mark_of
+from cute_logger.testing.drill.observations import Append, ServedRecords, Violation, mark_of
 
 STREAM = "numbers"
 AT_ONCE = 50
@@ -71,7 +71,9 @@ async def numbers(client: str, urls: list[str], report: Report, is_over: asyncio
     if code := await process.wait():
         raise RuntimeError(f"{client} ended with exit code {code}")
     marks = [mark_of(number, sender) for sender, number in consumed]
-    report.violations += check_history(seen, {STREAM: {"the consumer": Served(0, marks)}}, STREAM)
+    report.violations += check_history(
+        seen, {STREAM: {"the consumer": ServedRecords(0, marks)}}, STREAM
+    )
     for sender in (b"batched", b"single"):
         order = [int(number) for name, number in consumed if name == sender]
         if order != [*range(len(order))]:

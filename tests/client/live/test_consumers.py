@@ -204,7 +204,7 @@ async def test_cancelled_entry_leaves_no_lease(log: AsyncClient, monkeypatch) ->
     async def give_up(*_: object) -> None:
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(held_lease.HeldLease, "until_watched", give_up)
+    monkeypatch.setattr(held_lease.HeldLease, "wait_for_renewal", give_up)
     with pytest.raises(asyncio.CancelledError):
         await log.consume("orders", group="billing").__aenter__()
     await log.lease("billing", "orders", member="another")
@@ -300,7 +300,7 @@ async def test_a_renewal_is_tried_twice_before_the_lease_ends(
     monkeypatch.setattr(held_lease, "uptime_s", lambda: now)
     held = held_lease.HeldLease(Silent(), "billing", "orders", None)
     with pytest.raises(ZeroDivisionError):
-        await held.keep(LEASE)
+        await held.keep_renewing(LEASE)
     assert len(tries_ended_at) >= 2
 
 

@@ -29,7 +29,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.proxies import proxy_refusal
-from cute_logger.client.transport.retry import settled
+from cute_logger.client.transport.retry import refusal_or_unknown
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import LEVEL_1, LEVEL_6, command_of
 from support.command import cute_here
@@ -171,7 +171,7 @@ async def test_append_above_the_proxys_limit_is_too_large(log: AsyncClient) -> N
 
 def test_proxys_limit_does_not_resolve_an_unanswered_attempt() -> None:
     refusal = proxy_refusal("http://proxy", 413, None)
-    assert isinstance(settled(refusal, unanswered=True), OutcomeUnknown)
+    assert isinstance(refusal_or_unknown(refusal, unanswered=True), OutcomeUnknown)
 
 
 @pytest.mark.parametrize(

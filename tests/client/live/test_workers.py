@@ -70,7 +70,7 @@ async def test_workers_share_a_stream(log: AsyncClient) -> None:
 async def test_all_open_jobs_are_listed(log: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cute_logger.client.api.jobs.PAGE_JOBS", 2)
     await log.produce("jobs", ["a"] * 5)
-    await log.work("jobs", group="g")._exchange.say([], take=5)
+    await log.work("jobs", group="g")._exchange.send_reports([], take=5)
     for options, count in (({}, 5), ({"limit": 3}, 3), ({"offset": 1}, 4)):
         found = await log.jobs("jobs", "g", **options)
         assert [job.offset for job in found] == [*range(5)][options.get("offset", 0) :][:count]
@@ -160,7 +160,7 @@ async def test_job_output_is_written_once(log: AsyncClient) -> None:
             assert receipt.duplicate
             raise ValueError("too late: it is done")
         async with await anext(jobs) as job:
-            await log.work("jobs", group="g")._exchange.say([job.said("returned")])
+            await log.work("jobs", group="g")._exchange.send_reports([job.said("returned")])
             with pytest.raises(LeaseLost):
                 await jobs.transact(job, [TxAppend("dead", "never")])
     assert [record.value for record in await log.read("dead")] == [b"made"]
@@ -375,7 +375,7 @@ async def test_delayed_jobs_never_come_early(log: AsyncClient) -> None:
     async with asyncio.timeout(60):
         while len(early_ms) < 60:
             # A report is always proposed, so apply looks for due jobs at every `Tick`.
-            taken = await exchange.say([Report(0, 0, "kept")], take=100)
+            taken = await exchange.send_reports([Report(0, 0, "kept")], take=100)
             now_ms = time.time() * 1000
             early_ms += [int(each.headers["cute-not-before"]) - now_ms for _, each in taken.jobs]
     assert max(early_ms) <= 0

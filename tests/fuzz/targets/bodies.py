@@ -11,7 +11,7 @@ import msgspec
 import xxhash
 
 from cute_logger.node.addresses import parse_address
-from cute_logger.node.http.bodies import JSON, MSGPACK, Form, decode_body
+from cute_logger.node.http.bodies import JSON, MSGPACK, BodyTypes, decode_body
 from cute_logger.node.http.handlers import cluster, groups, producers, streams, tx
 from cute_logger.node.http.handlers.records import JsonAppend, MsgpackAppend, build_append
 from cute_logger.node.requests.names import checked_name
@@ -39,22 +39,22 @@ _CONFIG = {
     "config": {"segment.bytes": "64KiB", "min.cleanable.dirty.ratio": 0.5, "retention.ms": -1}
 }
 _COMMIT = {"group": "g", "stream": "s", "offset": 1}
-_APPEND = Form(JsonAppend, MsgpackAppend)
-_TX = Form(tx.JsonTx, tx.MsgpackTx)
-_SOUND: tuple[tuple[Form[Any], dict[str, Any]], ...] = (
+_APPEND = BodyTypes(JsonAppend, MsgpackAppend)
+_TX = BodyTypes(tx.JsonTx, tx.MsgpackTx)
+_SOUND: tuple[tuple[BodyTypes[Any], dict[str, Any]], ...] = (
     (_APPEND, {"records": _RECORDS}),
     (_APPEND, {"records": [{"key_b64": "aw==", "value_b64": "AAE="}], "if": {"offset": 4}}),
     (_APPEND, {"producer": {"id": 1, "epoch": 0, "sequence": 0}, "records": _RECORDS}),
-    (Form(streams.StreamBody), _CONFIG),
-    (Form(streams.AlterBody), _CONFIG),
-    (Form(streams.TrimBody), {"before": 3}),
-    (Form(cluster.LeaderBody), {"node": "n1"}),
-    (Form(cluster.MemberBody), {"id": "n1", "raft": "h:1"}),
-    (Form(cluster.MemberBody), {"id": "n1", "raft": "h:1", "role": "learner"}),
-    (Form(producers.ProducerBody), {"name": "p"}),
-    (Form(groups.CommitBody), {"offset": 3, "lease": 1}),
-    (Form(groups.LeaseBody), {"member": "m", "ttl_ms": 1_000}),
-    (Form(groups.ReleaseBody), {"lease": None, "member": "m"}),
+    (BodyTypes(streams.StreamBody), _CONFIG),
+    (BodyTypes(streams.AlterBody), _CONFIG),
+    (BodyTypes(streams.TrimBody), {"before": 3}),
+    (BodyTypes(cluster.LeaderBody), {"node": "n1"}),
+    (BodyTypes(cluster.MemberBody), {"id": "n1", "raft": "h:1"}),
+    (BodyTypes(cluster.MemberBody), {"id": "n1", "raft": "h:1", "role": "learner"}),
+    (BodyTypes(producers.ProducerBody), {"name": "p"}),
+    (BodyTypes(groups.CommitBody), {"offset": 3, "lease": 1}),
+    (BodyTypes(groups.LeaseBody), {"member": "m", "ttl_ms": 1_000}),
+    (BodyTypes(groups.ReleaseBody), {"lease": None, "member": "m"}),
     (_TX, {"appends": [{"stream": "s", "records": _RECORDS}], "commits": [_COMMIT, _COMMIT]}),
     (_TX, {"commits": [_COMMIT]}),
 )

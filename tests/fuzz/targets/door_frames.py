@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 
-from cute_logger.client.protocol.frames import frames_in
+from cute_logger.client.protocol.frames import split_frames
 from cute_logger.common.frames import APPEND, FRAME, AppendHead, Frame, MalformedFrame
-from cute_logger.node.frames.append_call import _sent
-from cute_logger.node.frames.codec import FrameReader, credit_of
-from cute_logger.node.frames.connection import _follow_head
+from cute_logger.node.frames.append_call import _decode_append
+from cute_logger.node.frames.codec import FrameReader, parse_credit
+from cute_logger.node.frames.connection import _parse_follow_head
 from cute_logger.node.requests.problems import Problem
 from fuzz.choices import Choices, edited, packed, type_of
 
@@ -28,7 +28,7 @@ def target(data: bytes) -> None:
     assert _read(_pieces(sent, choices)) == whole
     frames, is_broken = whole
     if not is_broken:
-        assert frames_in(sent)[0] == frames
+        assert split_frames(sent)[0] == frames
     for frame in frames:
         _offer_rows(frame)
     _skip(sent, choices)
@@ -69,18 +69,18 @@ def _read(pieces: list[bytes]) -> tuple[list[Frame], bool]:
 
 def _offer_rows(frame: Frame) -> None:
     try:
-        sent, timeout_s = _sent(frame.payload)
+        sent, timeout_s = _decode_append(frame.payload)
     except Problem as problem:
         _check_refused(problem)
     else:
         assert sent.stream
         assert 0 < timeout_s <= 60
     try:
-        assert _follow_head(frame.payload).credit > 0
+        assert _parse_follow_head(frame.payload).credit > 0
     except Problem as problem:
         _check_refused(problem)
     with contextlib.suppress(MalformedFrame):
-        assert frame.payload == credit_of(frame.payload).to_bytes(4, "little")
+        assert frame.payload == parse_credit(frame.payload).to_bytes(4, "little")
 
 
 def _check_refused(problem: Problem) -> None:

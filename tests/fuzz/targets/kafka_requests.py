@@ -1,5 +1,5 @@
 """Fuzz Kafka requests, except their records: `node/kafka/protocol`,
-and reassembly in `Received`."""
+and reassembly in `ReceiveBuffer`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cute_logger.node.kafka.protocol.envelope import (
 )
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, MalformedRequest, Structure
 from cute_logger.node.kafka.protocol.messages import API_VERSIONS, MESSAGES
-from cute_logger.node.kafka.received import Received
+from cute_logger.node.kafka.receive_buffer import ReceiveBuffer
 from fuzz.choices import Choices, edited
 
 _BITS = {"bool": 1, "int8": 8, "int16": 16, "int32": 32, "int64": 64}
@@ -67,7 +67,7 @@ def _check_request(request: Request) -> None:
 
 def _joined(sent: bytes, choices: Choices) -> bytes:
     """Check that the same bytes are reassembled however they are split."""
-    received, at, taken = Received(), 0, b""
+    received, at, taken = ReceiveBuffer(), 0, b""
     while at < len(sent):
         size = 1 + choices.below(64) if choices.left else len(sent)
         received.add(sent[at : at + size])

@@ -13,7 +13,7 @@ from cute_logger.node.http.ingest import lines, otlp_lines, plain
 from cute_logger.node.http.ingest.batches import Packer
 from cute_logger.node.requests.problems import Problem, describe
 from cute_logger.node.requests.queries import AppendQuery
-from cute_logger.node.requests.writes.contents import contents_of
+from cute_logger.node.requests.writes.contents import summarize_batch
 from cute_logger.storage.batches.batch import parse_batch
 from cute_logger.storage.batches.record import decode_records
 from fuzz.choices import Choices, edited
@@ -55,7 +55,7 @@ def target(data: bytes) -> None:
         return
     packer.flush()
     for batch in map(parse_batch, packer.batches):
-        assert contents_of(batch, _LIMIT).record_bytes_max <= _RECORD_BYTES_MAX
+        assert summarize_batch(batch, _LIMIT).record_bytes_max <= _RECORD_BYTES_MAX
         if convert.func is not plain.convert:
             for record in decode_records(batch.body):
                 fields = json.loads(record.value, parse_int=str)

@@ -11,7 +11,7 @@ from cute_logger.replication.raft.members import (
     decode_config,
     encode_config,
     is_one_step,
-    next_step,
+    next_automatic_change,
 )
 from fuzz.choices import Choices, packed, type_of
 
@@ -42,5 +42,5 @@ def _use(members: Members, config: Config) -> None:
     assert members.is_listed == (config.get("a") is not None)
     assert members.is_voter <= members.is_listed
     heard = {member.id: "cafe" for member in config.members}
-    step = next_step(config, heard, lambda peer: True)
+    step = next_automatic_change(config, heard, lambda peer: True)
     assert step is None or decode_config(msgspec.msgpack.encode(step)) == step

@@ -101,7 +101,7 @@ def _checkpoint(disk: Disk, node: Recovered) -> None:
         files.create(stream.id)
     taken = machine.backlog.take_unwritten()
     files.write(taken)
-    machine.backlog.written(taken)
+    machine.backlog.mark_written(taken)
     sections = snapshot.Snapshot(machine).sections(files.sync())
     checkpoint.save(disk, node.folder.path, sections)
 

@@ -119,8 +119,8 @@ class _Peers(Peers):
 def _peers() -> tuple[_Peers, _Inbox]:
     peers, inbox = _Peers("a", ("127.0.0.1", 1), ("127.0.0.1", 1), None), _Inbox()
     nodes = (Member(name, "127.0.0.1", 1) for name in "ab")
-    peers.follow(Members("a", "cafe", Config.of(nodes)))
-    peers.listen_for(inbox)
+    peers.set_members(Members("a", "cafe", Config.of(nodes)))
+    peers.set_inbox(inbox)
     return peers, inbox
 
 

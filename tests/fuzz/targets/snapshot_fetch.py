@@ -128,7 +128,7 @@ class _Fetch:
             size = self._choices.below(2 * size)
         leader = self._choices.pick(("n2", "n3"))
         index = _THERE if self._choices.below(8) < 7 else _THERE + 1
-        self._catchup.offered(leader, SnapshotOffer(1, self._sequence, index, 1, size))
+        self._catchup.on_offer(leader, SnapshotOffer(1, self._sequence, index, 1, size))
 
     def run(self) -> None:
         """Run until the fetch is done or nothing is in flight, then finish the thread's jobs."""
@@ -165,7 +165,7 @@ class _Fetch:
         asked = self._asked.pop(self._choices.below(len(self._asked)))
         data = _changed(_answer(self._there, self._folder, asked), self._choices)
         leader = self._catchup._leader if self._choices.below(32) < 31 else "n4"
-        self._catchup.arrived(leader, SnapshotData(asked.request, data))
+        self._catchup.on_data(leader, SnapshotData(asked.request, data))
 
 
 def _answer(there: dict[str, bytes], folder: DataFolder, asked: SnapshotRead) -> bytes | None:
@@ -210,7 +210,7 @@ def _grown(last: int) -> dict[str, bytes]:
         files.create(stream.id)
     taken = machine.backlog.take_unwritten()
     files.write(taken)
-    machine.backlog.written(taken)
+    machine.backlog.mark_written(taken)
     checkpoint.save(disk, node.folder.path, Snapshot(machine).sections(files.sync()))
     node.close()
     paths = [

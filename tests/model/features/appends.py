@@ -11,7 +11,7 @@ from typing import Any
 import msgpack
 
 from cute_logger.client import Client, Record, TxAppend, TxCommit
-from cute_logger.common.headers import in_json
+from cute_logger.common.headers import pairs_to_json
 
 from ..contents import stamped
 from ..model import Content, each_to, expect, require
@@ -58,7 +58,7 @@ async def produce_blocking(run: Run) -> None:
             records = [content.record() for content in contents]
             receipt = await asyncio.to_thread(log.produce, partition.name, records)
             run.model.acknowledge(partition, contents, receipt)
-        run.log._caller.session.see(log.session_token)
+        run.log._caller.session.advance(log.session_token)
     finally:
         await asyncio.to_thread(log.close)
 
@@ -139,7 +139,7 @@ def _fields_of(content: Content) -> dict[str, Any]:
     fields = {} if content.timestamp is None else {"timestamp": content.timestamp}
     if content.headers is not None:
         return fields | {"headers": dict(content.headers)}
-    return fields | {"header_list": in_json(content.pairs)}
+    return fields | {"header_list": pairs_to_json(content.pairs)}
 
 
 @operation(weight=3, is_retried=True)

@@ -220,7 +220,7 @@ async def test_backup_that_contains_a_later_deletion_is_not_the_base(site: Site)
         before = int(await moment())
         await site.client.delete_stream("orders")
         await site.cute("create")
-    name = catalog.names_in(site.location)[-1]
+    name = catalog.manifest_names(site.location)[-1]
     early = msgspec.structs.replace(catalog.load(site.location, name), timestamp=before)
     site.location.remove(name)
     catalog.save(site.location, early)
@@ -292,7 +292,7 @@ async def test_compaction_is_replayed_with_another_compression_library(
         newest = {each.key: each.value async for each in site.client.read_iter("state")}
     assert not (await site.cute("verify", "--json"))["damages"]
     if not is_pending:
-        site.location.remove(catalog.names_in(site.location)[-1])
+        site.location.remove(catalog.manifest_names(site.location)[-1])
     monkeypatch.setattr(codec, "ZSTD_LEVEL", -5)
     async with site.restored() as new:
         records = [each async for each in new.client.read_iter("state")]
@@ -317,7 +317,7 @@ async def test_large_kafka_transactions_are_restored_only_if_committed(site: Sit
         await until(lambda: not site.node.replica.backups._machine.staging_streams)
         await site.cute("create")
     assert not (await site.cute("verify", "--json"))["damages"]
-    site.location.remove(catalog.names_in(site.location)[-1])
+    site.location.remove(catalog.manifest_names(site.location)[-1])
     for options, values in (((), level_6.LARGE), ((f"--until-index={while_open}",), ())):
         async with site.restored(*options) as new:
             assert [each.value async for each in new.client.read_iter("large")] == [*values]
@@ -360,7 +360,7 @@ async def test_archiver_takes_a_backup_instead_of_a_damaged_one(
     else:
         await site.client.produce("orders", "a", create=True)
     await site.cute("create")
-    flip(site.path / catalog.names_in(site.location)[-1], 40)
+    flip(site.path / catalog.manifest_names(site.location)[-1], 40)
     async with asyncio.timeout(20), site.following():
         await site.produce("b")
     assert await site.count() == 2

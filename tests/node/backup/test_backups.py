@@ -85,7 +85,7 @@ def place(tmp_path: Path) -> Folder:
 def checked(place: Folder) -> list[str]:
     """Return the reasons why backups cannot be restored, oldest backup first."""
     reasons = []
-    for name in catalog.names_in(place):
+    for name in catalog.manifest_names(place):
         try:
             check(place, catalog.load(place, name), NO_PROGRESS, {})
         except BadBackup as error:
@@ -129,7 +129,7 @@ async def test_backup_with_an_empty_newest_segment_verifies_and_restores(
         async with asyncio.timeout(60):
             while True:
                 backup = (await create.take(BackupCalls(client), place, NO_PROGRESS)).backup
-                (log,) = catalog.state_of(place, backup).logs.values()
+                (log,) = catalog.load_state(place, backup).logs.values()
                 if log.segments[-1] == (1, 0):
                     break
                 await asyncio.sleep(0.1)
@@ -223,10 +223,10 @@ async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
             taken = await create.take(calls, place, NO_PROGRESS)
             break
         except OSError:
-            assert len(catalog.names_in(place)) == 1
+            assert len(catalog.manifest_names(place)) == 1
             assert checked(place) == []
     assert known & set(taken.backup.pieces)
-    assert len(catalog.names_in(place)) == 2
+    assert len(catalog.manifest_names(place)) == 2
     assert checked(place) == []
 
 
@@ -250,7 +250,12 @@ async def test_every_damage_is_found_and_named(
                 target = tmp_path / "data"
                 with pytest.raises(BadBackup, match=name.replace("+", ".")):
                     build(
-                        place, catalog.newest(place, owner), str(target), "n1", CLUSTER, NO_PROGRESS
+                        place,
+                        catalog.newest_backup(place, owner),
+                        str(target),
+                        "n1",
+                        CLUSTER,
+                        NO_PROGRESS,
                     )
                 assert not (target / "format").exists()
             shutil.rmtree(place.url)
@@ -345,7 +350,7 @@ async def test_old_backups_are_pruned_once_a_later_one_is_old_enough(
     assert len(place.files()) < count
     assert checked(place) == []
     assert len(catalog.prune(place, [owner], DAY_MS, now_ms + DAY_MS)) == 1
-    assert catalog.newest(place, owner) == taken[2]
+    assert catalog.newest_backup(place, owner) == taken[2]
 
 
 def make_old(place: Folder) -> None:
@@ -368,7 +373,7 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         latest = (await create.take(calls, place, NO_PROGRESS)).backup
         moment = RestorePoint(stream="orders", offset=12)
         assert backups_around(place, first.cluster_id, moment) == (first, latest)
-        assert catalog.newest(place, made[0].cluster_id) == made[1]
+        assert catalog.newest_backup(place, made[0].cluster_id) == made[1]
         place.write("notes.txt", b"not ours")
         await check_choices(place, first, made[1], tmp_path / "third")
         make_old(place)
@@ -379,7 +384,7 @@ async def test_clusters_sharing_a_location_keep_their_own_backups(
         assert checked(place) == []
         both = [first.cluster_id, made[0].cluster_id]
         assert len(catalog.prune(place, both, DAY_MS, now_ms)) == 2
-        assert catalog.newest(place, first.cluster_id) == latest
+        assert catalog.newest_backup(place, first.cluster_id) == latest
         assert "notes.txt" in place.files()
 
 
@@ -404,7 +409,7 @@ async def restored(
 ) -> tuple[AbstractAsyncContextManager[Node], set[str]]:
     """Restore a node to a point in time; also return the streams that end before that time."""
     config = node_config(folder)
-    owner = catalog.owner_of(catalog.names_in(place)[0]) or ""
+    owner = catalog.owner_of(catalog.manifest_names(place)[0]) or ""
     backup, later = backups_around(place, owner, moment)
     roll_forward = BackupRollForward(place, backup, later, moment) if later is not None else None
     build(place, backup, config.data, "n1", config.cluster, NO_PROGRESS, roll_forward)
@@ -495,7 +500,7 @@ async def test_restore_picks_the_newest_backup_before_a_time(
     await node.append("orders", "new")
     second = (await create.take(calls, place, NO_PROGRESS)).backup
     owner = first.cluster_id
-    assert catalog.newest(place, owner) == second
+    assert catalog.newest_backup(place, owner) == second
     assert backups_around(place, owner, RestorePoint(second.timestamp)) == (second, None)
     assert backups_around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
     assert backups_around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)

@@ -173,12 +173,12 @@ async def test_running_archiver_moves_to_a_new_history(
 async def test_pieces_that_an_earlier_release_mixed_are_not_reused(saved: Site) -> None:
     await append(saved, "discarded", 4)
     await saved.cute("create")
-    discarded = catalog.newest(saved.location, saved.archive().cluster_id)
+    discarded = catalog.newest_backup(saved.location, saved.archive().cluster_id)
     drop_lineage(saved)
     await roll_back(saved)
     await append(saved, "kept", 4)
     await saved.cute("create")
-    name = catalog.names_in(saved.location)[-1]
+    name = catalog.manifest_names(saved.location)[-1]
     mixed = replace(catalog.load(saved.location, name), pieces=discarded.pieces)
     saved.location.remove(name)
     catalog.save(saved.location, mixed)
@@ -220,8 +220,8 @@ async def test_time_after_a_backup_that_was_dated_ahead_has_all_its_records(save
     for _ in range(2):
         await saved.cute("create")
     drop_lineage(saved, YEAR_MS)
-    ahead = catalog.newest(saved.location, saved.archive().cluster_id)
-    await create.record(BackupCalls(saved.client), saved.location, ahead)
+    ahead = catalog.newest_backup(saved.location, saved.archive().cluster_id)
+    await create.record_backup(BackupCalls(saved.client), saved.location, ahead)
     await append(saved, "wanted", 2)
     point = await moment()
     await append(saved, "later", 1)
@@ -240,7 +240,7 @@ async def test_clusters_clock_that_was_behind_does_not_age_earlier_backups(
         for _ in range(2):
             await append(saved, "later", 1)
             await saved.cute("create")
-    newest = catalog.newest(saved.location, saved.archive().cluster_id)
+    newest = catalog.newest_backup(saved.location, saved.archive().cluster_id)
     assert newest.timestamp < first.timestamp
     assert (await saved.cute("create", "--keep=1d", "--json"))["removed"] == 0
     assert await saved.count(f"--until={first.timestamp}") == 3

@@ -150,9 +150,9 @@ async def test_leftover_of_an_interrupted_write_is_not_reused(filled: Site) -> N
 
 
 async def test_commands_report_an_emptied_location(filled: Site) -> None:
-    older = catalog.names_in(filled.location)
+    older = catalog.manifest_names(filled.location)
     await filled.cute("create")
-    (newest,) = set(catalog.names_in(filled.location)) - {*older}
+    (newest,) = set(catalog.manifest_names(filled.location)) - {*older}
     filled.location.remove(newest)
     assert "last backup is missing" in await filled.cute("verify", code=1)
     shutil.rmtree(filled.path)
@@ -175,13 +175,13 @@ async def test_running_archiver_reports_lost_files_and_takes_a_backup(
     monkeypatch.setattr(archiver, "EXPIRY_S" if "*" in lost else "CHECK_S", 0.02)
     async with filled.following():
         await filled.produce("a")
-        before = catalog.names_in(filled.location)
+        before = catalog.manifest_names(filled.location)
         (folder,) = filled.path.glob(lost) if lost else [filled.path]
         folder.rename(filled.folder / "unmounted")
         async with asyncio.timeout(60):
             while (await filled.client.cluster()).archive_gap_at is None:
                 await asyncio.sleep(0.02)
-        await until(lambda: bool(set(catalog.names_in(filled.location)) - {*before}))
+        await until(lambda: bool(set(catalog.manifest_names(filled.location)) - {*before}))
         await filled.produce("b")
     assert await filled.count() == ORDERS + 2
 
@@ -246,7 +246,7 @@ async def test_repeated_failures_of_the_archiver_back_off(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(archiver.asyncio, "sleep", pause)
     with pytest.raises(archiver.Diverged):
-        await archiver._repeat(step, "archiving", 8, lambda _: None)
+        await archiver._run_forever(step, "archiving", 8, lambda _: None)
     assert pauses == [1, 2, 4, 8, 8, 8, 1]
 
 
@@ -311,7 +311,7 @@ async def test_commands_report_an_unreadable_newest_manifest(
     filled: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await filled.cute("create")
-    refuse_reads(monkeypatch, newest := catalog.names_in(filled.location)[-1])
+    refuse_reads(monkeypatch, newest := catalog.manifest_names(filled.location)[-1])
     assert f"{newest} cannot be read" in await filled.cute("verify", code=1)
     assert f"{newest} cannot be read" in await filled.cute("create")
     assert await filled.count() == ORDERS
@@ -320,7 +320,7 @@ async def test_commands_report_an_unreadable_newest_manifest(
 async def test_restore_warns_if_the_newest_manifest_is_lost(filled: Site) -> None:
     await filled.client.produce("orders", "only in the second backup")
     await filled.cute("create")
-    filled.location.remove(catalog.names_in(filled.location)[-1])
+    filled.location.remove(catalog.manifest_names(filled.location)[-1])
     assert "a later backup has lost its manifest" in await filled.restore()
     await filled.cute("create")
     assert "warning" not in await filled.restore()
@@ -328,7 +328,7 @@ async def test_restore_warns_if_the_newest_manifest_is_lost(filled: Site) -> Non
 
 async def test_restored_cluster_does_not_miss_its_predecessors_backups(filled: Site) -> None:
     await filled.cute("create")
-    filled.location.remove(catalog.names_in(filled.location)[0])  # as pruning does
+    filled.location.remove(catalog.manifest_names(filled.location)[0])  # as pruning does
     async with filled.restored() as new:
         await new.cute("verify")
         assert "warning" not in await new.cute("create")
@@ -373,7 +373,7 @@ async def test_archiver_does_not_try_every_piece_of_an_unreadable_archive(
         await filled.produce(*"abcdefghijkl")
     oldest = filled.archive().pieces[0].name
     refused = refuse_reads(monkeypatch, "archive/")
-    piece = archiver._after_archive(filled.archive(), print)
+    piece = archiver._piece_after_archive(filled.archive(), print)
     assert piece.last == filled.archive().backups[-1].raft_index
     assert oldest not in refused
 

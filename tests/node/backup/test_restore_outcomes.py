@@ -15,7 +15,7 @@ from data_folders import busy
 from cute_logger.client import Record
 from cute_logger.node.backup import catalog, deletion_search, restoring, stream_planning
 from cute_logger.replication.state.commands import AppendBatch, DeleteStream
-from cute_logger.replication.state.dedupe import body_digest
+from cute_logger.replication.state.idempotency_keys import body_digest
 from cute_logger.storage.batches.record import Record as Unpacked
 from cute_logger.storage.batches.record import encode_records
 from cute_logger.storage.filesystem import OS_FILES
@@ -363,10 +363,12 @@ async def test_cluster_is_restored_to_before_a_deletion_by_pattern(
 
 
 def damage_newest(site: Site, part: str) -> None:
-    earlier, newest = catalog.names_in(site.location)[-2:]
+    earlier, newest = catalog.manifest_names(site.location)[-2:]
     old, new = (catalog.load(site.location, name) for name in (earlier, newest))
     stream = site.node.replica._engine.machine.streams["orders"].id
-    (piece,) = (n for n in {*new.pieces} - {*old.pieces} if catalog.Piece.parse(n).stream == stream)
+    (piece,) = (
+        n for n in {*new.pieces} - {*old.pieces} if catalog.SegmentPiece.parse(n).stream == stream
+    )
     flip(site.path / {"manifest": newest, "checkpoint": new.checkpoint, "piece": piece}[part], 40)
 
 
@@ -425,7 +427,7 @@ async def test_damaged_backup_without_a_substitute_fails_and_names_the_way_out(
 async def test_damaged_old_backup_does_not_stop_the_restore_of_a_pattern(site: Site) -> None:
     async with site.following():
         await delete_chats(site)
-    flip(site.path / catalog.names_in(site.location)[0], 40)
+    flip(site.path / catalog.manifest_names(site.location)[0], 40)
     assert "kept chat-0@1: 2 records" in await site.restore("--until-deleted=chat-*")
     assert "earlier deletions are unknown" in await site.cute("restore-stream", "chat-*")
     assert len(await names(site)) == 2 * len([*CHATS, "other"])

@@ -240,7 +240,7 @@ async def test_interrupted_restore_resumes(
     await backup("create")
     await client.delete_stream("orders")
     monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
-    sent = restore_stream._sent
+    sent = restore_stream._to_client_record
 
     def sent_until_c(record: StoredRecord) -> Record:
         if record.value == b"c":
@@ -248,8 +248,10 @@ async def test_interrupted_restore_resumes(
         return sent(record)
 
     for patch in (
-        mock.patch.object(restore_stream, "_sent", sent_until_c),
-        mock.patch.object(restore_stream.StreamRestorer, "_set", side_effect=OSError("broken off")),
+        mock.patch.object(restore_stream, "_to_client_record", sent_until_c),
+        mock.patch.object(
+            restore_stream.StreamRestorer, "_commit_progress", side_effect=OSError("broken off")
+        ),
     ):
         with patch, pytest.raises(AssertionError, match="broken off"):
             await backup("restore-stream", "orders")

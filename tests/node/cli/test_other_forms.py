@@ -10,8 +10,8 @@ from tempfile import TemporaryFile
 import pytest
 
 from cute_logger.client import Record
-from cute_logger.node.cli.transfer.importing import record_in
-from cute_logger.node.cli.transfer.other_forms import form_of
+from cute_logger.node.cli.transfer.format_detection import detect_format
+from cute_logger.node.cli.transfer.importing import parse_record
 from cute_logger.node.cli.transfer.rows import rows_of
 
 NOON = 1_769_860_800_000
@@ -57,7 +57,7 @@ def test_suggested_command_converts_input_to_records(
     name: str, saved: bytes, record: Record
 ) -> None:
     line = saved.removeprefix(b"\xef\xbb\xbf").splitlines()[0]
-    form = form_of(line, is_first=True)
+    form = detect_format(line, is_first=True)
     assert form is not None
     assert name in form.name
     assert form.command == "import"
@@ -69,7 +69,7 @@ def test_suggested_command_converts_input_to_records(
                 made = os.read(rows, 1000)
         else:
             made = subprocess.check_output(["sh", "-c", form.program], stdin=file)
-    assert [record_in(each)[0] for each in made.splitlines()] == [record]
+    assert [parse_record(each)[0] for each in made.splitlines()] == [record]
 
 
 @pytest.mark.parametrize(
@@ -77,28 +77,28 @@ def test_suggested_command_converts_input_to_records(
     [b'[{"order": 1}]', b'[\n{"order": 1},', b'{\n"order": 1}', '{"order": "ü"}'.encode("cp1252")],
 )
 def test_non_record_values_suggest_produce(text: bytes) -> None:
-    form = form_of(text.splitlines()[0], is_first=True, text=text)
+    form = detect_format(text.splitlines()[0], is_first=True, text=text)
     assert form is not None
     assert (form.command, form.is_rows) == ("produce", True)
 
 
 def test_numbers_keep_their_digits() -> None:
     line = b'{"key": 1234567890123456781, "value": {"a": [12345678901234567891, 1.10]}}'
-    record, *_ = record_in(line)
+    record, *_ = parse_record(line)
     assert record.key == b"1234567890123456781"
     assert record.value == b'{"a": [12345678901234567891, 1.10]}'
 
 
 def test_a_time_in_seconds_is_imported_only_from_an_export() -> None:
-    assert record_in(b'{"offset": 0, "value": "v", "timestamp": 1735045200}')[0].timestamp
+    assert parse_record(b'{"offset": 0, "value": "v", "timestamp": 1735045200}')[0].timestamp
     for seconds in (b"1735045200", b'"1735045200"'):
         with pytest.raises(ValueError, match="timestamp 1735045200 is 1970"):
-            record_in(b'{"value": "v", "timestamp": %b}' % seconds)
+            parse_record(b'{"value": "v", "timestamp": %b}' % seconds)
 
 
 @pytest.mark.parametrize("line", [b"two apples", b"7", b"true", b'{"user": 5}', b"id,name,amount"])
 def test_other_lines_suggest_produce(line: bytes) -> None:
-    form = form_of(line, is_first=True)
+    form = detect_format(line, is_first=True)
     assert form is not None
     assert form.command == "produce"
 
@@ -107,7 +107,7 @@ def test_other_lines_suggest_produce(line: bytes) -> None:
     "line", [b'{"value": "a", "kye": "k"}', b'{"value": "a",}', b'{"key": "k"}']
 )
 def test_invalid_record_is_not_detected_as_another_format(line: bytes) -> None:
-    assert form_of(line, is_first=True) is None
+    assert detect_format(line, is_first=True) is None
 
 
 @pytest.mark.parametrize(
@@ -124,4 +124,4 @@ def test_invalid_record_is_not_detected_as_another_format(line: bytes) -> None:
 )
 def test_invalid_record_error_gives_the_reason(line: bytes, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
-        record_in(line)
+        parse_record(line)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from cute_logger.node.cli.positions import (
+from cute_logger.node.cli.option_types import (
     Position,
     PositionType,
     days_type,

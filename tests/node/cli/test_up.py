@@ -108,8 +108,8 @@ async def test_node_refused_by_its_peers_is_detected_as_stuck(
         "n1": (200, "n1", {"status": "ready"}),
         "n2": (503, "", {"reason": "no_leader", "detail": "it waits", "waits_for": refusal}),
     }
-    monkeypatch.setattr(local_cluster, "ask", lambda place: answers[place.id])
-    places = [local_cluster.NodePlace(name, 1, 2, "") for name in answers]
+    monkeypatch.setattr(local_cluster, "query_readiness", lambda place: answers[place.id])
+    places = [local_cluster.NodeLayout(name, 1, 2, "") for name in answers]
     running = SimpleNamespace(returncode=None)
     nodes = [local_cluster.NodeProcess(place, running) for place in places]
     found = await local_cluster.readiness_of(nodes)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.node.cli import up_command
-from cute_logger.node.cli.local_cluster import NodePlace, start_node
+from cute_logger.node.cli.local_cluster import NodeLayout, start_node
 from support.command import cute, start_cute
 from support.ports import free_ports
 
@@ -59,7 +59,7 @@ async def test_up_exits_if_a_node_cannot_bind_its_port(
     """Another program takes the port after `cute up` has checked it."""
     monkeypatch.setattr(up_command, "STUCK_S", 0.2)
     ports = free_ports(4)
-    places = [NodePlace(f"n{i}", ports[i], ports[2 + i], str(tmp_path / f"n{i}")) for i in (0, 1)]
+    places = [NodeLayout(f"n{i}", ports[i], ports[2 + i], str(tmp_path / f"n{i}")) for i in (0, 1)]
     with socket.create_server(("127.0.0.1", places[1].raft_port)):
         nodes = [await start_node(place, places) for place in places]
         try:

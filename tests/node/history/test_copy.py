@@ -41,8 +41,8 @@ def numbered(values: object, generation: int = 1, start: int = 0) -> list[tuple[
     return [(generation, offset, str(value)) for offset, value in enumerate(values, start)]
 
 
-async def copy_directly(site: Site, progress: Callable = lambda *_: None) -> copying.Copied:
-    done = copying.Copied("logs")
+async def copy_directly(site: Site, progress: Callable = lambda *_: None) -> copying.CopyResult:
+    done = copying.CopyResult("logs")
     (found,) = await copying.sources_of(site.log, "logs", Folder(str(site.path)), "history")
     await copying.copy(found, done, progress)
     return done
@@ -114,7 +114,7 @@ async def test_run_that_is_overtaken_at_any_step_adds_no_duplicate(site: Site) -
         is_overtaken = True
         asyncio.run_coroutine_threadsafe(overtake(), loop).result(60)
 
-    async def slow() -> copying.Copied:
+    async def slow() -> copying.CopyResult:
         async with AsyncClient(site.server) as log:
             return await copy_directly(Site(log, site.server, site.path))
 
@@ -396,7 +396,7 @@ async def test_full_folder_trims_nothing(site: Site, monkeypatch: pytest.MonkeyP
 
     await site.append("a")
     with monkeypatch.context() as patch:
-        patch.setattr(location, "share_owner", fail)
+        patch.setattr(location, "inherit_owner", fail)
         done = await site.cute("history", "copy", "logs", site.path, "--trim-older-than=1d", code=1)
     assert f"{site.path}/_history: No space left on device" in done.stderr
     assert await site.start() == 0

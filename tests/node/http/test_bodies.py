@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.node.http.bodies import JSON, MSGPACK, Form, decode_body
+from cute_logger.node.http.bodies import JSON, MSGPACK, BodyTypes, decode_body
 from cute_logger.node.http.handlers.cluster import MemberBody
 from cute_logger.node.http.handlers.records import JsonAppend, MsgpackAppend, build_append
 from cute_logger.node.http.handlers.streams import _refusal
@@ -17,7 +17,7 @@ from cute_logger.node.requests.problems import Problem
 from cute_logger.node.stream_settings import StreamConfigError, parse_stream_config
 from cute_logger.storage.batches.record import Record, decode_records
 
-APPEND = Form(JsonAppend, MsgpackAppend)
+APPEND = BodyTypes(JsonAppend, MsgpackAppend)
 
 
 def decode(raw: bytes | str, content_type: str = JSON) -> Any:
@@ -132,7 +132,7 @@ def test_duplicate_msgpack_field_is_refused() -> None:
 
 
 def test_omitted_optional_field_does_not_hide_a_duplicate_field() -> None:
-    form = Form(MemberBody)
+    form = BodyTypes(MemberBody)
     for raw in (
         b'{"id":"a","raft":"h:1","raft":"h:2"}',
         b'{"id":"a","raft":"h:1","raft":"h:2","role":"voter"}',

@@ -8,7 +8,7 @@ from typing import Any
 from aiokafka import AIOKafkaConsumer
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from support.replicas import kafka_append_of
 
 STREAM = "/v1/streams/state"
@@ -40,7 +40,7 @@ async def compacted(start_node: Any) -> Any:
 
     def is_done() -> bool:
         machine = node.replica._engine.machine
-        is_due = pass_over(machine.streams["state"], 0) is not None
+        is_due = pass_for_stream(machine.streams["state"], 0) is not None
         return not is_due and not machine.backlog.compactions
 
     await node.until(is_done)

@@ -16,7 +16,7 @@ from aiohttp.helpers import NO_EXTENSIONS
 from cute_logger.node.http import bodies, connection
 from cute_logger.node.http.request import Request
 from cute_logger.replication.model.types import Append
-from cute_logger.replication.runtime import collector
+from cute_logger.replication.runtime import gc_tuning
 
 LIVE = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
 RECORDS = "/v1/streams/orders/records"
@@ -299,11 +299,11 @@ async def test_collector_threshold_follows_the_connections_only_in_a_nodes_own_p
     monkeypatch.setattr(gc, "set_threshold", thresholds.append)
     if is_own_process:
         monkeypatch.setattr(gc, "callbacks", [])
-        monkeypatch.setattr(collector, "_threshold", None)  # undone after the test
-        collector.take_over()
+        monkeypatch.setattr(gc_tuning, "_threshold", None)  # undone after the test
+        gc_tuning.tune_collector()
     end.close()
     await node.until(lambda: node.context.connections < count)
-    expected = gc.get_threshold()[0] + collector.REQUEST_OBJECTS * (count - 1)
+    expected = gc.get_threshold()[0] + gc_tuning.REQUEST_OBJECTS * (count - 1)
     assert thresholds[:1] == ([expected] if is_own_process else [])
 
 

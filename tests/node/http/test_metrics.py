@@ -11,8 +11,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.node.http.routes import ROUTES
-from cute_logger.replication.model.measures import Durations, Vitals
-from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.model.metrics import Durations, Vitals
+from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.replication.streams.repair import scrub
 from tools.reference.pages import declared_metrics
 
@@ -236,7 +236,7 @@ async def test_metrics_report_compaction_work(start_node) -> None:
     def done() -> bool:
         vitals = node.replica.status.vitals()
         is_idle = not vitals.is_compacting and not vitals.compactions_waiting
-        is_all = pass_over(node.replica._engine.machine.streams["state"], 0) is None
+        is_all = pass_for_stream(node.replica._engine.machine.streams["state"], 0) is None
         return is_idle and is_all and vitals.measures.compaction_removed_records > 0
 
     await node.until(done)
@@ -362,7 +362,7 @@ async def test_the_reference_has_every_metric(start_node) -> None:
 def test_histogram_bucket_bounds_are_inclusive(seconds, counts) -> None:
     durations = Durations((1.0, 5.0))
     durations.add(seconds)
-    assert [count for _, count in durations.cumulated()] == counts
+    assert [count for _, count in durations.cumulative_buckets()] == counts
     assert durations.sum_s == seconds
 
 

@@ -122,7 +122,7 @@ async def test_batch_after_an_abort_does_not_overtake_one_refused_by_a_follower(
     """If the producer aborts again meanwhile, both batches count as delayed and are refused."""
     first, second, _ = cluster
     await first.create("orders")
-    await first.until(lambda: first.replica.open_transactions.are_kept)
+    await first.until(lambda: first.replica.open_transactions.is_replicated)
     async with kafka(first.config.http) as old, kafka(second.config.http) as new:
         who = await registered(old)
         assert await written(old, who, 0) == 0

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cute_logger.node.kafka import broker
-from cute_logger.node.kafka.broker import node_numbers
+from cute_logger.node.kafka.broker import broker_ids
 from cute_logger.node.requests.admission import binary_connection
 from cute_logger.node.requests.reads import freshness
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
@@ -218,7 +218,7 @@ async def test_request_during_a_leader_change_learns_the_new_leader(
     """Clients that are told of no leader wait a second before they retry."""
     monkeypatch.setattr(freshness, "_SECOND_CHECK_S", 60.0)
     monkeypatch.setattr(broker, "GONE_MS", 0)
-    leader, *left = node_numbers([node.config.id for node in cluster]).values()
+    leader, *left = broker_ids([node.config.id for node in cluster]).values()
     async with kafka(cluster[1].config.http) as end, asyncio.TaskGroup() as tasks:
         tasks.create_task(cluster[0].stop())
         told = leader
@@ -239,8 +239,8 @@ async def test_metadata_has_the_addresses_of_kafka_advertise(start_node: Any) ->
 
 
 def test_broker_id_is_the_numeric_suffix_of_the_node_name() -> None:
-    assert node_numbers(["n1", "n2", "n10"]) == {"n1": 1, "n2": 2, "n10": 10}
-    mixed = node_numbers(["n1", "a-1", "b-0", "c", "d" + "1" * 20])
+    assert broker_ids(["n1", "n2", "n10"]) == {"n1": 1, "n2": 2, "n10": 10}
+    mixed = broker_ids(["n1", "a-1", "b-0", "c", "d" + "1" * 20])
     assert mixed["b-0"] == 0
     assert len(set(mixed.values())) == len(mixed)
     assert all(0 <= number < 2**31 for number in mixed.values())

@@ -313,7 +313,7 @@ async def test_coordinator_has_a_timer_only_on_a_leader_with_groups(cluster: lis
 
     leader = cluster[0]
     await leader.until(lambda: timers() == 0)
-    await leader.until(lambda: leader.replica.group_metadata.are_kept)
+    await leader.until(lambda: leader.replica.group_metadata.is_replicated)
     async with kafka(leader.config.http) as end:
         reader = Reader(end)
         await reader.join()

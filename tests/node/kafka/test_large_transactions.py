@@ -18,7 +18,7 @@ from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.commands import TrimStream
 from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction import compactor, merging
-from cute_logger.replication.streams.compaction.materialization import Move
+from cute_logger.replication.streams.compaction.materialization import SegmentCopy
 from cute_logger.replication.streams.compaction.merging import (
     MaterializationWork,
     Outcome,
@@ -132,7 +132,7 @@ async def test_idle_node_removes_the_files_of_a_materialized_staging_stream(
     await node.until(lambda: not shop.machine.streams["orders"].references)
     while shop.machine.staging_streams:
         if persistence.covered_index < shop.machine.applied_index:
-            persistence.renew()
+            persistence.start_checkpoint()
         await asyncio.sleep(0.02)
     await node.until(lambda: not path.exists())
 
@@ -225,7 +225,7 @@ async def test_a_trim_may_end_in_a_link(shop: Shop) -> None:
     await shop.settle()
     assert await values_at(shop.node) == ALL[40:]
     await shop.add("last")
-    shop.node.replica.reads._engine.background.persistence.renew()
+    shop.node.replica.reads._engine.background.persistence.start_checkpoint()
     await shop.node.until(lambda: not first_file.parent.exists())
 
 
@@ -379,10 +379,10 @@ async def test_links_are_materialized_during_a_long_compaction(
 async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypatch, way) -> None:
     """The segment is written after its entry is applied, as on a follower."""
     await shop.fill()
-    moves: set[Move] = set()
-    step, abandon = Move.step, Move.abandon
+    moves: set[SegmentCopy] = set()
+    step, abandon = SegmentCopy.step, SegmentCopy.abandon
 
-    def stuck(self: Move) -> int:
+    def stuck(self: SegmentCopy) -> int:
         if not shop.machine.backlog.compactions:
             return step(self)
         moves.add(self)
@@ -391,8 +391,8 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
     monkeypatch.setattr(
         MaterializationWork, "detach", lambda self: self._move and abandon(self._move)
     )
-    monkeypatch.setattr(Move, "step", stuck)
-    monkeypatch.setattr(Move, "abandon", lambda self: (abandon(self), moves.discard(self)))
+    monkeypatch.setattr(SegmentCopy, "step", stuck)
+    monkeypatch.setattr(SegmentCopy, "abandon", lambda self: (abandon(self), moves.discard(self)))
     shop._settle()
     await shop.node.until(lambda: bool(moves))
     if way == "trim":

@@ -36,7 +36,7 @@ async def joined(end: KafkaEnd, group: str = "billing", **changes: Any) -> dict[
 
 async def test_system_streams_are_read_only(node: Any) -> None:
     """The audit log cannot be changed, even in a cluster where everyone is an administrator."""
-    await node.replica.writes.note("_audit", b"{}", timeout_s=60)
+    await node.replica.writes.append_system_record("_audit", b"{}", timeout_s=60)
     resource = {"type": 2, "name": "_audit", "settings": []}
     async with kafka(node.config.http) as end:
         topics = of("_audit", records=[batch(b"forged")])

@@ -11,7 +11,7 @@ from aiokafka import AIOKafkaProducer
 from cute_logger.node.kafka.long_produce import LongProduce
 from cute_logger.node.kafka.protocol.envelope import SIZE, bytes_of
 from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
-from cute_logger.node.kafka.received import Received
+from cute_logger.node.kafka.receive_buffer import ReceiveBuffer
 from support.kafka import BY_NAME, batch, kafka, of
 
 KiB, MiB = 1 << 10, 1 << 20
@@ -30,7 +30,7 @@ def produce(topics: list[dict[str, Any]], version: int = 9) -> bytes:
 
 def cut(sent: bytes, step: int = MiB) -> list[tuple[str, bytes]]:
     """Return the topics and batches of a request that arrives `step` bytes at a time."""
-    whole, received, found, size = LongProduce(len(sent), MiB), Received(), [], None
+    whole, received, found, size = LongProduce(len(sent), MiB), ReceiveBuffer(), [], None
     for at in range(0, len(sent), step):
         received.add(sent[at : at + step])
         while not whole.is_read:

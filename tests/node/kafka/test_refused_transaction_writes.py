@@ -113,7 +113,7 @@ async def test_refused_write_fails_the_commit(any_node: Any, way: str) -> None:
         await add(end, who)
         assert await send(end, who, 0, b"before") == 0
         assert await REFUSED[way](end, who) not in (0, [0])
-        if node.replica.open_transactions.are_kept:
+        if node.replica.open_transactions.is_replicated:
             await node.restart()
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
         assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0

@@ -125,14 +125,14 @@ async def test_metadata_of_many_topics_yields_to_the_event_loop(
     """Describing 50,000 topics in one step takes longer than an election timeout."""
     names = [f"chat-{n}" for n in range(5)]
     await asyncio.gather(*map(node.create, names))
-    described, steps, ends = cluster._described, [], []
+    described, steps, ends = cluster._describe_topic, [], []
 
     def counted(*arguments: Any) -> Any:
         steps.append(len(ends))
         asyncio.get_running_loop().call_soon(ends.append, None)
         return described(*arguments)
 
-    monkeypatch.setattr(cluster, "_described", counted)
+    monkeypatch.setattr(cluster, "_describe_topic", counted)
     monkeypatch.setattr(cluster, "_TOPICS_PER_STEP", 2)
     async with kafka(node.config.http) as end:
         found = await end.ask("Metadata", topics=None, may_create=False, wants_operations=False)
@@ -182,7 +182,7 @@ async def test_empty_name_with_a_topic_id_is_treated_as_absent(node: Any) -> Non
 
 
 async def test_pattern_excludes_only_system_topics(node: Any) -> None:
-    await node.replica.writes.note("_audit", b"{}", timeout_s=60)
+    await node.replica.writes.append_system_record("_audit", b"{}", timeout_s=60)
     await node.replica.writes.create_stream("_schemas", {}, timeout_s=60)
     async with AIOKafkaConsumer(bootstrap_servers=":".join(map(str, node.config.http))) as consumer:
         assert await consumer.topics() == {"_schemas"}

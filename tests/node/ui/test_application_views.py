@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.transfer.importing import record_in
+from cute_logger.node.cli.transfer.importing import parse_record
 from cute_logger.node.logs import LINES_KEPT
 from cute_logger.replication.state.settings import KEPT
 from cute_logger.testing.cluster import ProcessCluster
@@ -109,7 +109,7 @@ async def downloaded(tab: Any) -> list[Record]:
         await tab.get_by_role("button", name="Download as JSON lines").click()
     file = await download.value
     assert file.suggested_filename.endswith(".jsonl")
-    return [record_in(line)[0] for line in (await file.path()).read_bytes().splitlines()]
+    return [parse_record(line)[0] for line in (await file.path()).read_bytes().splitlines()]
 
 
 async def test_download_has_all_results_as_import_reads_them(

@@ -10,7 +10,7 @@ from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.engine import guards
 from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
-from cute_logger.replication.state.dedupe import KeyTable
+from cute_logger.replication.state.idempotency_keys import KeyTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
 from cute_logger.testing.sim.engine.modes import Mode

@@ -28,15 +28,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Clocks, "log_ms", lambda self: self._own_ms())
 
 
-@mutation("a stamp that is ahead ends windows", "StateMachine._build", "clocks")
+@mutation("a stamp that is ahead ends windows", "StateMachine._build_batch", "clocks")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine._build
+    original = StateMachine._build_batch
 
     def write(self: StateMachine, stream: Stream, command: AppendBatch, *where: int) -> Any:
         self.log_time = max(self.log_time, command.timestamp)
         return original(self, stream, command, *where)
 
-    patch.setattr(StateMachine, "_build", write)
+    patch.setattr(StateMachine, "_build_batch", write)
 
 
 @mutation("a record is as old as its stamp", "Stream.add", "clocks", is_rare=True)
@@ -51,11 +51,11 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a quiet stream keeps its last segment", "retention.kept_from", "clocks")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = retention.kept_from
+    original = retention.retention_start
 
     def kept_from(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(Segments, "__iter__", Segments.sealed)
             return original(stream, now_ms, by_age=by_age)
 
-    patch.setattr(retention, "kept_from", kept_from)
+    patch.setattr(retention, "retention_start", kept_from)

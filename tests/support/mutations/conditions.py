@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.api.conditions import unreached
+from cute_logger.replication.api.conditions import unreached_refusal
 from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.engine import guards
 from cute_logger.replication.engine.guards import Guard, Verdict
@@ -40,9 +40,11 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Guard, "check", check)
 
 
-@mutation("what was applied since a condition was judged breaks it not", "Guard._follow", CLAIMS)
+@mutation(
+    "what was applied since a condition was judged breaks it not", "Guard._check_applied", CLAIMS
+)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Guard, "_follow", lambda self, watch: Verdict.HOLDS)
+    patch.setattr(Guard, "_check_applied", lambda self, watch: Verdict.HOLDS)
 
 
 @mutation("a new leader judges before it knows its log", "Guard.__init__", CLAIMS, is_rare=True)
@@ -65,7 +67,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     original = Writes._check_conditions
 
     async def judged(self: Writes, command: Any, conditions: Any, deadline: float) -> Any:
-        if (refusal := unreached(self._engine.machine, conditions)) is not None:
+        if (refusal := unreached_refusal(self._engine.machine, conditions)) is not None:
             raise refusal
         return await original(self, command, conditions, deadline)
 

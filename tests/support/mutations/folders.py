@@ -38,16 +38,19 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "a log that begins behind its checkpoint is believed", "Wal._fit", "yesterday", is_rare=True
+    "a log that begins behind its checkpoint is believed",
+    "Wal._align_with_checkpoint",
+    "yesterday",
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Wal._fit
+    original = Wal._align_with_checkpoint
 
     def fit(self: Wal, after: int, after_term: int) -> None:
         if after >= self._base_index:
             original(self, after, after_term)
 
-    patch.setattr(Wal, "_fit", fit)
+    patch.setattr(Wal, "_align_with_checkpoint", fit)
 
 
 @mutation("who lost data comes back as who promised it", "folder.set_aside", "folders")

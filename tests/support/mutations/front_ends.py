@@ -38,38 +38,41 @@ BUGS = {
         "appender copier",
     ),
     "a tail goes on at the end when it changes nodes": Bug(
-        "client.tail.pushed_pages:PushedPages._pushed",
+        "client.tail.pushed_pages:PushedPages._next_pushed_page",
         "self.stream, offset, after,",
         "self.stream, offset if self._seen is None else -1, after,",
         "producer tail",
     ),
     "events resume at Last-Event-ID": Bug(
-        "node.http.handlers.events:_resumed", "int(given) + 1", "int(given)", "appender browser"
+        "node.http.handlers.events:_resume_offset",
+        "int(given) + 1",
+        "int(given)",
+        "appender browser",
     ),
     "a linearizable read does not ask the leader": Bug(
-        "node.http.request:reach_level", '== "linearizable"', '== ""', "http producer"
+        "node.http.request:wait_for_consistency", '== "linearizable"', '== ""', "http producer"
     ),
     "a forwarded append without an answer counts as not sent": Bug(
-        "node.http.forward:_one_attempt",
+        "node.http.forward:_send_without_retry",
         "raise ResponseLost(",
         "raise NotConnected(",
         "http",
         "kill-leader",
     ),
     "a frame's idempotency key is dropped": Bug(
-        "node.frames.append_call:_sent",
+        "node.frames.append_call:_decode_append",
         "head.idempotency_key is UNSET",
         "True",
         "appender",
     ),
     "a frame's if_offset is dropped": Bug(
-        "node.frames.append_call:_sent",
+        "node.frames.append_call:_decode_append",
         "head.if_offset is UNSET",
         "True",
         "appender producer",
     ),
     "the receipts of a vector are sent in reverse order": Bug(
-        "replication.engine.batcher:Vector.applied",
+        "replication.engine.batcher:AppendGroup.applied",
         "len(self.commands)])",
         "len(self.commands)][::-1])",
         "appender producer",
@@ -89,7 +92,7 @@ BUGS = {
     ),
     "a client that only follows learns no other node": Bug(
         "client.transport.caller:ClusterCaller.next_page",
-        "self._watch.heard(node)",
+        "self._watch.record_response(node)",
         "pass",
         "appender tail",
         "lose-node",
@@ -112,7 +115,7 @@ BUGS = {
         "restore",
     ),
     "a Fetch's last fetched epoch is ignored": Bug(
-        "node.kafka.handlers.fetch:_Reading._read",
+        "node.kafka.handlers.fetch:_FetchRead._read",
         "last >= 0",
         "False",
         "producer epochs",
@@ -126,14 +129,14 @@ BUGS = {
         "cut-off-follower",
     ),
     "a follower that cannot serve resets a Kafka consumer's offset": Bug(
-        "node.kafka.handlers.fetch:_Reading._respond",
+        "node.kafka.handlers.fetch:_FetchRead._respond",
         "NOT_LEADER if is_for_leader",
         "1 if is_for_leader and self._call.fields['rack'] == self._context.config.id",
         "producer racks",
         "cut-off-follower",
     ),
     "a new leader knows no members of Kafka's groups": Bug(
-        "replication.api.group_metadata:GroupMetadataStore.are_kept.fget",
+        "replication.api.group_metadata:GroupMetadataStore.is_replicated.fget",
         ">= levels.KAFKA_GROUPS",
         "< 0",
         "appender member",
@@ -171,7 +174,7 @@ BUGS = {
         "kill-leader transfer",
     ),
     "a Kafka commit is answered before it is durable": Bug(
-        "node.kafka.handlers.positions:_committed",
+        "node.kafka.handlers.positions:_commit_offset",
         "await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)",
         "asyncio.gather(groups.commit_offset(commit, committer, timeout_s=call.timeout_s), "
         "return_exceptions=True)",
@@ -184,7 +187,7 @@ BUGS = {
         "appender kafka-copy",
     ),
     "a connection outlives its token": Bug(
-        "node.requests.admission.access:Access.check_good",
+        "node.requests.admission.access:Access.check_valid",
         "tokens.find(token.digest) is None",
         "False",
         "guest",
@@ -216,5 +219,7 @@ def without_bug(name: str) -> Any:
     """Return the scenario with the bug's clients."""
     from cute_logger.testing.sim.workload import whole
 
-    whole.drawn = lambda names: [each for each in names if each in BUGS[name].clients.split()]
+    whole.random_subset = lambda names: [
+        each for each in names if each in BUGS[name].clients.split()
+    ]
     return whole.simulate

@@ -98,10 +98,13 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "a commit counts in the next stream of the name", "Stream.refusal_if_not", "calm", is_rare=True
+    "a commit counts in the next stream of the name",
+    "Stream.id_mismatch_refusal",
+    "calm",
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Stream, "refusal_if_not", lambda self, stream_id: None)
+    patch.setattr(Stream, "id_mismatch_refusal", lambda self, stream_id: None)
 
 
 @mutation("a read goes on in the next stream of the name", "Reads.find", "crashes", is_rare=True)
@@ -144,15 +147,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DryRun, "_next_offset", lambda self, stream: stream.next_offset)
 
 
-@mutation("conditions in a transaction are ignored", "DryRun._append", CONSUMERS)
+@mutation("conditions in a transaction are ignored", "DryRun._check_append", CONSUMERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = DryRun._append
+    original = DryRun._check_append
 
     def append(self: DryRun, command: Any) -> Refused | None:
         refusal = original(self, command)
         return None if isinstance(refusal, ConditionFailed) else refusal
 
-    patch.setattr(DryRun, "_append", append)
+    patch.setattr(DryRun, "_check_append", append)
 
 
 @mutation(

@@ -23,7 +23,7 @@ from cute_logger.replication.raft.messages import (
 from cute_logger.replication.raft.read_index import ReadGate
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import AppendBatch, Command
-from cute_logger.replication.state.dedupe import KeyTable
+from cute_logger.replication.state.idempotency_keys import KeyTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.producers import ProducerTable
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
@@ -235,15 +235,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftCore, "synced", always, raising=False)
 
 
-@mutation("the engine goes on after a failed fsync", "LogWriter._ended", "evil")
+@mutation("the engine goes on after a failed fsync", "LogWriter._finish_flush", "evil")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = LogWriter._ended
+    original = LogWriter._finish_flush
 
     def flushed(self: LogWriter, flush: Any, done: Any) -> None:
         with suppress(OSError):
             original(self, flush, done)
 
-    patch.setattr(LogWriter, "_ended", flushed)
+    patch.setattr(LogWriter, "_finish_flush", flushed)
 
 
 def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[..., None]) -> None:

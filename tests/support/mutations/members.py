@@ -24,13 +24,13 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "a majority with empty disks founds a cluster", "Bootstrap.suffices", "mounts", is_rare=True
+    "a majority with empty disks founds a cluster", "Bootstrap.has_quorum", "mounts", is_rare=True
 )
 def a_majority_founds(patch: pytest.MonkeyPatch) -> None:
     def suffices(self: Bootstrap, others: AbstractSet[str]) -> bool:
         return 2 * (1 + len(others)) > len(self._members.newest.voters())
 
-    patch.setattr(Bootstrap, "suffices", suffices)
+    patch.setattr(Bootstrap, "has_quorum", suffices)
 
 
 @mutation(

@@ -28,13 +28,13 @@ ORDER = Mode(
 )
 
 
-@mutation("the batches of an entry are not numbered", "StateMachine._build", ORDER)
+@mutation("the batches of an entry are not numbered", "StateMachine._build_batch", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = machine.build_batch
     patch.setattr(machine, "build_batch", lambda *args, number, **rest: original(*args, **rest))
 
 
-@mutation("compaction moves records in the order", "BatchRewriter._close", ORDER)
+@mutation("compaction moves records in the order", "BatchRewriter._finish_batch", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = BatchRewriter.__init__
     patch.setattr(BatchRewriter, "__init__", lambda *args, keeps_positions: original(*args))
@@ -55,7 +55,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     async def through(self: Any, stream: Any, trim: Any, start: int) -> int:
         return int(trim.through)
 
-    patch.setattr(order.Order, "_trimmed_through", through)
+    patch.setattr(order.GlobalOrder, "_trimmed_through", through)
 
 
 @mutation("removals are not in the checkpoint", "Removals.load", ORDER)
@@ -63,15 +63,17 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Removals, "load", lambda *_: None)
 
 
-@mutation("a page's end is remembered behind what it has not given", "Merge.spots", ORDER)
+@mutation("a page's end is remembered behind what it has not given", "Merge.stream_offsets", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Merge.spots
-    patch.setattr(Merge, "spots", lambda self, index: original(self, index + self._sign * 10**6))
+    original = Merge.stream_offsets
+    patch.setattr(
+        Merge, "stream_offsets", lambda self, index: original(self, index + self._sign * 10**6)
+    )
 
 
 @mutation("a search for a place ends one entry late", "Order._seek", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    def late(stream: Any, place: positions.GlobalPosition, *rest: Any) -> positions.Bracket:
-        return positions.bracket_of(stream, positions.GlobalPosition(place.entry + 1), *rest)
+    def late(stream: Any, place: positions.GlobalPosition, *rest: Any) -> positions.OffsetBounds:
+        return positions.offset_bounds(stream, positions.GlobalPosition(place.entry + 1), *rest)
 
-    patch.setattr(order, "bracket_of", late)
+    patch.setattr(order, "offset_bounds", late)

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.streams.indexes.newest import Newest
-from cute_logger.replication.streams.search.fetched import RecordCache
+from cute_logger.replication.streams.indexes.uncommitted_entries import UncommittedEntries
 from cute_logger.replication.streams.search.query import Query
+from cute_logger.replication.streams.search.record_loader import RecordCache
 from cute_logger.replication.streams.search.search import Search
 from cute_logger.storage.indexes import leapfrog, values
 from cute_logger.testing.sim.engine.modes import Mode
@@ -72,30 +72,30 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a commit drops entries that the tree does not have", "Newest.committed", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Newest.committed
-    patch.setattr(Newest, "committed", lambda self, through: original(self, self.end))
+    original = UncommittedEntries.committed
+    patch.setattr(UncommittedEntries, "committed", lambda self, through: original(self, self.end))
 
 
 @mutation("the indexer loses what a search has decoded", "Newest.take_added", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Newest.take_added
+    original = UncommittedEntries.take_added
 
-    def take_added(self: Newest, start: int) -> Any:
+    def take_added(self: UncommittedEntries, start: int) -> Any:
         self._added = []
         return original(self, start)
 
-    patch.setattr(Newest, "take_added", take_added)
+    patch.setattr(UncommittedEntries, "take_added", take_added)
 
 
-@mutation("later pages of a query show a later moment", "Search.up", DECISIONS)
+@mutation("later pages of a query show a later moment", "Search.fill_ascending", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Search.up
+    original = Search.fill_ascending
 
     async def up(self: Search, start: int, end: int) -> int | None:
         is_condition = self.page.limit == 1
         return await original(self, start, end if is_condition else self.stream.next_offset)
 
-    patch.setattr(Search, "up", up)
+    patch.setattr(Search, "fill_ascending", up)
 
 
 @mutation("a record that was found is taken for another stream's", "RecordCache", DECISIONS)

@@ -81,6 +81,6 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DataFolder, "overruled", ())
 
 
-@mutation("a silent learner seems to have everything", "FollowerLag.behind", SITES)
+@mutation("a silent learner seems to have everything", "FollowerLag.lag_of", SITES)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(FollowerLag, "behind", lambda self, peer: Behind(0, 0, 0))
+    patch.setattr(FollowerLag, "lag_of", lambda self, peer: Behind(0, 0, 0))

@@ -104,11 +104,11 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 def all_that_is_applied_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    original = Persistence._forget_log
+    original = Persistence._drop_covered_log
 
     def forget_log(self: Persistence) -> None:
         before, self._checkpoint_index = self._checkpoint_index, self._machine.applied_index
         original(self)
         self._checkpoint_index = before
 
-    patch.setattr(Persistence, "_forget_log", forget_log)
+    patch.setattr(Persistence, "_drop_covered_log", forget_log)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.testing.sim.campaign import confirmed
+from cute_logger.testing.sim.campaign import rerun_to_confirm
 from cute_logger.testing.sim.plan import Outcome, Plan, Verdict
 from support.scenarios import assert_pass, play_cases, said
 
@@ -35,7 +35,7 @@ def test_time_randomness_and_set_order_are_the_same_in_another_process(
 ) -> None:
     first = outcomes["chance"]
     assert said(first, "app")[1:3] == ["2027-01-15 2027-01-15 2027", "1 app"]
-    assert_pass([confirmed(Plan(str(CASES), [], 1.0), first)])
+    assert_pass([rerun_to_confirm(Plan(str(CASES), [], 1.0), first)])
 
 
 def test_the_history_has_prints_log_lines_notes_and_calls(outcomes: Outcomes) -> None:

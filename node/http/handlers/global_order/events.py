@@ -25,7 +25,7 @@ from cute_logger.node.requests.reads.log_pages import LogPage, Range, gaps_of, r
 from cute_logger.node.requests.reads.log_query import LogQuery
 
 from ...request import Request
-from ..events import PAGE_RECORDS, OpenRead, serve_open_read, weight_of
+from ..events import PAGE_RECORDS, StreamingRead, encoding_cost, serve_streaming_read
 from .forms import LogGap, text_records
 
 _PAGE_BYTES: Final = 256 * KiB
@@ -41,7 +41,7 @@ class LogHeartbeat(msgspec.Struct):
     """Raft index up to which every record was sent, did not match, or is gone."""
 
 
-def resumed(request: Request, query: LogQuery) -> LogQuery:
+def with_last_event_id(request: Request, query: LogQuery) -> LogQuery:
     """Return the query with `Last-Event-ID` as its `after`. Raises Problem `invalid_request`."""
     if query.order == "desc":
         raise invalid("order", "server-sent events support only order=asc")
@@ -57,11 +57,11 @@ def resumed(request: Request, query: LogQuery) -> LogQuery:
 async def follow_log(
     request: Request, query: LogQuery, wanted: Range, media_type: str
 ) -> web.StreamResponse:
-    """Respond with a stream of events; `wait_ms` is ignored. Raises as `serve_open_read` does."""
-    return await serve_open_read(request, LogEvents(request, query, wanted, media_type))
+    """Respond with a stream of events; `wait_ms` is ignored. Raises as `serve_streaming_read`."""
+    return await serve_streaming_read(request, LogEvents(request, query, wanted, media_type))
 
 
-class LogEvents(OpenRead):
+class LogEvents(StreamingRead):
     """A streaming read of the global order.
 
     Its position is the Raft index up to which all records have been sent.
@@ -92,10 +92,10 @@ class LogEvents(OpenRead):
         search = query.contains, query.ignore_case, query.where, query.level
         return self._encode, query.streams, filters, search, rights
 
-    async def _step(self) -> bool:
+    async def _send_next_page(self) -> bool:
         context, caller = self._context, self.request.caller
-        if self._beat_in_s and context.live_replica().reads.order.applied_index < self._end:
-            await self.wait(self.position, self._beat_in_s)
+        if self._next_heartbeat_s and context.live_replica().reads.order.applied_index < self._end:
+            await self.wait(self.position, self._next_heartbeat_s)
         await context.time_slices.take(self.request.slot.share, PAGE_US)
         query = msgspec.structs.replace(self._query, limit=min(self._records_left, PAGE_RECORDS))
         wanted = Range(self.position, self._end, self._within)
@@ -107,7 +107,7 @@ class LogEvents(OpenRead):
         else:
             try:
                 await self._send_gaps(wanted)
-                await self._write_all(self._records(page), weight_of(page))
+                await self._write_all(self._records(page), encoding_cost(page))
             finally:
                 context.responses.give_back(page.held_bytes)
             self.position, self._within = page.next, page.within
@@ -155,7 +155,7 @@ class LogEvents(OpenRead):
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
         page = await read_log_page(context, caller, self._query, wanted)
         context.responses.give_back(page.held_bytes)
-        events = await self._joined(self._records(page), page) if page.within is None else None
+        events = await self._encode_page(self._records(page), page) if page.within is None else None
         if events is None or await gaps_of(context, caller, self._query, wanted):
             return None
         return events, page.next

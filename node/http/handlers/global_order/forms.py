@@ -105,7 +105,7 @@ def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLog
         yield PackedLogRecord(*fields, stream=stream.name, id=stream.identity, index=index)
 
 
-def with_bodies(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
+def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
     """Encode `pieces` and the metadata in `page` as `application/vnd.cute.log`."""
     numbers: dict[int, int] = {}
     names: list[tuple[str, str]] = []

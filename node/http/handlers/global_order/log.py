@@ -12,11 +12,12 @@ from msgspec import UNSET
 
 from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.reads import log_pages
+from cute_logger.node.requests.reads.cursor_validation import check_cursor_history
 from cute_logger.node.requests.reads.freshness import (
     LEVEL_TIMEOUT_S,
-    before_refusing,
+    catch_up_before_refusing,
     check_lag,
-    reach_index,
+    wait_for_index,
 )
 from cute_logger.node.requests.reads.log_pages import (
     Range,
@@ -26,17 +27,16 @@ from cute_logger.node.requests.reads.log_pages import (
     streams_of,
 )
 from cute_logger.node.requests.reads.log_query import LogQuery
-from cute_logger.node.requests.reads.shared_log import check_shared
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
 
 from ...bodies import JSON, MSGPACK
-from ...request import Request, reach_level, waiting
-from ...responses import accepted, deliver, deliver_records, prefers_msgpack
+from ...request import Request, long_poll, wait_for_consistency
+from ...responses import accepted_types, deliver, deliver_records, prefers_msgpack
 from ..events import stream_type
 from ..records import SLICE_RECORDS
-from .events import follow_log, resumed
-from .forms import LOG, LogGap, LogPage, packed_records, text_records, with_bodies
+from .events import follow_log, with_last_event_id
+from .forms import LOG, LogGap, LogPage, encode_log_page, packed_records, text_records
 
 
 async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
@@ -50,8 +50,12 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
         request.caller.check("read", stream=name)
     if media_type is not None:
-        query = resumed(request, query)
-    shared = None if query.cluster is UNSET else await check_shared(context.live_replica(), query)
+        query = with_last_event_id(request, query)
+    shared = (
+        None
+        if query.cluster is UNSET
+        else await check_cursor_history(context.live_replica(), query)
+    )
     await _catch_up(request, query)
     await context.time_slices.take(request.slot.share, PAGE_US)
     wanted = await range_of(context, request.caller, query)
@@ -65,12 +69,12 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
         check_lag(query, described.lag_ms)
         # Delivered here, so that its bytes count against the budget until they are sent.
         if as_bodies:
-            encode = partial(with_bodies, described, page.pieces)
+            encode = partial(encode_log_page, described, page.pieces)
             body = await context.live_replica().reads.decoder.run(page.scanned_bytes // 4, encode)
             response = web.Response(body=body, content_type=LOG)
             await deliver(request, response)
         else:
-            with context.converting(query.streams):
+            with context.track_read_errors(query.streams):
                 described.records = await _records(request, query, page)
             response = await deliver_records(request, described, page.held_bytes)
     finally:
@@ -81,16 +85,16 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
 async def _catch_up(request: Request, query: LogQuery) -> None:
     """Wait until this node has applied the committed Raft indexes that the query refers to."""
     context = request.context
-    await reach_level(request, query)
+    await wait_for_consistency(request, query)
     reads, within = context.live_replica().reads, query.position_within
     seen = max(query.min_index, 0 if within is None else within.entry)
     if reads.order.applied_index < seen:
-        with waiting(request):
-            await reach_index(context, seen)
+        with long_poll(request):
+            await wait_for_index(context, seen)
     try:
         streams_of(context, request.caller, query)
     except NotReady:
-        await before_refusing(context)  # the feature level may have just been raised
+        await catch_up_before_refusing(context)  # the feature level may have just been raised
     if reads.order.applied_index < (query.until_index or 0):
         # The range may end beyond the cluster's log, but not merely beyond this node's copy.
         await reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
@@ -116,7 +120,7 @@ async def _page_or_wait(
             return page
         context.responses.give_back(page.held_bytes)
         wanted, is_new = Range(page.next, wanted.until), False
-        with waiting(request):
+        with long_poll(request):
             await context.live_replica().reads.order.wait(query.patterns, page.next, left_s)
 
 
@@ -152,5 +156,5 @@ async def _records(request: Request, query: LogQuery, page: log_pages.LogPage) -
 
 
 def _prefers_bodies(request: Request) -> bool:
-    weights = accepted(request.headers.get("Accept", ""))
+    weights = accepted_types(request.headers.get("Accept", ""))
     return 0 < weights.get(LOG, 0) >= max(weights.get(JSON, 0), weights.get(MSGPACK, 0))

@@ -24,7 +24,7 @@ AGE_SLACK_S = 0.2
 """Additional tolerance for early removal, in seconds: log time advances only periodically."""
 
 
-class Ages:
+class AgeChecks:
     def __init__(self, world: World, violate: Callable[[str, str], None]) -> None:
         self._world = world
         self._violate = violate
@@ -36,7 +36,7 @@ class Ages:
     def offered(self, digest: bytes) -> None:
         self._offered_at.setdefault(digest, self._world.scheduler.now)
 
-    def stamped(self, leader: str, wall_ms: int) -> None:
+    def check_timestamp(self, leader: str, wall_ms: int) -> None:
         """Check that a leader's timestamp is not too far ahead of the true time.
 
         Called when the timestamp is taken, because its command may be applied much later.
@@ -53,7 +53,7 @@ class Ages:
             self._kept.append((receipt.last_offset + 1, sent_at))
 
     @staticmethod
-    def are_over(machine: StateMachine) -> bool:
+    def all_expired(machine: StateMachine) -> bool:
         """Return whether retention has removed all segments of `AGED_STREAM`."""
         stream = machine.streams.get(AGED_STREAM)
         return stream is None or not len(stream.segments)

@@ -48,7 +48,7 @@ from ..modes import DAMAGE
 from ..world.machine import DATA
 from ..world.node import SimNode
 from ..world.world import World
-from .ages import Ages
+from .ages import AgeChecks
 from .group_model import GroupModel
 from .keyed_records import KeyedRecords
 from .order_model import OrderModel
@@ -65,7 +65,7 @@ class Violation:
 
 
 @dataclass(slots=True)
-class Seen:
+class ObservedState:
     """The latest term, role and applied index observed in one node process."""
 
     acked_before: int
@@ -95,7 +95,7 @@ class Checks:
         self.reads = 0
         self.leaders: dict[int, str] = {}
         self.groups = GroupModel(self.violate)
-        self.ages = Ages(world, self.violate)
+        self.ages = AgeChecks(world, self.violate)
         self._world = world
         self._nodes = nodes
         self._applied: list[tuple[int, bytes]] = []
@@ -106,7 +106,7 @@ class Checks:
         """The body of each batch as sent and decompressed, by stream id and first offset."""
         self.keyed = KeyedRecords(self.violate)
         self.order = OrderModel()
-        self._seen: dict[str, Seen] = {}
+        self._seen: dict[str, ObservedState] = {}
         self.promised_terms: dict[str, int] = {}
         self._configs: dict[int, Config] = {}
 
@@ -130,14 +130,14 @@ class Checks:
         self._committed_by.append(0)
         self.groups.continue_after(lost.groups)
 
-    def stamped(self, leader: str, wall_ms: int) -> None:
-        self.ages.stamped(leader, wall_ms)
+    def check_timestamp(self, leader: str, wall_ms: int) -> None:
+        self.ages.check_timestamp(leader, wall_ms)
 
     def started(self, node_id: str) -> None:
         """Start tracking a node's new process, whose term must be at least its promised term."""
         is_sound = DAMAGE.isdisjoint(self._world.mode.faults)
         term = self.promised_terms.get(self._nodes[node_id].disk_id, 0) if is_sound else 0
-        self._seen[node_id] = Seen(self.acked_index, term)
+        self._seen[node_id] = ObservedState(self.acked_index, term)
 
     def check(self, node_id: str, core: RaftCore) -> None:
         """Check a node's term, role and applied index, after each of its steps."""
@@ -145,7 +145,7 @@ class Checks:
         if term < seen.term:
             self.violate("term goes back", f"{node_id} from {seen.term} to {term}")
         if core.is_leader and not (seen.was_leader and term == seen.term):
-            self._new_leader(node_id, core.journal, term)
+            self._check_new_leader(node_id, core.journal, term)
         seen.term, seen.was_leader = term, core.is_leader
         applied = core.applied_index()
         if applied < seen.applied_index:
@@ -157,7 +157,7 @@ class Checks:
                 text = f"{node_id} has applied {applied}, acknowledged was {seen.acked_before}"
                 self.violate("not caught up", text)
 
-    def _new_leader(self, node_id: str, journal: RaftJournal, term: int) -> None:
+    def _check_new_leader(self, node_id: str, journal: RaftJournal, term: int) -> None:
         self._world.trace.add(f"{node_id} leads in term {term}")
         other = self.leaders.setdefault(term, node_id)
         if other != node_id:
@@ -203,14 +203,14 @@ class Checks:
         assert process is not None
         self._committed_by.append(process.core.term())
         if command is not None:
-            self._note(index, command, results, machine)
+            self._record_command(index, command, results, machine)
 
     def membership_applied(self, node_id: str, index: int, config: Config) -> None:
         """Check that all nodes apply the same membership at Raft index `index`."""
         if self._configs.setdefault(index, config) != config:
             self.violate("members differ", f"{node_id} has another list at {index}")
 
-    def _note(
+    def _record_command(
         self, index: int, command: memoryview, results: list[Any], machine: StateMachine
     ) -> None:
         for sent, outcome in zip(decode_commands(command), results, strict=True):
@@ -221,19 +221,19 @@ class Checks:
             self.order.applied(sent, outcome)
             item = self.groups.applied(index, sent, result)
             if isinstance(item, AppendBatch):
-                self._note_body(item, result, machine)
+                self._record_body(item, result, machine)
             elif isinstance(item, TrimStream) and isinstance(result, int):
                 self.ages.trimmed(item, result)
             elif isinstance(item, Transact) and isinstance(result, TransactionReceipt):
                 for append, receipt in zip(item.appends, result.appends, strict=True):
-                    self._note_body(append, receipt, machine)
+                    self._record_body(append, receipt, machine)
 
-    def _note_body(self, command: AppendBatch, result: Any, machine: StateMachine) -> None:
+    def _record_body(self, command: AppendBatch, result: Any, machine: StateMachine) -> None:
         stream = machine.streams.get(command.stream)
         if isinstance(result, Receipt) and not result.duplicate and stream is not None:
             plain = unpack(command.codec, command.body, BODY_BYTES_MAX)
             self._bodies[stream.id, result.first_offset] = command.body, plain
-            self.keyed.note(stream, command, result)
+            self.keyed.record_batch(stream, command, result)
             self.ages.appended(command, result)
 
     def bodies_of(self, stream_id: int) -> Iterator[tuple[int, Buffer]]:
@@ -257,9 +257,9 @@ class Checks:
         """Record that a client received the receipt of an append."""
         end = self.acked_ends.get(receipt.stream, 0)
         self.acked_ends[receipt.stream] = max(end, receipt.last_offset + 1)
-        self.promised(receipt.index, receipt.term)
+        self.record_committed(receipt.index, receipt.term)
 
-    def promised(self, index: int, term: int) -> None:
+    def record_committed(self, index: int, term: int) -> None:
         """Record that a client learned an entry is committed; check a sample for durability."""
         self.acked_index = max(self.acked_index, index)
         is_drawn = self._world.rng.random() < self._world.mode.durability_share

@@ -134,12 +134,12 @@ class GroupModel:
         due = {
             pair: (held.offset, held.lease)
             for pair in self._past
-            if (held := self._at(pair, index)) is not None
+            if (held := self._position_at(pair, index)) is not None
         }
         if shown != due:
             self._violate("groups differ", f"{where} at {index}: {shown} instead of {due}")
 
-    def _at(self, pair: GroupAndStream, index: int) -> ModelPosition | None:
+    def _position_at(self, pair: GroupAndStream, index: int) -> ModelPosition | None:
         past = self._past[pair]
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
@@ -162,13 +162,13 @@ class GroupModel:
             self._log_ms = command.timestamp if self._log_ms is None else self._log_ms
         elif isinstance(command, CreateStream | DeleteStream | AlterStream):
             if not isinstance(result, Refused):
-                self._changed(command, result)
+                self._apply_change(command, result)
         elif isinstance(command, AppendBatch):
-            self._appended(command, result)
+            self._on_appended(command, result)
         elif isinstance(command, Transact):
             self._transact(command, result)
         elif isinstance(command, RegisterProducer) and isinstance(result, tuple):
-            self._registered(*result)
+            self._on_registered(*result)
         elif isinstance(command, MarkTransaction):
             self._mark(command, result)
         elif isinstance(command, DeleteGroup):
@@ -179,9 +179,11 @@ class GroupModel:
                 self._expect(UnknownStream, result, "refused for no reason")
                 return
             self._tick(command.timestamp)
-            self._one(command, result)
+            self._apply_command(command, result)
 
-    def _changed(self, command: CreateStream | DeleteStream | AlterStream, result: Any) -> None:
+    def _apply_change(
+        self, command: CreateStream | DeleteStream | AlterStream, result: Any
+    ) -> None:
         if isinstance(command, CreateStream):
             self._ends.setdefault(command.name, 0)
             self._ids[command.name] = result[0].id
@@ -193,9 +195,9 @@ class GroupModel:
             for pair in [pair for pair in self._held if pair[1] == command.name]:
                 self._put(pair, None)
 
-    def _one(self, command: GroupCommand, result: Any) -> None:
+    def _apply_command(self, command: GroupCommand, result: Any) -> None:
         if isinstance(command, CommitOffset):
-            self._expect(self._of_commit(command, self._ends), result, _COMMITS)
+            self._expect(self._commit_verdict(command, self._ends), result, _COMMITS)
             if not isinstance(result, Refused):
                 self._commit(command)
         elif isinstance(command, AcquireLease):
@@ -206,7 +208,7 @@ class GroupModel:
             self.jobs.offered(self._index, command, result, self._time_ms)
             self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
         else:
-            self.jobs.worked(self._index, command, result, self._time_ms)
+            self.jobs.check_work(self._index, command, result, self._time_ms)
             self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
 
     def _expect(self, verdict: Verdict, result: Any, kind: str) -> None:
@@ -234,7 +236,7 @@ class GroupModel:
     def _is_leased(self, held: ModelPosition) -> bool:
         return held.lease is not None and held.expires_at > self._time_ms
 
-    def _of_commit(self, commit: CommitOffset, ends: dict[str, int]) -> Verdict:
+    def _commit_verdict(self, commit: CommitOffset, ends: dict[str, int]) -> Verdict:
         held = self._held.get((commit.group, commit.stream), _NOTHING)
         meant = commit.stream_id
         if meant is not None and not self._ids[commit.stream].endswith(f"-{meant}"):
@@ -297,7 +299,7 @@ class GroupModel:
             for pair in pairs:
                 self._put(pair, None)
 
-    def _appended(self, command: AppendBatch, result: Any) -> None:
+    def _on_appended(self, command: AppendBatch, result: Any) -> None:
         if isinstance(result, Receipt) and not result.duplicate:
             if result.first_offset != self._ends[command.stream]:
                 self._violate("not where the stream ended", f"entry {self._index}: {result}")
@@ -311,12 +313,12 @@ class GroupModel:
             return
         self._tick(command.timestamp)
         ends = dict(self._ends)
-        self._expect(self._of_transaction(command, ends), result, "part of a transaction")
+        self._expect(self._transaction_verdict(command, ends), result, "part of a transaction")
         if isinstance(result, TransactionReceipt):
             if result.duplicate or result.index != self._index:
                 self._violate("no such transaction before", f"entry {self._index}: {result}")
             for append, receipt in zip(command.appends, result.appends, strict=True):
-                self._appended(append, receipt)
+                self._on_appended(append, receipt)
             for commit in command.commits:
                 self._commit(commit)
             for part in command.jobs:
@@ -327,7 +329,7 @@ class GroupModel:
             if command.producer is not None:
                 self._transactions[command.producer] = TransactionState.COMMITTED
 
-    def _registered(self, producer: int, epoch: int) -> None:
+    def _on_registered(self, producer: int, epoch: int) -> None:
         if producer not in self._epochs and producer <= self._producer:
             self._violate("an old producer is given again", f"entry {self._index}: {producer}")
         self._epochs[producer] = epoch
@@ -338,12 +340,12 @@ class GroupModel:
         state = TransactionState.OPEN if opens else TransactionState.ABORTED
         never = TransactionState.OPEN if opens else TransactionState.COMMITTED
         is_possible = self._transactions.get(command.producer) is not never
-        verdict = self._of_producer(command.producer, is_possible)
+        verdict = self._producer_verdict(command.producer, is_possible)
         self._expect(verdict, result, "a transaction ends twice")
         if result is None:
             self._transactions[command.producer] = state
 
-    def _of_producer(self, producer: tuple[int, int], is_possible: bool) -> Verdict:
+    def _producer_verdict(self, producer: tuple[int, int], is_possible: bool) -> Verdict:
         if self._epochs[producer[0]] != producer[1]:
             return ProducerFenced
         return None if is_possible else TransactionEnded
@@ -358,11 +360,11 @@ class GroupModel:
         ):
             self._violate("done twice", f"entry {self._index}, first {index}: {result}")
 
-    def _of_transaction(self, command: Transact, ends: dict[str, int]) -> Verdict:
+    def _transaction_verdict(self, command: Transact, ends: dict[str, int]) -> Verdict:
         """Return the refusal expected for a transaction, or None; its appends advance `ends`."""
         if command.producer is not None:
             is_open = self._transactions.get(command.producer) is TransactionState.OPEN
-            verdict = self._of_producer(command.producer, is_open)
+            verdict = self._producer_verdict(command.producer, is_open)
             if verdict is not None:
                 return verdict
         for append in command.appends:
@@ -374,7 +376,7 @@ class GroupModel:
                 return ConditionFailed
             ends[append.stream] += append.count
         for commit in command.commits:
-            verdict = self._of_commit(commit, ends) if commit.stream in ends else UnknownStream
+            verdict = self._commit_verdict(commit, ends) if commit.stream in ends else UnknownStream
             if verdict is not None:
                 return verdict
         if not all(self.jobs.has(part.lease, part.offsets) for part in command.jobs):

@@ -29,7 +29,7 @@ STREAM = "jobs"
 
 
 @dataclass(slots=True)
-class Open:
+class ModelJob:
     """A record that was offered and is not done."""
 
     key: bytes | None
@@ -70,7 +70,7 @@ class JobModel:
         self._violate = violate
         self._keys: list[bytes | None] = []
         """The key of every record in the stream, by offset."""
-        self._open: dict[int, Open] = {}
+        self._open: dict[int, ModelJob] = {}
         self._read_to = 0
 
     @property
@@ -93,7 +93,7 @@ class JobModel:
             return
         for offset, _, delay_ms in command.records:
             if command.start <= self._read_to <= offset:
-                self._open[offset] = Open(self._keys[offset], now + delay_ms)
+                self._open[offset] = ModelJob(self._keys[offset], now + delay_ms)
                 self._read_to = offset + 1
 
     def has(self, lease: int, offsets: Iterable[int]) -> bool:
@@ -112,14 +112,14 @@ class JobModel:
                 lost.append(offset)
         return lost
 
-    def worked(self, index: int, command: WorkJobs, result: Any, now: int) -> None:
+    def check_work(self, index: int, command: WorkJobs, result: Any, now: int) -> None:
         if isinstance(result, Refused):
             self._violate("refused for no reason", f"entry {index}: {result!r}")
             return
         lost = self._apply_reports(command, now)
         has_suspects = result.suspects is not None
         jobs, suspects = [], []
-        for offset in self._free(now)[: command.take]:
+        for offset in self._free_offsets(now)[: command.take]:
             job = self._open[offset]
             job.hand_out(command, result.lease, now, has_suspects=has_suspects)
             jobs.append((offset, job.attempts))
@@ -150,7 +150,7 @@ class JobModel:
                     self._open[offset].give_back(returned, now)
         return lost
 
-    def _free(self, now: int) -> list[int]:
+    def _free_offsets(self, now: int) -> list[int]:
         keys: set[bytes] = set()
         free = []
         for offset, job in sorted(self._open.items()):

@@ -39,14 +39,16 @@ TRANSACTION_MS = 3_000
 
 
 @dataclass(slots=True)
-class Open:
+class ModelTransaction:
     ends_at: int
     appends: dict[WriteId, AppendBatch] = field(default_factory=dict)
     commits: list[CommitOffset] = field(default_factory=list)
     refused: set[WriteId] = field(default_factory=set)
 
 
-def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> TransactionReceipt:
+def receipts_by_batch(
+    result: TransactionReceipt, sent: Sequence[tuple[str, int]]
+) -> TransactionReceipt:
     """Split the append receipts of a Kafka commit into one receipt per batch sent.
 
     The commit returns a single receipt for all batches of a staging stream. `sent` lists each
@@ -77,7 +79,7 @@ class KafkaModel:
         self._violate = violate
         self._group_metadata: dict[str, tuple[int, set[str]]] = {}
         """Generation and members by group."""
-        self._open: dict[tuple[int, int], Open] = {}
+        self._open: dict[tuple[int, int], ModelTransaction] = {}
 
     def restored(self) -> None:
         self._group_metadata.clear()
@@ -104,8 +106,10 @@ class KafkaModel:
         """Return `result`, split into one receipt per batch if it is a Kafka commit's receipt."""
         if not isinstance(command, EndTransaction) or not isinstance(result, TransactionReceipt):
             return result
-        held = self._open.get(command.producer, Open(0))
-        return by_batch(result, [(each.stream, each.count) for each in held.appends.values()])
+        held = self._open.get(command.producer, ModelTransaction(0))
+        return receipts_by_batch(
+            result, [(each.stream, each.count) for each in held.appends.values()]
+        )
 
     def applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
         """Update the model with a command; return the transaction that it committed, if any."""
@@ -115,13 +119,15 @@ class KafkaModel:
                 {*command.metadata.members},
             )
         elif isinstance(command, EndTransaction):
-            return self._ended(command, result, log_ms)
+            return self._on_ended(command, result, log_ms)
         elif isinstance(command, HoldOffsets) and isinstance(result, StaleMember | None):
             is_stale = any(map(self._is_stale, command.commits))
             if is_stale != (result is not None):
                 self._violate("a commit that does not count", f"{command}: {result!r}")
         if result is None and not isinstance(command, PutGroup):
-            held = self._open.setdefault(command.producer, Open(log_ms + TRANSACTION_MS))
+            held = self._open.setdefault(
+                command.producer, ModelTransaction(log_ms + TRANSACTION_MS)
+            )
             if isinstance(command, HoldBatch):
                 part = command.append.stream, command.sequence
                 held.appends[part] = command.append
@@ -132,7 +138,7 @@ class KafkaModel:
                 held.refused.update(command.parts)
         return None
 
-    def _ended(self, command: EndTransaction, result: Any, log_ms: int) -> Transact | None:
+    def _on_ended(self, command: EndTransaction, result: Any, log_ms: int) -> Transact | None:
         held = self._open.pop(command.producer, None)
         if not isinstance(result, TransactionReceipt):
             if command.commits and result is None and held is not None:

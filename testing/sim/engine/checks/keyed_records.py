@@ -29,7 +29,7 @@ class KeyedRecords:
         self._streams: dict[int, dict[int, StoredRecord]] = {}
         self._newest: dict[int, dict[bytes | None, int]] = {}
 
-    def note(self, stream: Stream, item: AppendBatch, receipt: Receipt) -> None:
+    def record_batch(self, stream: Stream, item: AppendBatch, receipt: Receipt) -> None:
         """Record a batch of a compacted stream when the first node applies it."""
         if not policy.compacts(stream.config):
             return

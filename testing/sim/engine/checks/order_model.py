@@ -43,9 +43,9 @@ class OrderModel:
         # A large Kafka transaction has one receipt for each linked partition, after the others.
         for receipt in result.appends if isinstance(result, TransactionReceipt) else [result]:
             if isinstance(receipt, Receipt) and not receipt.duplicate:
-                self._appended(receipt)
+                self._on_appended(receipt)
 
-    def _appended(self, receipt: Receipt) -> None:
+    def _on_appended(self, receipt: Receipt) -> None:
         stream_id = int((receipt.id or "").rpartition("-")[2])
         for offset in range(receipt.first_offset, receipt.last_offset + 1):
             record = OrderedRecord(receipt.index, stream_id, offset, receipt.stream)

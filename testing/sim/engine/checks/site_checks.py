@@ -21,7 +21,7 @@ from ..world.world import World
 from .checks import Checks
 
 
-class Acked(NamedTuple):
+class AckedAppend(NamedTuple):
     at: float
     cluster_id: str | None
     receipt: Receipt
@@ -31,7 +31,7 @@ class Acked(NamedTuple):
 class SiteChecks(Checks):
     def __init__(self, world: World, nodes: Mapping[str, SimNode]) -> None:
         super().__init__(world, nodes)
-        self.acks: list[Acked] = []
+        self.acks: list[AckedAppend] = []
         self.replaced: str | None = None
         """Id of the cluster that may be fenced."""
         self.fenced: set[str] = set()
@@ -74,7 +74,7 @@ class SiteChecks(Checks):
             if node.members.fenced_by is not None:
                 self.violate("the fence does not hold", f"{node.id} acknowledges {outcome}")
             now = self._world.scheduler.now
-            self.acks.append(Acked(now, node.members.cluster_id, outcome, value))
+            self.acks.append(AckedAppend(now, node.members.cluster_id, outcome, value))
 
-    def acks_of(self, cluster_id: str | None, since: float = 0.0) -> list[Acked]:
+    def acks_of(self, cluster_id: str | None, since: float = 0.0) -> list[AckedAppend]:
         return [each for each in self.acks if each.cluster_id == cluster_id and each.at >= since]

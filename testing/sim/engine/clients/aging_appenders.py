@@ -32,7 +32,7 @@ class AgingAppender(Caller):
             self._attempt(self.rng.randbytes(self.rng.choice((10, 400))))
 
     def _attempt(self, value: bytes) -> None:
-        self.call(partial(self._command, value), partial(self._ended, value))
+        self.call(partial(self._command, value), partial(self._on_outcome, value))
 
     def _command(self, value: bytes, node: SimNode) -> Command:
         body = encode_records([Record(value)])
@@ -40,7 +40,7 @@ class AgingAppender(Caller):
         self.world.checks.ages.offered(command.digest)
         return command
 
-    def _ended(self, value: bytes, outcome: Any) -> None:
+    def _on_outcome(self, value: bytes, outcome: Any) -> None:
         if isinstance(outcome, Receipt):
             self.world.checks.acknowledged(outcome)
             self.later(self.rng.choice(PAUSES_S) * self.rng.random(), self.begin)

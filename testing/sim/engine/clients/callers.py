@@ -43,7 +43,7 @@ from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.scheduler import Step
-from .kafka_bodies import kafka_body, knows_kafka
+from .kafka_bodies import kafka_body, supports_kafka
 
 SHARED_STREAMS = ("a", "b", "c")
 OWN_STREAM = "d"
@@ -101,7 +101,7 @@ class Caller:
         def callback(outcome: Any) -> None:
             if not completed:
                 completed.append(True)
-                self._learn(outcome)
+                self._update_leader(outcome)
                 then(outcome)
 
         self.later(self.delay(), partial(self._arrive, node, node.life, make, callback))
@@ -130,7 +130,7 @@ class Caller:
     def _submit(self, node: SimNode, make: Callable[[SimNode], Command], callback: Then) -> None:
         node.submit(make(node), callback)
 
-    def _learn(self, outcome: Any) -> None:
+    def _update_leader(self, outcome: Any) -> None:
         if isinstance(outcome, NotLeader):
             self._guess = outcome.leader
         elif isinstance(outcome, (Refused, OutcomeUnknown)):
@@ -154,17 +154,17 @@ class Appender(Caller):
         self._sequences = dict.fromkeys(STREAMS, 0)
 
     def begin(self) -> None:
-        if self._is_kafka and not knows_kafka(self.world.leader()):
+        if self._is_kafka and not supports_kafka(self.world.leader()):
             self.later(0.1, self.begin)
         elif self._kind == "producer" and self._producer is None:
-            self.call(self._register, self._registered)
+            self.call(self._register, self._on_registered)
         else:
             self._next()
 
     def _register(self, node: SimNode) -> Command:
         return RegisterProducer(f"p{self._number}", node.wall_ms())
 
-    def _registered(self, outcome: Any) -> None:
+    def _on_registered(self, outcome: Any) -> None:
         if isinstance(outcome, tuple):
             self._producer = outcome
             self._next()
@@ -210,7 +210,7 @@ class Appender(Caller):
 
     def _attempt(self, operation: Operation, then: Callable[[], None]) -> None:
         operation.attempts += 1
-        self.call(partial(self._command, operation), partial(self._ended, operation, then))
+        self.call(partial(self._command, operation), partial(self._on_outcome, operation, then))
 
     def _command(self, operation: Operation, node: SimNode) -> Command:
         if self._is_kafka:
@@ -218,12 +218,12 @@ class Appender(Caller):
         wanted = (operation.number + operation.attempts) % 3 if self._compresses else CODEC_NONE
         return batch_of(operation, node.wall_ms(), *pack(wanted, operation.body))
 
-    def _ended(self, operation: Operation, then: Callable[[], None], outcome: Any) -> None:
+    def _on_outcome(self, operation: Operation, then: Callable[[], None], outcome: Any) -> None:
         if operation.outcome == Outcome.ACKED and isinstance(outcome, DiskFull | RecordTooLarge):
             text = f"append {operation.number}: {outcome!r}"
             self.world.checks.violate("a repeat was refused", text)
         if isinstance(outcome, Receipt):
-            self._acked(operation, outcome)
+            self._on_acked(operation, outcome)
             if operation.is_retryable and self.rng.random() < AGAIN_SHARE:
                 self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, operation, then))
                 return
@@ -245,7 +245,7 @@ class Appender(Caller):
             return
         then()
 
-    def _acked(self, operation: Operation, receipt: Receipt) -> None:
+    def _on_acked(self, operation: Operation, receipt: Receipt) -> None:
         first, operation.receipt = operation.receipt or receipt, receipt
         if (first.first_offset, first.index) != (receipt.first_offset, receipt.index):
             text = f"append {operation.number}: {first}, then {receipt}"
@@ -277,7 +277,7 @@ class StreamOwner(Caller):
 
     def _create_all(self, names: list[str]) -> None:
         if not names:
-            self._pass()
+            self._next_step()
             return
 
         def created(outcome: Any) -> None:
@@ -289,13 +289,13 @@ class StreamOwner(Caller):
             else:
                 self.later(0.05, partial(self._create_all, names))
 
-        self.call(partial(self._creation, names[0]), created)
+        self.call(partial(self._create_command, names[0]), created)
 
-    def _creation(self, name: str, node: SimNode) -> Command:
+    def _create_command(self, name: str, node: SimNode) -> Command:
         config = CONFIGS.get(name, CONFIG)
         return CreateStream(name, config, node.wall_ms())
 
-    def _deletion(self, name: str, node: SimNode) -> Command:
+    def _delete_command(self, name: str, node: SimNode) -> Command:
         return DeleteStream(name, node.wall_ms())
 
     def _trim(self, name: str, node: SimNode) -> Command:
@@ -303,22 +303,23 @@ class StreamOwner(Caller):
         near = (stream.log_start_offset if stream else 0) + self.rng.randrange(4)
         return TrimStream(name, self.rng.choice((near, self.rng.randrange(20))), node.wall_ms())
 
-    def _filling(self, name: str, node: SimNode) -> Command:
+    def _fill_command(self, name: str, node: SimNode) -> Command:
         value = self.rng.randbytes(20) * 20
         body = encode_records([Record(value, b"key %d" % self.rng.randrange(3))])
         return append_of(name, body, len(value), node)
 
-    def _pass(self) -> None:
+    def _next_step(self) -> None:
         if self.world.is_healing:
             return
         name = self.rng.choice(PASSING_STREAMS)
         (make,) = self.rng.choices(
-            (self._creation, self._filling, self._trim, self._deletion), (2, 10, 1, 1)
+            (self._create_command, self._fill_command, self._trim, self._delete_command),
+            (2, 10, 1, 1),
         )
-        self.call(partial(make, name), self._passed)
+        self.call(partial(make, name), self._on_step_done)
 
-    def _passed(self, outcome: Any) -> None:
-        self.later(self.rng.expovariate(1 / 0.2), self._pass)
+    def _on_step_done(self, outcome: Any) -> None:
+        self.later(self.rng.expovariate(1 / 0.2), self._next_step)
 
 
 def append_of(

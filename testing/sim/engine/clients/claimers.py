@@ -66,7 +66,7 @@ class Claimer(Caller):
         self._attempt(claim)
 
     def _attempt(self, claim: Claim) -> None:
-        self.call(partial(self._command, claim), partial(self._ended, claim))
+        self.call(partial(self._command, claim), partial(self._on_outcome, claim))
 
     def _command(self, claim: Claim, node: SimNode) -> Command:
         body = encode_records([Record(claim.value, claim.key)])
@@ -97,7 +97,7 @@ class Claimer(Caller):
         except ReplicationError as error:
             callback(error)
 
-    def _ended(self, claim: Claim, outcome: Any) -> None:
+    def _on_outcome(self, claim: Claim, outcome: Any) -> None:
         if isinstance(outcome, Receipt):
             claim.is_done = True
             self._check(claim, outcome)

@@ -81,7 +81,7 @@ class Consumer(Caller):
         self._check_groups()
         pause_s = self.rng.expovariate(1 / self.world.mode.think_s)
         (step,) = self.rng.choices(
-            (self._acquire, self._commit_plainly, self._delete_group), (12, 4, 1)
+            (self._acquire, self._commit_without_lease, self._delete_group), (12, 4, 1)
         )
         self.later(pause_s, step)
 
@@ -92,15 +92,15 @@ class Consumer(Caller):
             machine = node.process.recovered.machine
             self.world.checks.groups.check_node(node.id, machine.applied_index, machine.groups)
 
-    def _pair(self) -> tuple[str, str]:
+    def _pick_group_and_stream(self) -> tuple[str, str]:
         streams = (*SHARED_STREAMS, *PASSING_STREAMS[:1])
         return self.rng.choice(GROUPS), self.rng.choice(streams)
 
-    def _commit_plainly(self) -> None:
-        group, stream = self._pair()
+    def _commit_without_lease(self) -> None:
+        group, stream = self._pick_group_and_stream()
         offset = self.rng.randint(0, self.world.checks.acked_ends.get(stream, 0))
         make = partial(self._commit, group, stream, offset, None, stream_id=self._read_in(stream))
-        self._until_decided(make, self._committed)
+        self._retry_until_decided(make, self._on_committed)
 
     def _read_in(self, stream: str) -> int | None:
         """Return the id of the stream that this client last read under that name, if any."""
@@ -110,7 +110,7 @@ class Consumer(Caller):
             self._read[stream] = found.id if found is not None else None
         return self._read.get(stream)
 
-    def _committed(self, outcome: Any) -> None:
+    def _on_committed(self, outcome: Any) -> None:
         self._check_commit(outcome)
         self.begin()
 
@@ -119,7 +119,7 @@ class Consumer(Caller):
         self.call(lambda node: DeleteGroup(name, node.wall_ms()), lambda outcome: self.begin())
 
     def _acquire(self) -> None:
-        group, stream = self._pair()
+        group, stream = self._pick_group_and_stream()
         ttl_ms = self.rng.choice(TTLS_MS)
 
         def make(node: SimNode) -> Command:
@@ -129,7 +129,7 @@ class Consumer(Caller):
             if not isinstance(outcome, LeaseGrant):
                 self.begin()
                 return
-            self.world.checks.promised(outcome.index, outcome.term)
+            self.world.checks.record_committed(outcome.index, outcome.term)
             left = self.rng.randint(1, 6)
             self._resume(Work(group, stream, outcome.lease, ttl_ms, outcome.offset or 0, left))
 
@@ -153,13 +153,13 @@ class Consumer(Caller):
         if work.committed and self.rng.random() < LATE_SHARE:
             offset = self.rng.choice(work.committed)
         make = partial(self._commit, work.group, work.stream, offset, work.lease)
-        self._until_decided(make, partial(self._stepped, work))
+        self._retry_until_decided(make, partial(self._on_step, work))
 
     def _next_offset(self, work: Work) -> int:
         end = self.world.checks.acked_ends.get(work.stream, 0)
         return max(work.offset, min(work.offset + self.rng.randint(0, 3), end))
 
-    def _stepped(self, work: Work, outcome: Any) -> None:
+    def _on_step(self, work: Work, outcome: Any) -> None:
         if isinstance(outcome, CommitReceipt):
             self._check_commit(outcome)
             work.offset = max(work.offset, outcome.offset)
@@ -199,9 +199,11 @@ class Consumer(Caller):
         commit_key = (outcome.index, outcome.group, outcome.stream, outcome.offset)
         if commit_key not in checks.groups.committed:
             checks.violate("acknowledged but lost", f"{self._member}: {outcome}")
-        checks.promised(outcome.index, outcome.term)
+        checks.record_committed(outcome.index, outcome.term)
 
-    def _until_decided(self, make: Callable[[SimNode], Command], then: Callable[..., None]) -> None:
+    def _retry_until_decided(
+        self, make: Callable[[SimNode], Command], then: Callable[..., None]
+    ) -> None:
         """Retry an idempotent command until its outcome is certain, then pass that to `then`."""
 
         def ended(outcome: Any) -> None:
@@ -210,7 +212,7 @@ class Consumer(Caller):
             elif self.world.is_healing:
                 return
             else:
-                again = partial(self._until_decided, make, then)
+                again = partial(self._retry_until_decided, make, then)
                 self.later(self.rng.uniform(0.01, 0.1), again)
 
         self.call(make, ended)
@@ -234,7 +236,7 @@ class Consumer(Caller):
         return operation
 
     def _attempt(self, whole: RetriedTransaction) -> None:
-        self.call(partial(self._command, whole), partial(self._ended, whole))
+        self.call(partial(self._command, whole), partial(self._on_outcome, whole))
 
     def _command(self, whole: RetriedTransaction, node: SimNode) -> Transact:
         wall_ms, work = node.wall_ms(), whole.work
@@ -243,9 +245,9 @@ class Consumer(Caller):
         digest = transaction_digest(appends, commits)
         return Transact(appends, commits, whole.key, digest, wall_ms)
 
-    def _ended(self, whole: RetriedTransaction, outcome: Any) -> None:
+    def _on_outcome(self, whole: RetriedTransaction, outcome: Any) -> None:
         if isinstance(outcome, TransactionReceipt):
-            self._transacted(whole, outcome)
+            self._on_transacted(whole, outcome)
             if whole.key is not None and self.rng.random() < AGAIN_SHARE:
                 self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, whole))
                 return
@@ -263,7 +265,7 @@ class Consumer(Caller):
         elif not self.world.is_healing:
             self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, whole))
 
-    def _transacted(self, whole: RetriedTransaction, receipt: TransactionReceipt) -> None:
+    def _on_transacted(self, whole: RetriedTransaction, receipt: TransactionReceipt) -> None:
         first, whole.receipt = whole.receipt or receipt, receipt
         if first.index != receipt.index:
             text = f"{self._member}: {first}, then {receipt}"

@@ -31,7 +31,7 @@ from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.record import Record
 
 from ..checks.history import History, Operation, Outcome
-from ..checks.kafka_model import TRANSACTION_MS, by_batch
+from ..checks.kafka_model import TRANSACTION_MS, receipts_by_batch
 from ..cluster import Cluster
 from ..world.node import SimNode
 from .callers import (
@@ -44,7 +44,7 @@ from .callers import (
     batch_of,
     is_decided,
 )
-from .kafka_bodies import kafka_body, knows_kafka
+from .kafka_bodies import kafka_body, supports_kafka
 from .keyed_appenders import KEY_LASTS_S, KEYS
 from .transactors import transactional_operation
 
@@ -76,15 +76,15 @@ class Copier(Caller):
         """The current transaction's appends: first those that `History` tracks, then the others."""
 
     def begin(self) -> None:
-        if knows_kafka(self.world.leader(), levels.KAFKA_TRANSACTIONS):
+        if supports_kafka(self.world.leader(), levels.KAFKA_TRANSACTIONS):
             self._send(
                 lambda now: RegisterProducer("copier", now, transaction_ms=TRANSACTION_MS),
-                self._registered,
+                self._on_registered,
             )
         elif not self.world.is_healing:
             self.later(0.1, self.begin)
 
-    def _registered(self, holder: Any) -> None:
+    def _on_registered(self, holder: Any) -> None:
         self._holder, self._sequences = holder, Counter()
         self._send(self._rebalance(), lambda _: self._next())
 
@@ -129,7 +129,9 @@ class Copier(Caller):
             refusal = partial(RefuseParts, holder, [(stream, -1)], (3, ""), rng.random() < 0.5)
             steps.insert(rng.randrange(len(steps) + 1), refusal)
         steps.insert(0, partial(HoldOffsets, holder, []))  # the begin, as a leader may log it
-        self.later(rng.expovariate(1 / self.world.mode.think_s), partial(self._step, steps, None))
+        self.later(
+            rng.expovariate(1 / self.world.mode.think_s), partial(self._next_step, steps, None)
+        )
 
     def _keyed_operation(self) -> Operation:
         """Return a keyed append that `History` does not track, as its records may be removed."""
@@ -145,21 +147,21 @@ class Copier(Caller):
         self._sequences[operation.stream] += len(operation.values)
         return lambda now: HoldBatch(holder, sequence, batch_of(operation, now, CODEC_KAFKA), now)
 
-    def _step(self, steps: list[Make], outcome: Any) -> None:
+    def _next_step(self, steps: list[Make], outcome: Any) -> None:
         if outcome is not None or (not steps and self.rng.random() < MISHAP_SHARE):
             self._abort()
         elif steps:
-            self._send(steps[0], partial(self._step, steps[1:]))
+            self._send(steps[0], partial(self._next_step, steps[1:]))
         else:
             is_silent = self.rng.random() < MISHAP_SHARE / 4
             commit = partial(EndTransaction, self._holder, True, False)
             pause_s = 1.2 * TRANSACTION_MS / 1000 if is_silent else 0
-            self.later(pause_s, partial(self._send, commit, self._committed))
+            self.later(pause_s, partial(self._send, commit, self._on_committed))
 
-    def _committed(self, outcome: Any) -> None:
+    def _on_committed(self, outcome: Any) -> None:
         if isinstance(outcome, TransactionReceipt):
             sent = [(each.stream, len(each.values)) for each in self._sent]
-            receipts = by_batch(outcome, sent).appends
+            receipts = receipts_by_batch(outcome, sent).appends
             for operation, receipt in zip(self._operations, receipts, strict=False):
                 operation.receipt = receipt
                 self.world.checks.acknowledged(receipt)

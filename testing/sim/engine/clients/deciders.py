@@ -15,11 +15,11 @@ from typing import Any
 
 from cute_logger.replication.engine.guards import AppendCondition
 from cute_logger.replication.errors import ConditionFailed, OutcomeUnknown, ReplicationError
-from cute_logger.replication.model.types import AskedItems, AskedTerm, NoRecord, Receipt
+from cute_logger.replication.model.types import AskedItems, NoRecord, Receipt, RequestedTerm
 from cute_logger.replication.state.commands import AppendBatch, Command, CreateIndex
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.parts import Page
-from cute_logger.replication.streams.search.query_pages import AskedQuery, query_page
+from cute_logger.replication.streams.search.query_pages import QueryRequest, query_page
 from cute_logger.storage.batches.record import Record, decode_rows, encode_records
 
 from ..cluster import Cluster
@@ -107,7 +107,7 @@ class Decider(Caller):
         assert node.process is not None
         reads, items, limit = node.process.reads, self._items(), self.rng.choice((2, 50))
         after = max(-1, stream.next_offset - self.rng.randrange(1, LOOKED_BACK_MAX))
-        asked = AskedQuery(_asked(items), after, is_descending=self.rng.random() < 0.3)
+        asked = QueryRequest(_to_query_items(items), after, is_descending=self.rng.random() < 0.3)
         found: list[tuple[int, bytes | None]] = []
         cursor: str | None = None
         try:
@@ -152,7 +152,7 @@ class Decider(Caller):
 
     def _attempt(self, decision: Decision) -> None:
         if not self.world.is_healing:
-            self.call(partial(self._command, decision), partial(self._ended, decision))
+            self.call(partial(self._command, decision), partial(self._on_outcome, decision))
 
     def _command(self, decision: Decision, node: SimNode) -> Command:
         headers = [{"type": e["type"][0], "tags": json.dumps(e["tag"])} for e in decision.events]
@@ -173,14 +173,16 @@ class Decider(Caller):
     ) -> None:
         assert node.process is not None
         decision = self._decisions[decode_rows(command.body)[0][1] or b""]
-        condition = AppendCondition(STREAM, NoRecord(_asked(decision.items), decision.after), None)
+        condition = AppendCondition(
+            STREAM, NoRecord(_to_query_items(decision.items), decision.after), None
+        )
         try:
             size = len(command.body)
             callback(await node.process.writes.call_if(command, size, [condition], TIMEOUT_S))
         except ReplicationError as error:
             callback(error)
 
-    def _ended(self, decision: Decision, outcome: Any) -> None:
+    def _on_outcome(self, decision: Decision, outcome: Any) -> None:
         violate = self.world.checks.violate
         newer = [offset for offset, _ in self._matches(decision.items, decision.after)]
         if isinstance(outcome, Receipt):
@@ -217,8 +219,11 @@ class Decider(Caller):
                     yield offset, value
 
 
-def _asked(items: Items) -> AskedItems:
+def _to_query_items(items: Items) -> AskedItems:
     return [
-        [AskedTerm(name, [(value.encode(), "text") for value in values]) for name, values in item]
+        [
+            RequestedTerm(name, [(value.encode(), "text") for value in values])
+            for name, values in item
+        ]
         for item in items
     ]

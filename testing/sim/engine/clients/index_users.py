@@ -32,7 +32,7 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.streams.search.terms import Asked, Terms
+from cute_logger.replication.streams.search.terms import SearchRequest, Terms
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from cute_logger.storage.batches.record import Record, StoredRecord, decode_rows, encode_records
 from cute_logger.storage.indexes.values import encode, source_of
@@ -41,7 +41,7 @@ from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.process import Process
 from .callers import Caller, append_of
-from .kafka_bodies import kafka_body, knows_kafka
+from .kafka_bodies import kafka_body, supports_kafka
 
 STREAM = "indexed"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 1 << 10, "retention.records": 150}
@@ -74,17 +74,23 @@ class IndexUser(Caller):
 
     def _write(self) -> None:
         if not self.world.is_healing:
-            makes = (self._creation, self._filling, self._definition, self._drop, self._trim)
+            makes = (
+                self._create_command,
+                self._fill_command,
+                self._define_command,
+                self._drop,
+                self._trim,
+            )
             (make,) = self.rng.choices(makes, (2, 20, 4, 1, 1))
-            self.call(make, self._written)
+            self.call(make, self._on_written)
 
-    def _written(self, outcome: Any) -> None:
+    def _on_written(self, outcome: Any) -> None:
         self.later(self.rng.expovariate(1 / WRITE_EVERY_S), self._write)
 
-    def _creation(self, node: SimNode) -> Command:
+    def _create_command(self, node: SimNode) -> Command:
         return CreateStream(STREAM, CONFIG, node.wall_ms())
 
-    def _definition(self, node: SimNode) -> Command:
+    def _define_command(self, node: SimNode) -> Command:
         rng = self.rng
         kind = rng.choice(("btree", "btree", "bloom"))
         name, on = rng.choice(NAMES), rng.choice(tuple(TERMS))
@@ -96,10 +102,10 @@ class IndexUser(Caller):
     def _trim(self, node: SimNode) -> Command:
         return TrimStream(STREAM, self.rng.randrange(200), node.wall_ms())
 
-    def _filling(self, node: SimNode) -> Command:
+    def _fill_command(self, node: SimNode) -> Command:
         records = [self._record() for _ in range(self.rng.choice((1, 3, 10)))]
         codec, body = CODEC_NONE, encode_records(records)
-        if self.rng.random() < 0.5 and knows_kafka(node):
+        if self.rng.random() < 0.5 and supports_kafka(node):
             codec, body = CODEC_KAFKA, kafka_body(records)
         return append_of(STREAM, body, 200, node, count=len(records), codec=codec)
 
@@ -141,22 +147,28 @@ class Searcher:
             key = b"k%d" % self._rng.randrange(KEYS + 1)
             node.run(self._newest(node, process, stream, key))
             return
-        asked = self._asked(definition.on)
+        asked = self._random_search(definition.on)
         if definition.kind == "btree" or asked.eq is not None:
             node.run(self._search(node, process, stream, name, asked, limit))
 
-    def _asked(self, on: str) -> Asked:
+    def _random_search(self, on: str) -> SearchRequest:
         rng = self._rng
         low, high = sorted(rng.choices(TERMS[on], k=2))
         shape, is_descending = rng.randrange(4), rng.random() < 0.5
         if shape == 0:
-            return Asked(ge=low, lt=high, is_descending=is_descending)
+            return SearchRequest(ge=low, lt=high, is_descending=is_descending)
         if shape == 1:
-            return Asked(prefix=low, is_descending=is_descending)
-        return Asked(eq=low, is_descending=is_descending)
+            return SearchRequest(prefix=low, is_descending=is_descending)
+        return SearchRequest(eq=low, is_descending=is_descending)
 
     async def _search(
-        self, node: SimNode, process: Process, stream: Stream, name: str, asked: Asked, limit: int
+        self,
+        node: SimNode,
+        process: Process,
+        stream: Stream,
+        name: str,
+        asked: SearchRequest,
+        limit: int,
     ) -> None:
         definition, end = stream.indexes[name], stream.next_offset
         searches = process.reads.searches
@@ -187,13 +199,13 @@ class Searcher:
         node: SimNode,
         stream: Stream,
         on: str,
-        asked: Asked,
+        asked: SearchRequest,
         end: int,
         found: list[StoredRecord],
     ) -> None:
         terms = Terms(asked, source_of(on))
         first = max if asked.is_descending else min
-        written = {record.offset: record for record in self._written(stream)}
+        written = {record.offset: record for record in self._committed_records(stream)}
         text = f"{node.id}: {asked} on {on} of stream {stream.id} to {end}"
         places = []
         for record in found:
@@ -224,7 +236,7 @@ class Searcher:
         except GIVES_UP:
             return
         self._world.checks.reads += 1
-        records = [record for record in self._written(stream) if record.offset < end]
+        records = [record for record in self._committed_records(stream) if record.offset < end]
         newest = max(
             (record for record in records if record.key == key),
             key=lambda record: record.offset,
@@ -237,7 +249,7 @@ class Searcher:
             text = f"{node.id}: {key!r} of stream {stream.id} is at {expected}, found at {found}"
             self._world.checks.violate("wrong key", text)
 
-    def _written(self, stream: Stream) -> Iterator[StoredRecord]:
+    def _committed_records(self, stream: Stream) -> Iterator[StoredRecord]:
         """Yield all records of the stream that were ever committed."""
         for first, body in self._world.checks.bodies_of(stream.id):
             for offset, (key, value, headers, _) in enumerate(decode_rows(body), first):

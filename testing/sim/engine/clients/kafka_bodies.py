@@ -20,7 +20,7 @@ def kafka_body(records: Sequence[Record]) -> bytes:
     return b"".join(kafka_parts(batch))
 
 
-def knows_kafka(node: SimNode | None, level: int = levels.KAFKA) -> bool:
+def supports_kafka(node: SimNode | None, level: int = levels.KAFKA) -> bool:
     """Return whether the node is running and has reached `level` (default: `levels.KAFKA`)."""
     process = node.process if node is not None else None
     return process is not None and process.recovered.machine.feature_level >= level

@@ -17,7 +17,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from ..cluster import Cluster
 from ..world.node import SimNode
 from .callers import KEYED_STREAM, Caller
-from .kafka_bodies import kafka_body, knows_kafka
+from .kafka_bodies import kafka_body, supports_kafka
 
 KEYS = 6
 """The number of keys in use at a time; the oldest is retired every `KEY_LASTS_S`."""
@@ -57,11 +57,11 @@ class KeyedAppender(Caller):
 
     def _attempt(self, records: list[Record], key: str, codec: int) -> None:
         make = partial(self._command, records, key, codec)
-        self.call(make, partial(self._ended, records, key, codec))
+        self.call(make, partial(self._on_outcome, records, key, codec))
 
     def _command(self, records: list[Record], key: str, codec: int, node: SimNode) -> Command:
         body = encode_records(records)
-        if codec == CODEC_KAFKA and knows_kafka(node):
+        if codec == CODEC_KAFKA and supports_kafka(node):
             packed = kafka_body(records)
         else:
             codec, packed = pack(CODEC_NONE if codec == CODEC_KAFKA else codec, body)
@@ -80,7 +80,7 @@ class KeyedAppender(Caller):
             codec,
         )
 
-    def _ended(self, records: list[Record], key: str, codec: int, outcome: Any) -> None:
+    def _on_outcome(self, records: list[Record], key: str, codec: int, outcome: Any) -> None:
         if isinstance(outcome, Receipt):
             self.world.checks.acknowledged(outcome)
             self.later(self.rng.expovariate(1 / THINK_S), self.begin)

@@ -28,22 +28,22 @@ class Operator(Caller):
     def begin(self) -> None:
         if not self.world.is_healing:
             self._stream = self.rng.choice(SHARED_STREAMS)
-            self._set(self.rng.choice(LIMITS_BYTES))
+            self._set_limit(self.rng.choice(LIMITS_BYTES))
 
-    def _set(self, limit_bytes: int) -> None:
+    def _set_limit(self, limit_bytes: int) -> None:
         if self._stream not in self.world.checks.created:
             # Its creator may still retry, and would be refused if the settings differed.
-            self.later(0.1, partial(self._set, limit_bytes))
+            self.later(0.1, partial(self._set_limit, limit_bytes))
             return
-        self.call(partial(self._alteration, limit_bytes), partial(self._altered, limit_bytes))
+        self.call(partial(self._alter_command, limit_bytes), partial(self._on_altered, limit_bytes))
 
-    def _alteration(self, limit_bytes: int, node: SimNode) -> Command:
+    def _alter_command(self, limit_bytes: int, node: SimNode) -> Command:
         return AlterStream(self._stream, {"max.message.bytes": limit_bytes}, node.wall_ms())
 
-    def _altered(self, limit_bytes: int, outcome: Any) -> None:
+    def _on_altered(self, limit_bytes: int, outcome: Any) -> None:
         if isinstance(outcome, Exception):
-            self.later(0.1, partial(self._set, limit_bytes))
+            self.later(0.1, partial(self._set_limit, limit_bytes))
         elif limit_bytes != RECORD_BYTES_MAX:
-            self.later(self.rng.uniform(0.1, 1.5), partial(self._set, RECORD_BYTES_MAX))
+            self.later(self.rng.uniform(0.1, 1.5), partial(self._set_limit, RECORD_BYTES_MAX))
         else:
             self.later(self.rng.expovariate(1 / EVERY_S), self.begin)

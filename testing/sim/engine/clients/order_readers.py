@@ -14,7 +14,7 @@ from random import Random
 from cute_logger.replication.errors import NotReady, OffsetTrimmed, Unreadable
 from cute_logger.replication.model.patterns import Patterns
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
+from cute_logger.replication.streams.global_order.order import LogGap, RecordsRemoved
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 
 from ..checks.order_model import OrderedRecord
@@ -54,7 +54,7 @@ class OrderReader:
         follows, is_down = rng.choice(((True, False), (True, False), (False, False), (False, True)))
         after = min(self._after, applied) if follows else rng.randint(0, applied)
         until = applied if follows else rng.randint(after, applied)
-        with suppress(NotReady, Overtaken, Unreadable):
+        with suppress(NotReady, RecordsRemoved, Unreadable):
             found, after, until = await self._page(process, after, until, is_down=is_down)
             gaps = await process.reads.order.gaps(self._patterns, after, until)
             self._check_gaps(node, process, after, gaps)
@@ -110,7 +110,7 @@ class OrderReader:
                 continue
             if each.stream_id in checks.order.early and _is_removed(streams, each):
                 continue  # that may have been below level 6
-            if not checks.keyed.knows(each.stream_id) or await _is_there(process, streams, each):
+            if not checks.keyed.knows(each.stream_id) or await _is_present(process, streams, each):
                 checks.violate("a record is skipped", f"{node.id}, ({after}, {until}]: {each}")
                 return
 
@@ -135,7 +135,7 @@ def _is_removed(streams: dict[int, Stream], record: OrderedRecord) -> bool:
     return stream is None or record.offset < stream.log_start_offset
 
 
-async def _is_there(process: Process, streams: dict[int, Stream], record: OrderedRecord) -> bool:
+async def _is_present(process: Process, streams: dict[int, Stream], record: OrderedRecord) -> bool:
     """Return whether a read of its stream finds the record, so that compaction has kept it."""
     if _is_removed(streams, record):
         return False

@@ -38,7 +38,7 @@ class Reader:
             return
         self._world.scheduler.after(self._rng.expovariate(1 / READ_EVERY_S), self.begin)
         node = self._world.nodes[self._rng.choice(self._candidates())]
-        read = self._rng.choice((self._linearizable, self._after_token, self._local))
+        read = self._rng.choice((self._read_linearizable, self._read_after_token, self._read_local))
         node.enter(partial(read, node))
 
     def _candidates(self) -> list[str]:
@@ -47,7 +47,7 @@ class Reader:
         leaders = [node.id for node in world.nodes.values() if node.is_leader]
         return leaders if leaders and self._rng.random() < 0.4 else world.node_ids
 
-    def _linearizable(self, node: SimNode) -> None:
+    def _read_linearizable(self, node: SimNode) -> None:
         """Read after a barrier: everything acknowledged by now must be there."""
         floor = dict(self._world.checks.acked_ends)
         node.run(self._read_after_barrier(node, floor))
@@ -58,7 +58,7 @@ class Reader:
             await node.process.reads.barrier(timeout_s=PATIENCE_S)
             await self._expect(node, floor, "linearizable")
 
-    def _after_token(self, node: SimNode) -> None:
+    def _read_after_token(self, node: SimNode) -> None:
         """Wait for the Raft index of a receipt, then read: that append must be there."""
         acked = self._history.operations[-200:]
         receipts = [each.receipt for each in acked if each.receipt is not None]
@@ -71,7 +71,7 @@ class Reader:
             await node.process.reads.wait_applied(receipt.index, timeout_s=PATIENCE_S)
             await self._expect(node, {receipt.stream: receipt.last_offset + 1}, "token")
 
-    def _local(self, node: SimNode) -> None:
+    def _read_local(self, node: SimNode) -> None:
         node.run(self._expect(node, {}, "local"))
 
     async def _expect(self, node: SimNode, floor: dict[str, int], kind: str) -> None:
@@ -87,10 +87,10 @@ class Reader:
             if end < floor.get(name, 0):
                 text = f"{node.id} shows {end} of stream {name}, {floor[name]} are acknowledged"
                 self._world.checks.violate(f"stale {kind} read", text)
-            self._check_never_less(node, name, end)
+            self._check_monotonic(node, name, end)
         await self._read_somewhere(node, process)
 
-    def _check_never_less(self, node: SimNode, name: str, end: int) -> None:
+    def _check_monotonic(self, node: SimNode, name: str, end: int) -> None:
         key = (f"{node.id}/{node.disks}", name)
         if end < self._shown.get(key, 0):
             text = f"{node.id} showed {self._shown[key]} of stream {name}, now {end}"
@@ -107,9 +107,11 @@ class Reader:
                 offset = max(stream.log_start_offset, self._rng.randrange(*reference[:2]))
             with suppress(OffsetTrimmed, Unreadable):
                 batches = await process.reads.batches(stream, offset, READ_BYTES)
-                self._got(node, stream, offset, batches)
+                self._check_batches(node, stream, offset, batches)
 
-    def _got(self, node: SimNode, stream: Stream, offset: int, batches: list[Batch]) -> None:
+    def _check_batches(
+        self, node: SimNode, stream: Stream, offset: int, batches: list[Batch]
+    ) -> None:
         checks, process = self._world.checks, node.process
         assert process is not None
         if process.recovered.machine.streams.get(stream.name) is not stream:

@@ -27,7 +27,7 @@ from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
 from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, batch_of, is_decided
-from .kafka_bodies import kafka_body, knows_kafka
+from .kafka_bodies import kafka_body, supports_kafka
 
 FENCED_SHARE = 0.1
 """The share of transactions in which another process takes over the producer's name."""
@@ -44,12 +44,12 @@ class Transactor(Caller):
     def begin(self) -> None:
         if self.world.is_healing:
             return
-        if knows_kafka(self.world.leader()):
-            self.call(_registration, self._registered)
+        if supports_kafka(self.world.leader()):
+            self.call(_register_command, self._on_registered)
         else:
             self.later(0.1, self.begin)
 
-    def _registered(self, outcome: Any) -> None:
+    def _on_registered(self, outcome: Any) -> None:
         if isinstance(outcome, tuple):
             self._holder = outcome
             self._next()
@@ -58,21 +58,21 @@ class Transactor(Caller):
 
     def _next(self) -> None:
         think_s = self.rng.expovariate(1 / self.world.mode.think_s)
-        self.later(think_s, partial(self._mark, True, self._opened))
+        self.later(think_s, partial(self._mark, True, self._on_opened))
 
     def _mark(self, is_open: bool, then: Any) -> None:
         if not self.world.is_healing:
             holder = self._holder
             self.call(lambda node: MarkTransaction(holder, is_open, node.wall_ms()), then)
 
-    def _opened(self, outcome: Any) -> None:
+    def _on_opened(self, outcome: Any) -> None:
         if outcome is None:
             operations = [
                 transactional_operation(self.world, self.rng, self._history)
                 for _ in range(self.rng.choice((1, 2, 3)))
             ]
             if self.rng.random() < FENCED_SHARE:
-                self.call(_registration, partial(self._taken_over, operations))
+                self.call(_register_command, partial(self._on_taken_over, operations))
             else:
                 self._commit(operations, self._holder)
         elif isinstance(outcome, TransactionEnded):  # it was opened, and the response was lost
@@ -80,7 +80,7 @@ class Transactor(Caller):
         else:
             self.begin()
 
-    def _taken_over(self, operations: list[Operation], outcome: Any) -> None:
+    def _on_taken_over(self, operations: list[Operation], outcome: Any) -> None:
         former = self._holder
         if isinstance(outcome, tuple):
             self._holder = outcome
@@ -89,9 +89,11 @@ class Transactor(Caller):
     def _commit(self, operations: list[Operation], holder: Holder) -> None:
         for operation in operations:
             operation.attempts += 1
-        self.call(partial(_command, operations, holder), partial(self._ended, operations, holder))
+        self.call(
+            partial(_command, operations, holder), partial(self._on_outcome, operations, holder)
+        )
 
-    def _ended(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
+    def _on_outcome(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
         """Handle a commit's outcome; resolve an unknown one by committing again or aborting."""
         if isinstance(outcome, TransactionReceipt):
             for operation, receipt in zip(operations, outcome.appends, strict=True):
@@ -102,7 +104,7 @@ class Transactor(Caller):
             else:
                 self._end(operations, Outcome.ACKED)
         elif isinstance(outcome, TransactionEnded):
-            self._end(operations, _found(outcome))
+            self._end(operations, _implied_outcome(outcome))
         elif isinstance(outcome, ProducerFenced):
             is_first = operations[0].attempts == 1
             self._end(operations, Outcome.REFUSED if is_first else Outcome.UNKNOWN)
@@ -116,7 +118,7 @@ class Transactor(Caller):
             if outcome is None:
                 self._end(operations, Outcome.REFUSED)
             elif isinstance(outcome, TransactionEnded):
-                self._end(operations, _found(outcome))
+                self._end(operations, _implied_outcome(outcome))
             elif is_decided(outcome):
                 self._end(operations, Outcome.UNKNOWN)
             elif not self.world.is_healing:
@@ -142,7 +144,7 @@ def transactional_operation(world: Cluster, rng: Random, history: History) -> Op
     return operation
 
 
-def _registration(node: SimNode) -> Command:
+def _register_command(node: SimNode) -> Command:
     return RegisterProducer("till", node.wall_ms())
 
 
@@ -153,7 +155,7 @@ def _command(operations: list[Operation], holder: Holder, node: SimNode) -> Comm
     return Transact(appends, [], None, digest, wall_ms, producer=holder)
 
 
-def _found(ended: TransactionEnded) -> Outcome:
+def _implied_outcome(ended: TransactionEnded) -> Outcome:
     """Return the outcome that a TransactionEnded error implies: acknowledged if it committed."""
     is_committed = ended.facts["state"] == TransactionState.COMMITTED.name
     return Outcome.ACKED if is_committed else Outcome.REFUSED

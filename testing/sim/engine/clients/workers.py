@@ -52,7 +52,7 @@ class Worker(Caller):
             Record(b"%d" % self._count, self.rng.choice(KEYS))
             for _ in range(self.rng.choice((1, 3, 8)))
         ]
-        self._until_done(
+        self._retry_until_acked(
             partial(self._batch, records, f"{self._member} {self._count}"), lambda outcome: None
         )
 
@@ -65,47 +65,57 @@ class Worker(Caller):
             ttl_ms=self.rng.choice(TTLS_MS),
             is_ahead=self.rng.random() < 0.5,
         )
-        self.call(lambda node: command, partial(self._taken, command.ttl_ms))
+        self.call(lambda node: command, partial(self._on_taken, command.ttl_ms))
 
     def _work(self, **parts: Any) -> WorkJobs:
         given: dict[str, Any] = {"done": [], "kept": [], "returned": [], "take": 0, "ttl_ms": 1}
         return WorkJobs(GROUP, STREAM, self._member, **(given | parts), timestamp=0)
 
-    def _taken(self, ttl_ms: int, taken: Any) -> None:
+    def _on_taken(self, ttl_ms: int, taken: Any) -> None:
         if not isinstance(taken, TakenJobs) or taken.lease is None:
             self._next()
             return
-        self.world.checks.promised(taken.index, taken.term)
+        self.world.checks.record_committed(taken.index, taken.term)
         offsets = [offset for offset, _ in taken.jobs]
         leased = LeasedJobs(taken.lease, offsets)
         pauses_s = (0.0, 0.5 * ttl_ms / 1000, 1.5 * ttl_ms / 1000)
         (pause_s,) = self.rng.choices(pauses_s, (4, 2, 1))
-        ends = (self._finish, self._keep, self._give_back, self._transact, self._vanish)
+        ends = (
+            self._finish,
+            self._extend_lease,
+            self._give_back,
+            self._transact,
+            self._abandon_jobs,
+        )
         (end,) = self.rng.choices(ends, (8, 2, 2, 1, 1))
         self.later(pause_s, partial(end, leased))
 
     def _finish(self, leased: LeasedJobs) -> None:
-        self._until_done(partial(_same, self._work(done=[leased])), partial(self._done, leased))
+        self._retry_until_acked(
+            partial(_constant_command, self._work(done=[leased])), partial(self._check_done, leased)
+        )
 
-    def _done(self, leased: LeasedJobs, outcome: Any) -> None:
+    def _check_done(self, leased: LeasedJobs, outcome: Any) -> None:
         """Check that the jobs whose completion was acknowledged are done in the model."""
         missing = {*leased.offsets} - {*outcome.lost} - self.world.checks.groups.jobs.done
         if missing:
             text = f"{self._member}: {sorted(missing)}, {outcome}"
             self.world.checks.violate("acknowledged but lost", text)
 
-    def _keep(self, leased: LeasedJobs) -> None:
+    def _extend_lease(self, leased: LeasedJobs) -> None:
         """Extend the lease, report some of its jobs as started, and finish those shortly after."""
         some = [offset for offset in leased.offsets if self.rng.random() < 0.7]
         begun = [LeasedJobs(leased.lease, some)]
         command = self._work(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
         finish = partial(self._finish, LeasedJobs(leased.lease, some))
-        self.call(partial(_same, command), lambda outcome: self.later(0.1, finish))
+        self.call(partial(_constant_command, command), lambda outcome: self.later(0.1, finish))
 
     def _give_back(self, leased: LeasedJobs) -> None:
         delay_ms, is_tried = self.rng.choice((0, 0, 200)), self.rng.random() < 0.5
         returned = ReturnedJobs(leased.lease, leased.offsets, delay_ms, is_tried)
-        self._until_done(partial(_same, self._work(returned=[returned])), lambda outcome: None)
+        self._retry_until_acked(
+            partial(_constant_command, self._work(returned=[returned])), lambda outcome: None
+        )
 
     def _transact(self, leased: LeasedJobs) -> None:
         done = [DoneJobs(GROUP, STREAM, leased.lease, leased.offsets)]
@@ -114,21 +124,25 @@ class Worker(Caller):
             lambda outcome: self._next(),
         )
 
-    def _vanish(self, leased: LeasedJobs) -> None:
+    def _abandon_jobs(self, leased: LeasedJobs) -> None:
         self._next()
 
-    def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
+    def _retry_until_acked(
+        self, make: Callable[[SimNode], Command], then: Callable[[Any], None]
+    ) -> None:
         """Retry a command until it is acknowledged, then pass its result to `then`."""
 
         def ended(outcome: Any) -> None:
             if isinstance(outcome, (TakenJobs, Receipt)):
-                self.world.checks.promised(outcome.index, outcome.term)
+                self.world.checks.record_committed(outcome.index, outcome.term)
                 then(outcome)
                 self._next()
             elif is_decided(outcome):
                 self.world.checks.violate("refused for no reason", f"{self._member}: {outcome!r}")
             elif not self.world.is_healing:
-                self.later(self.rng.uniform(0.01, 0.1), partial(self._until_done, make, then))
+                self.later(
+                    self.rng.uniform(0.01, 0.1), partial(self._retry_until_acked, make, then)
+                )
 
         self.call(make, ended)
 
@@ -166,5 +180,5 @@ class Worker(Caller):
             callback(error)
 
 
-def _same(command: WorkJobs, node: SimNode) -> Command:
+def _constant_command(command: WorkJobs, node: SimNode) -> Command:
     return command

@@ -11,7 +11,7 @@ from random import Random
 from cute_logger.replication.engine.engine import Engine
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
-from cute_logger.replication.raft.members import Config, added, drained, removed
+from cute_logger.replication.raft.members import Config, with_drained, with_member, without_member
 
 from ..cluster import Cluster
 from ..limits import LIMITS
@@ -20,8 +20,8 @@ from ..world.disk import ROOM_BYTES
 from ..world.network import SILENT_LINK_S
 from ..world.node import SimNode, ignore
 from .folder_rot import FolderRot
-from .old_bytes import OldBytes
 from .rot import Rot
+from .stale_data import StaleDataFaults
 
 FIRST_FAULT_S = 1.5
 DAY_MS = 86_400_000
@@ -40,48 +40,48 @@ class Faults:
         self._kinds = sorted(world.mode.faults)
         self.rot = Rot(world, rng)
         self.folder_rot = FolderRot(world, rng)
-        old_bytes = OldBytes(
+        old_bytes = StaleDataFaults(
             world, Random(f"old bytes {world.seed}"), self.rot, may_lose=self._may_lose
         )
         self._weights = [world.mode.faults[kind] for kind in self._kinds]
         self._actions: dict[str, Callable[[SimNode], None]] = {
             "isolate": self._isolate,
             "cut": self._cut,
-            "one_way": self._one_way,
+            "one_way": self._cut_one_way,
             "reset": self._reset,
-            "pause": lambda node: node.pause(self._some((0.3, 1.0, 2.5))),
+            "pause": lambda node: node.pause(self._random_duration((0.3, 1.0, 2.5))),
             "kill": lambda node: self._kill(node, power=False),
-            "kill_leader": lambda node: self._kill(self._leader_or(node), power=False),
+            "kill_leader": lambda node: self._kill(self._pick_target(node), power=False),
             "kill_writing": self._stop_writing,
             "kill_all": lambda node: self._kill_all(power=False),
-            "absent": self._absent,
+            "absent": self._keep_down,
             "restart": SimNode.stop,
-            "other_build": self._exchange,
+            "other_build": self._swap_build,
             "power": lambda node: self._kill(node, power=True),
-            "power_leader": lambda node: self._kill(self._leader_or(node), power=True),
+            "power_leader": lambda node: self._kill(self._pick_target(node), power=True),
             "power_writing": self._stop_writing,
             "power_all": lambda node: self._kill_all(power=True),
             "slow_disk": self._slow_disk,
             "disk_error": self._disk_error,
             "disk_full": self._disk_full,
             "disk_short": self._disk_short,
-            "rot": self.rot.strike_segment,
-            "rot_index": self.rot.strike_index,
-            "rot_log": partial(self._rot_folder, self.folder_rot.strike_log),
-            "rot_checkpoint": partial(self._rot_folder, self.folder_rot.strike_checkpoint),
+            "rot": self.rot.corrupt_segment,
+            "rot_index": self.rot.corrupt_index,
+            "rot_log": partial(self._rot_folder, self.folder_rot.corrupt_log),
+            "rot_checkpoint": partial(self._rot_folder, self.folder_rot.corrupt_checkpoint),
             "rot_checkpoint_live": self._rot_live,
-            "rot_mark": partial(self._rot_folder, self.folder_rot.strike_mark),
+            "rot_mark": partial(self._rot_folder, self.folder_rot.corrupt_node_file),
             "add": self._add,
             "remove": self._remove,
             "drain": self._drain,
-            "reshape": self._reshape,
+            "reshape": self._remove_several,
             "wipe": self._wipe,
             "unmount": self._unmount,
             "transfer": self._transfer,
             "wall_jump": self._wall_jump,
         }
         for kind in OLD_BYTES:
-            self._actions[kind] = partial(old_bytes.bring_back, kind)
+            self._actions[kind] = partial(old_bytes.schedule_revert, kind)
 
     def begin(self) -> None:
         if self._kinds:
@@ -98,7 +98,7 @@ class Faults:
         (kind,) = self._rng.choices(self._kinds, self._weights)
         node = self._world.nodes[self._rng.choice(self._world.node_ids)]
         if self._rng.random() < 0.4:
-            node = self._leader_or(node)
+            node = self._pick_target(node)
         self._world.trace.add(f"fault: {kind} at {node.id}")
         self._actions[kind](node)
 
@@ -113,53 +113,53 @@ class Faults:
             node.disk.room_bytes = ROOM_BYTES
             node.disk.stop_after = node.disk.fail_after = None
             if node.level < NEWEST_LEVEL:
-                self._exchange(node)
+                self._swap_build(node)
             node.start()
 
-    def _some(self, durations_s: tuple[float, ...]) -> float:
+    def _random_duration(self, durations_s: tuple[float, ...]) -> float:
         return self._rng.choice(durations_s) * self._rng.uniform(0.5, 1.5)
 
-    def _leader_or(self, node: SimNode) -> SimNode:
+    def _pick_target(self, node: SimNode) -> SimNode:
         return self._world.leader() or node
 
-    def _other(self, node: SimNode) -> str:
+    def _other_node(self, node: SimNode) -> str:
         return self._rng.choice([peer for peer in self._world.node_ids if peer != node.id])
 
     def _isolate(self, node: SimNode) -> None:
-        duration_s = self._some((0.3, 1.0, 3.0, 1.2 * SILENT_LINK_S))
+        duration_s = self._random_duration((0.3, 1.0, 3.0, 1.2 * SILENT_LINK_S))
         for peer in self._world.node_ids:
             if peer != node.id:
                 self._world.network.cut(node.id, peer, duration_s)
                 self._world.network.cut(peer, node.id, duration_s)
 
     def _cut(self, node: SimNode) -> None:
-        duration_s = self._some((0.5, 2.0, 1.2 * SILENT_LINK_S))
-        peer = self._other(node)
+        duration_s = self._random_duration((0.5, 2.0, 1.2 * SILENT_LINK_S))
+        peer = self._other_node(node)
         self._world.network.cut(node.id, peer, duration_s)
         self._world.network.cut(peer, node.id, duration_s)
 
-    def _one_way(self, node: SimNode) -> None:
-        pair = [node.id, self._other(node)]
+    def _cut_one_way(self, node: SimNode) -> None:
+        pair = [node.id, self._other_node(node)]
         self._rng.shuffle(pair)
-        self._world.network.cut(pair[0], pair[1], self._some((0.5, 1.5, 3.0)))
+        self._world.network.cut(pair[0], pair[1], self._random_duration((0.5, 1.5, 3.0)))
 
     def _reset(self, node: SimNode) -> None:
-        self._world.network.reset(node.id, self._other(node))
+        self._world.network.reset(node.id, self._other_node(node))
 
     def _kill(self, node: SimNode, *, power: bool) -> None:
         node.kill(power=power)
-        node.start_after(self._some((0.05, 0.3, 1.0, 3.0)))
+        node.start_after(self._random_duration((0.05, 0.3, 1.0, 3.0)))
 
-    def _exchange(self, node: SimNode) -> None:
+    def _swap_build(self, node: SimNode) -> None:
         """Upgrade the node's build, or downgrade it while another node still runs the old one."""
         others = {other.level for other in self._world.nodes.values() if other is not node}
         if node.level < NEWEST_LEVEL or FIRST_LEVEL in others:
             node.kill(power=self._rng.random() < 0.3)
             node.level = FIRST_LEVEL if node.level == NEWEST_LEVEL else NEWEST_LEVEL
             self._world.trace.add(f"{node.id} gets a build of level {node.level}")
-            node.start_after(self._some((0.05, 0.3)))
+            node.start_after(self._random_duration((0.05, 0.3)))
 
-    def _absent(self, node: SimNode) -> None:
+    def _keep_down(self, node: SimNode) -> None:
         """Keep a node down for several seconds, so that it needs a snapshot to catch up."""
         node.kill(power=self._rng.random() < 0.5)
         node.start_after(self._rng.uniform(2.0, 6.0))
@@ -173,12 +173,12 @@ class Faults:
         node.disk.stop_after = self._rng.choice((0, 1, 2, self._rng.randint(0, 40)))
 
     def _slow_disk(self, node: SimNode) -> None:
-        node.set_disk_slow(self._some((0.05, 0.3, 1.5)))
+        node.set_disk_slow(self._random_duration((0.05, 0.3, 1.5)))
 
         def ended() -> None:
             node.set_disk_slow(0.0)
 
-        self._world.scheduler.after(self._some((1.0, 3.0)), ended)
+        self._world.scheduler.after(self._random_duration((1.0, 3.0)), ended)
 
     def _disk_error(self, node: SimNode) -> None:
         node.disk.failure_errno = self._rng.choice((errno.EIO, errno.ENOSPC))
@@ -191,7 +191,7 @@ class Faults:
         def ended() -> None:
             node.disk.is_full = False
 
-        self._world.scheduler.after(self._some((0.5, 2.0)), ended)
+        self._world.scheduler.after(self._random_duration((0.5, 2.0)), ended)
 
     def _disk_short(self, node: SimNode) -> None:
         """Put the free space below the reserve, sometimes far below, on one node or on all."""
@@ -204,13 +204,13 @@ class Faults:
 
         for each in nodes:
             each.disk.room_bytes = room_bytes
-        self._world.scheduler.after(self._some((2.0, 5.0)), ended)
+        self._world.scheduler.after(self._random_duration((2.0, 5.0)), ended)
 
     def _add(self, node: SimNode) -> None:
         as_voter = self._rng.random() < 0.8
-        self._change(
+        self._change_members(
             self._world.leader(),
-            lambda old: added(old, node.id, (node.id, 0), as_voter=as_voter),
+            lambda old: with_member(old, node.id, (node.id, 0), as_voter=as_voter),
         )
 
     def _remove(self, node: SimNode) -> None:
@@ -221,29 +221,31 @@ class Faults:
 
         def turned(old: Config) -> Config:
             member = old.get(node.id)
-            return drained(old, node.id, is_drained=member is None or not member.is_drained)
+            return with_drained(old, node.id, is_drained=member is None or not member.is_drained)
 
-        self._change(self._world.leader(), turned)
+        self._change_members(self._world.leader(), turned)
 
-    def _reshape(self, node: SimNode) -> None:
+    def _remove_several(self, node: SimNode) -> None:
         """Remove several members at once, through a leader that may soon be deposed."""
-        leader = self._leader_or(node)
+        leader = self._pick_target(node)
         if self._rng.random() < 0.5:
             self._isolate(leader)
-        others = [self._world.nodes[self._other(leader)] for _ in range(self._rng.randint(2, 4))]
+        others = [
+            self._world.nodes[self._other_node(leader)] for _ in range(self._rng.randint(2, 4))
+        ]
         for other in others:
             step = partial(self._remove_at, leader, other)
             self._world.scheduler.after(self._rng.uniform(0.0, 0.3), step)
 
     def _remove_at(self, leader: SimNode | None, node: SimNode) -> None:
-        self._change(leader, lambda old: removed(old, node.id))
+        self._change_members(leader, lambda old: without_member(old, node.id))
 
-    def _intact(self, config: Config) -> set[str]:
+    def _intact_voters(self, config: Config) -> set[str]:
         """Return the voters whose disk has not been replaced since they were added to `config`."""
         voters, nodes = config.voters(), self._world.nodes
         return {node for node in voters if nodes[node].disk_id == voters[node]}
 
-    def _change(self, leader: SimNode | None, plan: Callable[[Config], Config]) -> None:
+    def _change_members(self, leader: SimNode | None, plan: Callable[[Config], Config]) -> None:
         """Change the members, unless a removal would leave no majority of intact voters."""
         if leader is None or leader.process is None or self._world.is_healing:
             return
@@ -251,20 +253,20 @@ class Faults:
         def safe(old: Config) -> Config:
             new = plan(old)
             fewer = len(new.voters()) < len(old.voters())
-            if fewer and len(self._intact(new)) <= len(new.voters()) // 2:
+            if fewer and len(self._intact_voters(new)) <= len(new.voters()) // 2:
                 raise MembershipConflict("two failures at a time")
             return new
 
         if leader.is_leader:
             engine = leader.process.engine
-            leader.enter(lambda: None if engine.stopped else _ask(engine, safe))
+            leader.enter(lambda: None if engine.stopped else _propose_members(engine, safe))
 
     def _wipe(self, node: SimNode) -> None:
         """Replace the node's disk by an empty one, if that leaves a majority of intact voters."""
         if self._may_lose(node):
             node.kill(power=True)
             node.new_disk(self._world.seed)
-            node.start_after(self._some((0.3, 1.0, 3.0)))
+            node.start_after(self._random_duration((0.3, 1.0, 3.0)))
 
     def _unmount(self, keeper: SimNode) -> None:
         """Restart a majority of the nodes on empty disks, and remount their real disks later.
@@ -274,23 +276,23 @@ class Faults:
         nodes = self._world.nodes.values()
         if keeper.process is None or not keeper.process.core.applied_index():
             return  # it may not know of the cluster yet, and then no node would
-        if len(self._intact(keeper.process.core.members.newest)) < len(nodes):
+        if len(self._intact_voters(keeper.process.core.members.newest)) < len(nodes):
             return  # with fewer voters the keeper could continue, and admit the empty disks
         others = [node for node in nodes if node is not keeper]
         for node in self._rng.sample(others, self._rng.randint(len(nodes) // 2 + 1, len(others))):
             node.kill(power=True)
             node.unmount()
-            node.start_after(self._some((0.1, 0.3)))
+            node.start_after(self._random_duration((0.1, 0.3)))
         if self._rng.random() < 0.7:
             self._kill(keeper, power=False)
-        self._world.scheduler.after(self._some((1.0, 3.0)), self._mount)
+        self._world.scheduler.after(self._random_duration((1.0, 3.0)), self._mount)
 
     def _mount(self) -> None:
         for node in self._world.nodes.values():
             if not node.is_mounted:
                 node.kill(power=True)
                 node.mount()
-                node.start_after(self._some((0.1, 0.3)))
+                node.start_after(self._random_duration((0.1, 0.3)))
 
     def _may_lose(self, node: SimNode) -> bool:
         leader = self._world.leader()
@@ -299,26 +301,29 @@ class Faults:
         core = leader.process.core
         is_sure = core.term() == max(self._world.checks.leaders) and core.may_change_members()
         config = core.members.newest
-        intact = self._intact(config) - self.folder_rot.endangered() - {node.id}
+        intact = self._intact_voters(config) - self.folder_rot.corrupted_nodes() - {node.id}
         return is_sure and len(intact) > len(config.voters()) // 2
 
     def _rot_folder(self, strike: Callable[[SimNode], None], node: SimNode) -> None:
         """Kill a follower, corrupt its data folder with `strike`, and restart it after a delay."""
         if node.is_leader:
-            node = self._world.nodes[self._other(node)]
+            node = self._world.nodes[self._other_node(node)]
         if self._may_lose(node):
             node.kill(power=self._rng.random() < 0.5)
             strike(node)
-            node.start_after(self._some((0.3, 1.0)))
+            node.start_after(self._random_duration((0.3, 1.0)))
 
     def _rot_live(self, node: SimNode) -> None:
         if self._may_lose(node):
-            self.folder_rot.strike_checkpoint(node)
+            self.folder_rot.corrupt_checkpoint(node)
 
     def _transfer(self, node: SimNode) -> None:
-        leader = self._leader_or(node)
+        leader = self._pick_target(node)
         if leader.process is not None:
-            engine, target = leader.process.engine, self._rng.choice((None, self._other(leader)))
+            engine, target = (
+                leader.process.engine,
+                self._rng.choice((None, self._other_node(leader))),
+            )
             leader.enter(
                 lambda: None if engine.stopped else ignore(engine.hand_off_leadership(target))
             )
@@ -338,7 +343,7 @@ class Faults:
             world.clocks_unsure_until = world.scheduler.now + CLOCKS_REPORTED_S
 
 
-def _ask(engine: Engine, plan: Callable[[Config], Config]) -> None:
+def _propose_members(engine: Engine, plan: Callable[[Config], Config]) -> None:
     """Propose the membership that `plan` returns, ignoring a MembershipConflict."""
     with suppress(MembershipConflict):
         engine.change_members(plan(engine.core.members.newest))

@@ -25,20 +25,20 @@ RUN_BYTES_MAX = 2_000
 
 
 @dataclass(frozen=True, slots=True)
-class Struck:
+class CorruptedRange:
     """A garbled range in a segment of one node."""
 
     node: SimNode
     path: str
     position: int
 
-    def is_rotten(self, *, synced_too: bool) -> bool:
+    def is_corrupt(self, *, synced_too: bool) -> bool:
         """Return whether the file reads as damaged or, with `synced_too`, its synced copy does."""
         file = self.node.disk.find_file(self.path)
         if file is None:
             return False
         now, synced = file.contents()
-        return not (_is_sound(now) and (_is_sound(synced) or not synced_too))
+        return not (_is_intact(now) and (_is_intact(synced) or not synced_too))
 
     def is_wanted(self) -> bool:
         """Return whether the segment is in use: files of deleted and trimmed ones linger."""
@@ -64,11 +64,11 @@ class Rot:
     def __init__(self, world: Cluster, rng: Random) -> None:
         self._world = world
         self._rng = rng
-        self._struck: list[Struck] = []
+        self._struck: list[CorruptedRange] = []
         self._staging_ids: set[int] = set()
         """Ids of all staging streams seen on any node so far."""
 
-    def strike_segment(self, node: SimNode) -> None:
+    def corrupt_segment(self, node: SimNode) -> None:
         """Garble some durable bytes of a segment."""
         processes = (each.process for each in self._world.nodes.values() if each.process)
         self._staging_ids.update(
@@ -78,21 +78,21 @@ class Rot:
         if target is None:
             return
         path, file, position = target
-        self._struck = [each for each in self._struck if each.is_rotten(synced_too=True)]
+        self._struck = [each for each in self._struck if each.is_corrupt(synced_too=True)]
         if any(
             each.node is not node and self._is_near(each, path, position) for each in self._struck
         ):
             return
         count = self._rng.choice((1, 1, 100, RUN_BYTES_MAX))
-        file.rot(position, noise(self._rng, count))
+        file.rot(position, xor_mask(self._rng, count))
         self.watch(node, path, position)
         self._world.trace.add(f"{count} bytes rot at {position} of {node.id}{path}")
 
     def _is_staging(self, path: str) -> bool:
         return int(path.split("/")[-2]) in self._staging_ids
 
-    def _is_near(self, struck: Struck, path: str, position: int) -> bool:
-        """Like `Struck.is_near`, but materializing a reference also moves bytes between streams."""
+    def _is_near(self, struck: CorruptedRange, path: str, position: int) -> bool:
+        """Like `CorruptedRange.is_near`, but materializing also moves bytes between streams."""
         is_moved = any(
             self._is_staging(source) and generation_of(target)
             for source, target in ((path, struck.path), (struck.path, path))
@@ -101,13 +101,13 @@ class Rot:
 
     def watch(self, node: SimNode, path: str, position: int) -> None:
         """Record a damaged range, so that rot spares other nodes' copies until it is repaired."""
-        self._struck.append(Struck(node, path, position))
+        self._struck.append(CorruptedRange(node, path, position))
 
-    def strike_index(self, node: SimNode) -> None:
+    def corrupt_index(self, node: SimNode) -> None:
         target = self._pick_byte(node, ".index")
         if target is not None:
             path, file, position = target
-            file.rot(position, noise(self._rng, self._rng.choice((1, 8, 100))))
+            file.rot(position, xor_mask(self._rng, self._rng.choice((1, 8, 100))))
             self._world.trace.add(f"an index rots at {position} of {node.id}{path}")
 
     def is_repaired(self) -> bool:
@@ -119,28 +119,28 @@ class Rot:
         # restarted since finds the damage only by the scrub.
         for node in self._world.nodes.values():
             for path, _ in node.disk.files_below(f"{DATA}/streams"):
-                each = Struck(node, path, 0)
-                if path.endswith(".log") and each.is_rotten(synced_too=False) and each.is_wanted():
+                each = CorruptedRange(node, path, 0)
+                if path.endswith(".log") and each.is_corrupt(synced_too=False) and each.is_wanted():
                     yield f"{node.id}{path} is rotten"
 
     def _pick_byte(self, node: SimNode, suffix: str) -> tuple[str, FileNode, int] | None:
         files = node.disk.files_below(f"{DATA}/streams")
-        found = [(path, file) for path, file in files if path.endswith(suffix) and file.still_size]
+        found = [(path, file) for path, file in files if path.endswith(suffix) and file.stable_size]
         if not found:
             return None
         staging = [each for each in found if self._is_staging(each[0])]  # they are few, and go soon
         path, file = self._rng.choice(staging if staging and self._rng.random() < 0.7 else found)
-        return path, file, self._rng.randrange(file.still_size)
+        return path, file, self._rng.randrange(file.stable_size)
 
 
-def noise(rng: Random, count: int) -> bytes:
+def xor_mask(rng: Random, count: int) -> bytes:
     """Return an XOR pattern of `count` bytes: one bit of a single byte, or every byte changed."""
     if count == 1:
         return bytes([1 << rng.randrange(8)])
     return bytes(rng.randrange(1, 256) for _ in range(count))
 
 
-def _is_sound(segment: bytes) -> bool:
+def _is_intact(segment: bytes) -> bool:
     position = 0
     try:
         while position < len(segment):

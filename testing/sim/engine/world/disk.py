@@ -71,9 +71,9 @@ class SimDisk:
         disk.is_usable = True
         return disk
 
-    def changing(self, path: str, *, takes_space: bool = False) -> None:
+    def before_change(self, path: str, *, takes_space: bool = False) -> None:
         """Count a modifying operation before it runs; raise an injected crash or error if due."""
-        self.touching()
+        self.before_access()
         self.changes += 1
         if self.stop_after is not None:
             self.stop_after -= 1
@@ -87,7 +87,7 @@ class SimDisk:
         if takes_space and self.is_full:
             raise self._failure(errno.ENOSPC, path)
 
-    def touching(self) -> None:
+    def before_access(self) -> None:
         assert self.is_usable, "the event loop waits for the disk"
 
     def _failure(self, number: int, path: str) -> OSError:
@@ -95,18 +95,18 @@ class SimDisk:
         self.failures.append(failure)
         return failure
 
-    def cut_short(self, size: int) -> int:
+    def torn_length(self, size: int) -> int:
         """Return a random number of bytes, up to `size`, that an interrupted write got through."""
         return self._rng.choice((0, size, self._rng.randint(0, size)))
 
     def open(self, path: str, *, create: bool = False) -> File:
-        self.touching()
+        self.before_access()
         folder, name = self._folder_of(path)
         found = folder.names.get(name)
         if create:
             if found is not None:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-            self.changing(path, takes_space=True)
+            self.before_change(path, takes_space=True)
             found = FileNode()
             folder.change({name: found})
         if not isinstance(found, FileNode):
@@ -114,20 +114,20 @@ class SimDisk:
         return SimFile(self, path, found)
 
     def exists(self, path: str) -> bool:
-        self.touching()
+        self.before_access()
         return self._find(path) is not None
 
     def listdir(self, path: str) -> list[str]:
-        self.touching()
+        self.before_access()
         return sorted(self._folder(path).names)
 
     def make_folder(self, path: str) -> None:
-        self.touching()
+        self.before_access()
         folder, names = self._root, _parts(path)
         for depth, name in enumerate(names, 1):
             found = folder.names.get(name)
             if found is None:
-                self.changing(path)
+                self.before_change(path)
                 found = FolderNode()
                 folder.change({name: found})
                 if depth < len(names):
@@ -139,7 +139,7 @@ class SimDisk:
         folder, name = self._folder_of(source)
         target_folder, target_name = self._folder_of(target)
         found = self._existing(source)
-        self.changing(target)
+        self.before_change(target)
         if folder is target_folder:
             folder.change({target_name: found, name: None})
         else:  # two changes: a power loss may keep both names, or neither
@@ -149,7 +149,7 @@ class SimDisk:
     def remove(self, path: str) -> None:
         folder, name = self._folder_of(path)
         self._existing(path)
-        self.changing(path)
+        self.before_change(path)
         folder.change({name: None})
 
     def remove_folder(self, path: str) -> None:
@@ -160,16 +160,16 @@ class SimDisk:
             else:
                 self.remove(f"{path}/{name}")
         folder, name = self._folder_of(path)
-        self.changing(path)
+        self.before_change(path)
         folder.change({name: None})
 
     def sync_folder(self, path: str) -> None:
         folder = self._folder(path)
-        self.changing(path)
+        self.before_change(path)
         folder.sync()
 
     def lock(self, path: str) -> Lock:
-        self.touching()
+        self.before_access()
         if path in self._locked:
             raise FolderLocked(path)
         if self._find(path) is None:
@@ -183,12 +183,12 @@ class SimDisk:
     def disk_bytes(self, path: str) -> int:
         return ROOM_BYTES
 
-    def put_back(self, path: str, old: SimDisk) -> None:
+    def revert(self, path: str, old: SimDisk) -> None:
         """Replace `path` by its durable state on the disk `old`, if it existed there."""
         found = old._find(path)
         if found is not None:
             folder, name = self._folder_of(path)
-            folder.put_back(name, found.synced_only())
+            folder.revert(name, found.synced_only())
 
     def find_file(self, path: str) -> FileNode | None:
         found = self._find(path)
@@ -248,21 +248,21 @@ class SimFile:
         self._check()
         data = b"".join(buffers)
         try:
-            self._disk.changing(self._path, takes_space=True)
+            self._disk.before_change(self._path, takes_space=True)
         except BaseException:
-            self._node.write(position, data[: self._disk.cut_short(len(data))])
+            self._node.write(position, data[: self._disk.torn_length(len(data))])
             raise
         self._node.write(position, data)
 
     def truncate(self, size: int) -> None:
         self._check()
-        self._disk.changing(self._path)
+        self._disk.before_change(self._path)
         self._node.truncate(size)
 
     def sync(self) -> None:
         self._check()
         try:
-            self._disk.changing(self._path)
+            self._disk.before_change(self._path)
         except OSError:
             if self._disk.loses_on_failure:
                 self._node.lose_unsynced()
@@ -277,7 +277,7 @@ class SimFile:
         self._is_closed = True
 
     def _check(self) -> None:
-        self._disk.touching()
+        self._disk.before_access()
         assert not self._is_closed, f"{self._path} is closed"
 
 

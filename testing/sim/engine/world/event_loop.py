@@ -53,9 +53,9 @@ class SimLoop(asyncio.BaseEventLoop):
         task = self.create_task(work)
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         self._works[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._works[task]
         task.result()
 

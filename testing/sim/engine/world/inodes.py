@@ -61,17 +61,17 @@ class FileNode:
         return memoryview(self._bytes)[:length]
 
     @property
-    def still_size(self) -> int:
+    def stable_size(self) -> int:
         """The length of the prefix that is durable and has no unsynced write."""
         changed = [position for position, _ in self._unsynced]
         return min([len(self._synced), self.size, *changed])
 
     def rot(self, position: int, mask: bytes) -> None:
-        """XOR durable bytes with `mask`, up to `still_size`.
+        """XOR durable bytes with `mask`, up to `stable_size`.
 
         This is not a write: neither a power loss nor a sync undoes it.
         """
-        end = min(position + len(mask), self.still_size)
+        end = min(position + len(mask), self.stable_size)
         for at, flips in zip(range(position, end), mask, strict=False):
             self._bytes[at] ^= flips
             self._synced[at] ^= flips
@@ -97,10 +97,10 @@ class FileNode:
             return self.synced_only()
         is_cut = any(data is None for _, data in self._unsynced)
         if is_cut or rng.random() < 0.5:
-            return FileNode(self._first_part(rng))
-        return FileNode(self._some_pages(rng))
+            return FileNode(self._with_write_prefix(rng))
+        return FileNode(self._with_random_pages(rng))
 
-    def _first_part(self, rng: Random) -> bytearray:
+    def _with_write_prefix(self, rng: Random) -> bytearray:
         """Return the contents after a prefix of the unsynced writes, the last of them torn."""
         kept = bytearray(self._synced)
         count = rng.randint(0, len(self._unsynced))
@@ -112,7 +112,7 @@ class FileNode:
                 _apply(kept, position, data[: rng.randint(0, len(data))])
         return kept
 
-    def _some_pages(self, rng: Random) -> bytearray:
+    def _with_random_pages(self, rng: Random) -> bytearray:
         """Return the contents with a random subset of the dirty pages, some of them torn."""
         ends = [position + len(data or b"") for position, data in self._unsynced]
         size = max(rng.choice([len(self._synced), self.size, *ends]), len(self._synced))
@@ -152,7 +152,7 @@ class FolderNode:
         self._synced = dict(self.names)
         self._unsynced.clear()
 
-    def put_back(self, name: str, node: FileNode | FolderNode) -> None:
+    def revert(self, name: str, node: FileNode | FolderNode) -> None:
         """Replace the entry `name` durably, unnoticed by any process."""
         self.names[name] = self._synced[name] = node
         self._unsynced = [change for change in self._unsynced if name not in change]

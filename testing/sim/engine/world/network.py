@@ -112,13 +112,13 @@ class Network:
     def dial_all(self, source: Endpoint) -> None:
         """Dial all members, for a process that has just started."""
         self._guests = {pair for pair in self._guests if pair[0] != source.id}
-        for peer in self._wanted(source):
+        for peer in self._peers_to_dial(source):
             self._dial_after(source, source.life, peer, 0.0)
 
     def follow(self, source: Endpoint) -> None:
         """Dial new members and disconnect from former ones, after a change of members."""
         self._guests = {pair for pair in self._guests if pair[0] != source.id}
-        wanted = self._wanted(source)
+        wanted = self._peers_to_dial(source)
         for peer in self._nodes:
             outbound = self._outbound.get((source.id, peer))
             inbound = self._inbound.get((source.id, peer))
@@ -129,7 +129,7 @@ class Network:
                     if connection is not None:
                         self._scheduler.after(self._delay(), partial(self._break, connection))
 
-    def _wanted(self, source: Endpoint) -> list[str]:
+    def _peers_to_dial(self, source: Endpoint) -> list[str]:
         members = {member.id for member in source.members.newest.members}
         guests = {guest for host, guest in self._guests if host == source.id}
         return sorted((members | guests) - {source.id})
@@ -190,7 +190,7 @@ class Network:
     def _dial(self, source: Endpoint, life: int, peer: str) -> None:
         if source.life != life or source.inbox is None or (source.id, peer) in self._outbound:
             return
-        if peer not in self._wanted(source):
+        if peer not in self._peers_to_dial(source):
             return
         target = self._nodes[peer]
         is_cut = self._is_cut(source.id, peer) or self._is_cut(peer, source.id)
@@ -234,7 +234,7 @@ class Network:
             pause_s = REFUSED_REDIAL_S if connection.is_refused else REDIAL_S
             self._dial_after(source, source.life, peer, self._rng.uniform(*pause_s))
 
-    def _refused(self, connection: Connection, refusal: Refusal) -> None:
+    def _deliver_refusal(self, connection: Connection, refusal: Refusal) -> None:
         """Deliver a refused handshake to the connecting node, and break the connection.
 
         If the refusal fences that node, its inbound connections are broken too.
@@ -255,7 +255,7 @@ class Network:
     def _send(self, connection: Connection, message: Message) -> None:
         frame = encode_frame(message)
         connection.in_flight.append(frame)
-        self._trace.add_digest(connection.sending, frame[0], partial(_brief, message))
+        self._trace.add_digest(connection.sending, frame[0], partial(_summarize, message))
         arrives_at = self._scheduler.now + self._delay_on(connection)
         connection.arrives_at = max(arrives_at, connection.arrives_at + 1e-6)
         self._scheduler.at(connection.arrives_at, partial(self._arrive, connection))
@@ -284,14 +284,14 @@ class Network:
         if isinstance(message, Hello):
             if (refusal := why_refused(message, target.members)) is not None:
                 connection.is_refused = True
-                refused = partial(self._refused, connection, refusal)
+                refused = partial(self._deliver_refusal, connection, refusal)
                 self._scheduler.after(self._delay_on(connection), refused)
                 return
             old = self._inbound.get((target.id, source))
             self._inbound[target.id, source] = connection
             if old is not None:
                 self._scheduler.after(self._delay(), partial(self._break, old))
-            if source not in self._wanted(target):
+            if source not in self._peers_to_dial(target):
                 self._guests.add((target.id, source))
             if (target.id, source) not in self._outbound:
                 self._dial_after(target, target.life, source, 0.0)
@@ -299,11 +299,11 @@ class Network:
         elif self._inbound.get((target.id, source)) is connection:
             if self._rng.random() < 0.02:
                 inbox.still_receiving(source)
-            self._trace.add_digest(connection.taking, head, partial(_brief, message))
+            self._trace.add_digest(connection.taking, head, partial(_summarize, message))
             inbox.receive(source, message)
 
 
-def _brief(message: Message) -> str:
+def _summarize(message: Message) -> str:
     """Return a message in a few words, for the trace."""
     if isinstance(message, AppendEntries):
         entries = message.entries

@@ -14,7 +14,7 @@ from cute_logger.replication.engine.engine import Host
 from cute_logger.replication.engine.recovery import Recovered, recover
 from cute_logger.replication.errors import DiskFull, Refused
 from cute_logger.replication.levels import NEWEST_LEVEL
-from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.elections import Fatal
 from cute_logger.replication.raft.gate import PROMISES
 from cute_logger.replication.raft.members import Members
@@ -84,7 +84,7 @@ class SimNode(Machine):
         self.disk.is_usable = True
         previous, self._world.clock = self._world.clock, self._clock
         try:
-            self.process = self._compose(recover(self._config(), self.disk))
+            self.process = self._build_process(recover(self._config(), self.disk))
         except Stopped:
             self._world.trace.add(f"{self.id} stopped while it recovered")
             if self._world.rng.random() < 0.5:
@@ -94,7 +94,7 @@ class SimNode(Machine):
             self.start_after(0.1)
             return
         except OSError as error:
-            self._died_at_start(error)
+            self._on_start_failure(error)
             return
         except (Exception, Fatal) as error:
             self._world.checks.violate("cannot start", f"{self.id}: {error!r}")
@@ -121,7 +121,7 @@ class SimNode(Machine):
         if self.starts_at is not None and self._world.scheduler.now >= self.starts_at:
             self.start()
 
-    def _died_at_start(self, error: OSError) -> None:
+    def _on_start_failure(self, error: OSError) -> None:
         if not self.disk.failures:
             self._world.checks.violate("cannot start", f"{self.id}: {error!r}")
         self._world.trace.add(f"{self.id} cannot start: {error!r}")
@@ -142,7 +142,7 @@ class SimNode(Machine):
             index_folder=self._index_folder,
         )
 
-    def _compose(self, recovered: Recovered) -> Process:
+    def _build_process(self, recovered: Recovered) -> Process:
         world = self._world
         runtime = SimRuntime(
             self,
@@ -159,14 +159,14 @@ class SimNode(Machine):
             self._config(),
             Host(
                 emit=partial(self._emit, self.life),
-                on_failure=self._failed,
-                on_applied=self._applied,
+                on_failure=self._on_fatal_error,
+                on_applied=self._on_applied,
                 on_members=partial(world.network.follow, self),
                 on_outdated=partial(world.scheduler.after, 0.0, partial(self._reopen, self.life)),
             ),
             runtime=runtime,
             files=self.disk,
-            measures=Measures(),
+            measures=Counters(),
             machine=WatchedMachine(self.id, recovered.machine, world.checks),
         )
         engine.level = self.level
@@ -264,7 +264,7 @@ class SimNode(Machine):
         stamp_ms, core = int(self.process.writes.wall_ms()), self.process.engine.core
         # The only voter leads at once, and knows only its own clock until it hears of the others.
         if core.is_leader and len(core.members.newest.voters()) > 1:
-            self._world.checks.stamped(self.id, stamp_ms)
+            self._world.checks.check_timestamp(self.id, stamp_ms)
         return stamp_ms
 
     def enter(self, step: Step, life: int | None = None) -> None:
@@ -307,7 +307,7 @@ class SimNode(Machine):
         if self.process is not None and isinstance(error, (OSError, Damaged, Poisoned)):
             self._world.checks.violate("serves after a disk error", f"{self.id}: {error!r}")
 
-    def _failed(self, error: BaseException) -> None:
+    def _on_fatal_error(self, error: BaseException) -> None:
         """End the process after a fatal error of the engine, and schedule a restart."""
         _raise_if_interrupted(error)
         is_explained = isinstance(error, (OSError, Poisoned)) and bool(self.disk.failures)
@@ -350,7 +350,7 @@ class SimNode(Machine):
         assert self.process is not None
         self.process.loop.run(work)
 
-    def _applied(self) -> None:
+    def _on_applied(self) -> None:
         assert self.process is not None
         self.process.reads.applied()
 

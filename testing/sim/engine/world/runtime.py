@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import Any, Protocol, TypeVar
 
-from cute_logger.replication.runtime.runtime import Done, WorkerThread
+from cute_logger.replication.runtime.runtime import FinishedFuture, WorkerThread
 
 from .clock import NodeClock
 from .disk import SimDisk, Stopped
@@ -130,7 +130,7 @@ class SimRuntime:
     def _done(self, job: Callable[[], Any]) -> Future[Any]:
         self._disk.is_usable = True
         try:
-            return Done.of(job)
+            return FinishedFuture.of(job)
         finally:
             self._disk.is_usable = False
 

@@ -22,7 +22,7 @@ class Watcher(Protocol):
     def check(self, node_id: str, core: RaftCore) -> None:
         """Check a node after each of its steps."""
 
-    def stamped(self, leader: str, wall_ms: int) -> None:
+    def check_timestamp(self, leader: str, wall_ms: int) -> None:
         """Check the timestamp that a leader is about to give a command."""
 
     def membership_applied(self, node_id: str, index: int, config: Config) -> None: ...

@@ -18,7 +18,7 @@ class World:
         """Make a world; `scratch` is a real folder, for files that cannot be simulated."""
         self.seed = seed
         self.scratch = scratch
-        self.mode = mode = mode.drawn(Random(f"mode {mode.name} {seed}"))
+        self.mode = mode = mode.variant_for(Random(f"mode {mode.name} {seed}"))
         self.rng = Random(f"{mode.name} {seed}")
         self.scheduler = Scheduler()
         self.trace = Trace(self.scheduler, lines_max)

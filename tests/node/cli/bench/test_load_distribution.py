@@ -7,8 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.node.cli.bench.case import Assignment, Case, Kind, assignments_of, fill_of
-from cute_logger.node.cli.bench.share import Share, outcome_of
+from cute_logger.node.cli.bench.case import (
+    Assignment,
+    Case,
+    Kind,
+    assignments_of,
+    prefill_assignment,
+)
+from cute_logger.node.cli.bench.results import Share, aggregate_counts
 
 SERVERS = ["http://a", "http://b", "http://c"]
 FIXED = Case(Kind.FIXED_RATE, rate=300, producers=3, processes=2, streams=3)
@@ -36,11 +42,11 @@ def test_each_reader_of_a_tail_waits_for_all_that_is_appended_to_its_stream() ->
 
 def test_catch_up_case_fills_its_stream_first() -> None:
     case = Case(Kind.CATCH_UP, records=700, readers=2)
-    fill = fill_of(case, SERVERS, ["s"])
+    fill = prefill_assignment(case, SERVERS, ["s"])
     assert fill is not None
     assert (fill.role, fill.records) == ("produce", 700)
     assert [job.records for job in assignments_of(case, SERVERS, ["s"])] == [700]
-    assert fill_of(FIXED, SERVERS, ["s"]) is None
+    assert prefill_assignment(FIXED, SERVERS, ["s"]) is None
 
 
 def test_job_round_trips_to_its_worker() -> None:
@@ -63,7 +69,7 @@ def test_worker_results_sum_to_rates_cost_and_latencies() -> None:
     shares = [Share(records=600, total=800, cpu_s=0.1), Share(records=400, total=700, cpu_s=0.2)]
     shares[0].latencies.add(0.001)
     shares[1].fail(ValueError("no"), 3)
-    outcome = outcome_of(case, [("produce", share) for share in shares])
+    outcome = aggregate_counts(case, [("produce", share) for share in shares])
     assert (outcome.records_per_s, outcome.mb_per_s) == (500, 0.05)
     assert outcome.client_cpu_us == pytest.approx(200)
     assert (outcome.errors, outcome.error) == (3, "ValueError: no")
@@ -74,7 +80,7 @@ def test_worker_results_sum_to_rates_cost_and_latencies() -> None:
 def test_a_tail_counts_deliveries_and_a_catch_up_the_slowest_reader() -> None:
     produced, delivered = Share(records=10, total=10), Share(records=30, total=30, seconds=4)
     tail = Case(Kind.TAIL, rate=5, readers=3, seconds=2)
-    assert outcome_of(tail, [("produce", produced), ("read", delivered)]).records == 30
+    assert aggregate_counts(tail, [("produce", produced), ("read", delivered)]).records == 30
     catch_up = Case(Kind.CATCH_UP, readers=2)
     both = [("read", delivered), ("read", Share(records=30, total=30, seconds=5))]
-    assert outcome_of(catch_up, both).records_per_s == 12
+    assert aggregate_counts(catch_up, both).records_per_s == 12

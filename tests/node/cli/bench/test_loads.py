@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from cute_logger.node.cli.bench.case import Assignment, Case, Kind
 from cute_logger.node.cli.bench.loads import due_times, run_assignment
-from cute_logger.node.cli.bench.share import Share
+from cute_logger.node.cli.bench.results import Share
 from cute_logger.node.cli.bench.target import Acknowledged, Sender, Target
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.transfer.importing import Importing
+from cute_logger.node.cli.transfer.importing import ImportRun
 from support.command import cute, cute_here, start_cute
 
 from ...conftest import Node
@@ -129,13 +129,13 @@ async def test_repeated_import_deduplicates_across_different_batch_boundaries(no
     async with AsyncClient([node.config.http_url]) as client:
         await client.create_stream("copy")
         for end, pauses, repeated in (4, {4}, 0), (6, {1, 3, 5}, 4), (6, {6}, 6):
-            importing = Importing(client, "copy", lambda count, size: None)
+            importing = ImportRun(client, "copy", lambda count, size: None)
             for number in range(end):
                 await importing.add(b'{"value": "%d"}' % number)
                 if number + 1 in pauses:
                     await importing.send()
             await importing.send()
-            assert importing.repeated == repeated
+            assert importing.duplicate_count == repeated
         values = [record.value for record in await client.read("copy")]
     assert values == [b"%d" % number for number in range(6)]
 

@@ -598,7 +598,7 @@ def test_the_path_for_usual_lines_gives_the_same_records(time_field) -> None:
     converters = [LineConverter(each, time_field, is_repeatable=True) for each in (slow, fast)]
     for raw in sent:
         converters[0].add(raw)
-        if converters[1].add_usual(raw):
+        if converters[1].add_common_line(raw):
             usual_count += 1
         else:
             converters[1].add(raw)

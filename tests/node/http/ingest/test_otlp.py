@@ -212,7 +212,7 @@ async def test_temporary_failures_have_statuses_that_senders_retry(node, monkeyp
 
     body = export(PROTOBUF, [line("a")])
     with monkeypatch.context() as patch:
-        patch.setattr(type(node.replica.writes), "check_intake", full)
+        patch.setattr(type(node.replica.writes), "check_accepting", full)
         assert "disk_full" in (await post(node, PROTOBUF, body, 503)).message
     with monkeypatch.context() as patch:
         patch.setattr(node.context.bodies, "taken", node.context.bodies.bytes_max)

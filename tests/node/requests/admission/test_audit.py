@@ -208,7 +208,7 @@ async def test_lost_audit_records_are_counted_and_logged(
     monkeypatch.setattr(audit, "TRIES_S", 0)
     await bare_node.recover()  # without the others nobody leads
     act = audit.AuditEvent(1, "ops", HOST, "DELETE /v1/streams/orders", None, audit.DONE, "r", "n1")
-    await bare_node.context.audit.note(bare_node.replica, act)
+    await bare_node.context.audit.record_event(bare_node.replica, act)
     assert bare_node.context.audit.lost == 1
     (line,) = [each for each in caplog.records if "audit event to _audit" in each.message]
     assert (vars(line)["who"], vars(line)["request"]) == ("ops", "DELETE /v1/streams/orders")

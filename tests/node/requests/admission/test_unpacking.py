@@ -7,13 +7,13 @@ import time
 
 import pytest
 
-from cute_logger.node.requests.admission.context import Unpacking
+from cute_logger.node.requests.admission.context import DecodeRunner
 from cute_logger.node.requests.problems import invalid
 
 
 @pytest.mark.parametrize("error", [invalid("body", "is malformed"), ValueError("is malformed")])
 async def test_the_next_decode_starts_after_a_pause_if_one_fails(error) -> None:
-    unpacking, failed_at = Unpacking(), []
+    unpacking, failed_at = DecodeRunner(), []
 
     def refuse() -> None:
         time.sleep(0.05)

@@ -22,7 +22,7 @@ from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.model.patterns import patterns_of
 from cute_logger.replication.state.global_order import removals
-from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.replication.streams.global_order import merge
 from support.replicas import kafka_append_of
 
@@ -81,7 +81,10 @@ async def compact(node: Any, log: AsyncClient) -> None:
     machine = node.replica._engine.machine
     state = machine.streams["o-state"]
     await node.until(
-        lambda: state.cleaned_until and not (pass_over(state, 2**62) or machine.backlog.compactions)
+        lambda: (
+            state.cleaned_until
+            and not (pass_for_stream(state, 2**62) or machine.backlog.compactions)
+        )
     )
 
 

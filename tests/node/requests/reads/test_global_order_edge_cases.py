@@ -123,7 +123,7 @@ async def test_a_read_from_the_beginning_searches_no_file(node, log, monkeypatch
         await log.produce(name, name)
     await node.restart()
     node.replica._engine.machine.cache.resize(0)
-    monkeypatch.setattr(order, "closed", None)
+    monkeypatch.setattr(order, "narrow_bounds", None)
     assert values(await log.read_log("o-*")) == ["o-b", "o-a", "o-c"]
 
 

@@ -17,7 +17,7 @@ from cute_logger.client import (
     UnknownKey,
 )
 from cute_logger.replication.engine.guards import Guard, Verdict
-from cute_logger.replication.runtime import mapped
+from cute_logger.replication.runtime import mapped_reads
 from cute_logger.replication.streams.search import scan
 
 COUNT = 1_200
@@ -114,7 +114,7 @@ async def test_key_lookup_without_an_index_warns_once(node, caplog, way, has_ind
 async def test_condition_needs_a_task_only_if_it_cannot_be_checked_immediately(
     node, monkeypatch
 ) -> None:
-    monkeypatch.setattr(mapped, "page_faults", lambda: 0)
+    monkeypatch.setattr(mapped_reads, "page_faults", lambda: 0)
     async with AsyncClient([node.config.http_url]) as log:
         await filled(log)
         await indexed(node, log)

@@ -15,7 +15,7 @@ from cute_logger.replication.api import reads
 from cute_logger.replication.api.batch_reads import BatchReads
 from cute_logger.replication.streams.indexes import time_content
 from cute_logger.replication.streams.search import time_skip
-from cute_logger.replication.streams.search.downward import Descent
+from cute_logger.replication.streams.search.reverse_reader import ReverseReader
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.indexes import time_blocks
 from support.data_folders import flip
@@ -57,8 +57,8 @@ def touched(monkeypatch: pytest.MonkeyPatch) -> set[int]:
         return found
 
     monkeypatch.setattr(BatchReads, "batches", noting)
-    descend = Descent.next
-    monkeypatch.setattr(Descent, "next", lambda self, low, *_: descend(self, low, 16 << 10))
+    descend = ReverseReader.next
+    monkeypatch.setattr(ReverseReader, "next", lambda self, low, *_: descend(self, low, 16 << 10))
     return offsets
 
 

@@ -72,7 +72,7 @@ async def test_a_read_without_a_limit_has_64_mib_at_most(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A caller that uses only the first record still pays for the whole read."""
-    monkeypatch.setattr("cute_logger.client.api.gathered.BYTES_MAX", 2_000_000)
+    monkeypatch.setattr("cute_logger.client.api.page_collector.BYTES_MAX", 2_000_000)
     for _ in range(5):
         await log.produce("orders", LARGE)
     assert len(await log.read("orders")) == 3

@@ -61,14 +61,14 @@ async def check_refused(log: AsyncClient, only_if, **facts: object) -> None:
 
 @pytest.mark.parametrize("knows_ids", [True, False], ids=["current", "leader_before_0.4.0"])
 async def test_condition_from_a_read_fails_on_a_new_stream(log, monkeypatch, knows_ids) -> None:
-    def without_ids(condition, parse=parsing.records_excluded):
+    def without_ids(condition, parse=parsing.no_record_checks):
         if b"stream_id" in msgspec.json.encode(condition):
             raise invalid("if", "Object contains unknown field `stream_id`")
         return parse(condition)
 
     if not knows_ids:
-        monkeypatch.setattr(parsing, "records_excluded", without_ids)
-        monkeypatch.setattr(handlers, "records_excluded", without_ids)
+        monkeypatch.setattr(parsing, "no_record_checks", without_ids)
+        monkeypatch.setattr(handlers, "no_record_checks", without_ids)
     await create(log, "a", "b")
     seen = await log.query("s", {"by-key": "k"})
     old = seen.condition.stream_id

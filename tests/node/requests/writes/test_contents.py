@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from cute_logger.node.requests.problems import Problem
 from cute_logger.node.requests.writes import appends
 from cute_logger.node.requests.writes.appends import Sent
-from cute_logger.node.requests.writes.contents import Contents, contents_of
-from cute_logger.replication.state.dedupe import body_digest
+from cute_logger.node.requests.writes.contents import BatchSummary, summarize_batch
+from cute_logger.replication.state.idempotency_keys import body_digest
 from cute_logger.storage import build_batch
 from cute_logger.storage.batches.record import decode_rows, encode_rows, row_size
 from cute_logger.storage.errors import CorruptBatch
 
 
-def plainly(body: bytes) -> Contents | None:
+def plainly(body: bytes) -> BatchSummary | None:
     """The reference: decode, re-encode, compare, and inspect each record. None means refused."""
     try:
         rows = decode_rows(body)
@@ -33,15 +33,15 @@ def plainly(body: bytes) -> Contents | None:
         return None
     keyless = sum(row[0] is None for row in rows)
     headers = sum(len(row[2] or ()) for row in rows)
-    return Contents(max(sizes), max(stamps, default=None), body_digest(body), keyless, headers)
+    return BatchSummary(max(sizes), max(stamps, default=None), body_digest(body), keyless, headers)
 
 
-def found(body: bytes, count: int, max_timestamp: int = 0) -> Contents | None:
+def found(body: bytes, count: int, max_timestamp: int = 0) -> BatchSummary | None:
     batch = build_batch(body, count=count, base_offset=0, timestamp=0, max_timestamp=max_timestamp)
     sent = Sent("s", bytes(batch.data))
     single = appends._single_append(sent)
     try:
-        contents = contents_of(batch, 1 << 24)
+        contents = summarize_batch(batch, 1 << 24)
     except Problem:
         assert single is None
         return None
@@ -65,9 +65,9 @@ def test_single_record_is_accepted_only_with_a_header_that_the_general_checks_ac
         raw[:4] = crc32c(raw[4:]).to_bytes(4, "little")
         sent = Sent("s", bytes(raw))
         if (single := appends._single_append(sent)) is not None:
-            batch = appends._parsed(sent.raw)
+            batch = appends._parse_batch(sent.raw)
             appends._check_header(batch)
-            assert single == appends._append(sent, batch, contents_of(batch, 1 << 24)), bit
+            assert single == appends._append(sent, batch, summarize_batch(batch, 1 << 24)), bit
 
 
 # ---- every way to write a record in msgpack

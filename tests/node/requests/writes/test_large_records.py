@@ -137,7 +137,7 @@ async def test_large_kafka_record_is_readable_by_all_clients(
                 break
         place, bar = Folder(str(tmp_path / "backups")), NO_PROGRESS
         await create.take(BackupCalls(log), place, bar)
-    check(place, catalog.load(place, catalog.names_in(place)[0]), bar, {})
+    check(place, catalog.load(place, catalog.manifest_names(place)[0]), bar, {})
     await node.until(lambda: not (node.context.responses.taken or node.context.bodies.taken))
 
 

@@ -212,7 +212,7 @@ async def test_cluster_status_hides_removals_from_tokens_of_other_streams(tmp_pa
 def test_reports_are_bounded_and_expire() -> None:
     reports = RemovalReports()
     for number in range(RECENT_MAX + 5):
-        reports.to_both(RemovedJobs(f"g{number}", "jobs", "trimmed", 0, 1, 1))
+        reports.report_to_both(RemovedJobs(f"g{number}", "jobs", "trimmed", 0, 1, 1))
     reports.flush(0.0, is_leader=True)
     assert len(reports.recent) == RECENT_MAX
     assert reports.has_for_workers("g0", "jobs")

@@ -166,7 +166,7 @@ async def test_dense_compressed_frames_are_checked_in_separate_iterations_of_the
 ) -> None:
     await node.create("orders")
     dense = pack_rows([RecordRow(None, b"", named(10))] * 5_000, "zstd").with_stamp()
-    runs = calls_per_iteration(monkeypatch, appends, "contents_of")
+    runs = calls_per_iteration(monkeypatch, appends, "summarize_batch")
     async with door(node.config.http) as end:
         await end.frame()
         end.send(b"".join(append(number, dense) for number in range(1, 9)))
@@ -202,7 +202,7 @@ def test_a_kafka_batch_is_decoded_only_until_its_headers_exceed_the_limit(
         max_timestamp=0,
         attributes=4,
     )
-    bytes_max, fields = len(plain) + 100, calls(monkeypatch, kafka, "_bytes")
+    bytes_max, fields = len(plain) + 100, calls(monkeypatch, kafka, "_read_bytes")
     rows = decode_rows(kafka.unpack_kafka(data, bytes_max))
     assert rows == [kafka.placeholder(kafka.TOO_LARGE)] * number
     assert fields.total() < number * headers * 2 // 3  # each header has two

@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.storage.wal.wal import Wal
-from cute_logger.testing.sim.engine.faults.old_bytes import Memory, OldBytes
+from cute_logger.testing.sim.engine.faults.stale_data import DiskSnapshot, StaleDataFaults
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 
@@ -39,6 +39,6 @@ def test_old_disk_returns_only_if_both_other_nodes_have_its_lost_entries(
 ) -> None:
     nodes = {"n0": node_with([1, 2]), "n1": node_with([1, 2]), "n2": node_with(third)}
     world: Any = SimpleNamespace(nodes=nodes, node_ids=["n0"])
-    fault = OldBytes(world, Random(1), None, may_lose=lambda node: True)
+    fault = StaleDataFaults(world, Random(1), None, may_lose=lambda node: True)
     wal = nodes["n0"].process.core.journal.wal
-    assert fault._may_forget(Memory(nodes["n0"].disk, wal.term, wal.vote)) is may_forget
+    assert fault._may_forget(DiskSnapshot(nodes["n0"].disk, wal.term, wal.vote)) is may_forget

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from cute_logger.node.backup import catalog
-from cute_logger.node.backup.catalog import Backup, Piece
+from cute_logger.node.backup.catalog import Backup, SegmentPiece
 from cute_logger.node.backup.location import BackupLocation, Folder
 from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.backup.restoring import BUILDING, build
@@ -36,7 +36,7 @@ def place(tmp_path: Path) -> BackupLocation:
     for stream, log in log_states(checkpoint.read(disk, path)).items():
         for name in log.names():
             data = read_all(disk, store_path(node.folder.stream_folder(stream), *name))
-            label = Piece(stream, name, 0, len(data)).label(OLD)
+            label = SegmentPiece(stream, name, 0, len(data)).label(OLD)
             pieces.append(catalog.write_named(place, label, data))
             size += len(data)
     state = catalog.write_named(place, f"{OLD}/checkpoints/{THERE:020d}", read_all(disk, path))
@@ -45,7 +45,7 @@ def place(tmp_path: Path) -> BackupLocation:
 
 
 def restore(place: BackupLocation, disk: SimDisk) -> None:
-    build(place, catalog.newest(place, OLD), "/data", "n1", CLUSTER, NO_PROGRESS, files=disk)
+    build(place, catalog.newest_backup(place, OLD), "/data", "n1", CLUSTER, NO_PROGRESS, files=disk)
 
 
 def is_whole(disk: SimDisk) -> bool:

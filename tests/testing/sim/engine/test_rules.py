@@ -20,7 +20,7 @@ from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.journal import RaftJournal
-from cute_logger.replication.raft.members import Config, Member, Members, added, encode_config
+from cute_logger.replication.raft.members import Config, Member, Members, encode_config, with_member
 from cute_logger.replication.raft.messages import (
     PROTOCOL,
     Alive,
@@ -487,7 +487,7 @@ def a_cold_read_from_before_a_truncation_is_not_used(lone: Lone) -> bool:
     lone.follow(2, 2, 2, leader="n2")
     lone.journal.wal._cache.evict(0, 3)
     assert lone.journal.read(1, 1 << 20) is None
-    lone.journal.supply(1, before, generation)
+    lone.journal.add_loaded(1, before, generation)
     return lone.journal.read(1, 1 << 20) is None
 
 
@@ -560,7 +560,7 @@ def a_learner_becomes_a_voter_once_it_has_caught_up(lone: Lone) -> bool:
     commit()
     newest = lone.core.members.newest
     lone.core.introduced("n5", "its disk")
-    lone.core.change_members(added(newest, "n5", ("n5", 0), as_voter=True))
+    lone.core.change_members(with_member(newest, "n5", ("n5", 0), as_voter=True))
     commit()
     early = lone.core.members.newest.voters()
     lone.tell("n5", AppendReply(term, 1, lone.journal.last_index + 1, success=True))
@@ -579,7 +579,7 @@ def a_learner_does_not_count(lone: Lone) -> bool:
 
     acknowledge("n1", "n2")
     lone.core.introduced("n5", "its disk")
-    lone.core.change_members(added(lone.core.members.newest, "n5", ("n5", 0), as_voter=False))
+    lone.core.change_members(with_member(lone.core.members.newest, "n5", ("n5", 0), as_voter=False))
     newest = lone.journal.last_index
     acknowledge("n1", "n5")
     early = lone.core.commit_index()
@@ -604,7 +604,7 @@ def a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bo
     """That leader would truncate the uncommitted list, but cannot if it is rejected."""
     members = lone.core.members
     members.add(7, members.newest.without("n1"))
-    members.hear("n2", 2, ("n0", "n1", "n2"))
+    members.record_peer_config("n2", 2, ("n0", "n1", "n2"))
     hello = Hello(PROTOCOL, "n1", None, None, "", ("n1", 0), 0, "n0")
     return why_refused(hello, members) is None
 
@@ -645,13 +645,13 @@ def _timer_not_shortened(patch: pytest.MonkeyPatch) -> None:
 
 def _anybody_is_enough(patch: pytest.MonkeyPatch) -> None:
     def expect_leader(self: RaftCore) -> None:
-        self._deadline = min(self._deadline, clock.now() + self._head_start())
+        self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
 
     patch.setattr(RaftCore, "_expect_leader", expect_leader)
 
 
 def _nobody_looks_for_data(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Bootstrap, "with_data", lambda self: [])
+    patch.setattr(Bootstrap, "peers_with_data", lambda self: [])
 
 
 def _votes_counted_twice(patch: pytest.MonkeyPatch) -> None:
@@ -792,7 +792,7 @@ def _durable_index_stays(patch: pytest.MonkeyPatch) -> None:
 
 
 def _one_node_is_a_majority(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_quorum", lambda self, count: count >= 2)
+    patch.setattr(RaftCore, "_is_quorum", lambda self, count: count >= 2)
 
 
 def _only_what_is_known_to_be_committed(patch: pytest.MonkeyPatch) -> None:
@@ -824,21 +824,21 @@ def _nobody_listens(patch: pytest.MonkeyPatch) -> None:
 
 
 def _learners_count_as_voters(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._count
+    original = RaftCore._count_reply
 
     def count(self: RaftCore, node: Any, progress: Any) -> None:
         original(self, node, progress)
         for voter in self._others if node in self._learners else ():
             self._match[voter] = max(self._match[voter], progress.acked)
 
-    patch.setattr(RaftCore, "_count", count)
+    patch.setattr(RaftCore, "_count_reply", count)
 
 
 def _any_disk_is_seated(patch: pytest.MonkeyPatch) -> None:
     def seat(self: RaftCore) -> None:
         self._counted = set(self._others)
 
-    patch.setattr(RaftCore, "_update_counted", seat)
+    patch.setattr(RaftCore, "_update_voters", seat)
     patch.setattr(RaftCore, "introduced", lambda self, peer, disk_id: None)
 
 

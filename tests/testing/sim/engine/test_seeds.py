@@ -27,7 +27,7 @@ def sample() -> Iterator[tuple[str, int]]:
         seeds = (
             seed
             for seed in itertools.count(1000)
-            if mode.drawn(Random(f"mode {name} {seed}")).duration_s <= SHORT * mode.duration_s
+            if mode.variant_for(Random(f"mode {name} {seed}")).duration_s <= SHORT * mode.duration_s
         )
         yield from ((name, seed) for seed in itertools.islice(seeds, count))
 

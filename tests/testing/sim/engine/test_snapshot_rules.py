@@ -202,10 +202,10 @@ def a_disk_error_in_a_fetch_that_was_given_up_is_not_overlooked() -> bool:
     sent: list[SnapshotRead] = []
     runtime = InTurn()
     catchup = catchup_of(disk, node, runtime, sent.append)
-    catchup.offered("n2", SnapshotOffer(1, 1, 50, 1, size=100))
+    catchup.on_offer("n2", SnapshotOffer(1, 1, 50, 1, size=100))
     runtime.run_jobs()
-    catchup.arrived("n2", SnapshotData(sent[-1].request, b"f" * 100))
-    catchup.offered("n2", SnapshotOffer(1, 2, 60, 1, size=200))
+    catchup.on_data("n2", SnapshotData(sent[-1].request, b"f" * 100))
+    catchup.on_offer("n2", SnapshotOffer(1, 2, 60, 1, size=200))
     disk.failure_errno, disk.fail_after = errno.EIO, 0
     try:
         runtime.run_jobs()
@@ -219,10 +219,10 @@ def an_answer_for_the_former_snapshot_is_not_taken() -> bool:
     sent: list[SnapshotRead] = []
     runtime = InTurn()
     catchup = catchup_of(disk, node, runtime, sent.append)
-    catchup.offered("n2", SnapshotOffer(1, 1, 50, 1, size=100))
+    catchup.on_offer("n2", SnapshotOffer(1, 1, 50, 1, size=100))
     runtime.run_jobs()
-    catchup.offered("n2", SnapshotOffer(1, 2, 60, 1, size=200))
-    catchup.arrived("n2", SnapshotData(sent[-1].request, b"f" * 100))
+    catchup.on_offer("n2", SnapshotOffer(1, 2, 60, 1, size=200))
+    catchup.on_data("n2", SnapshotData(sent[-1].request, b"f" * 100))
     runtime.run_jobs()
     asked = [(read.index, read.position) for read in sent]
     return asked == [(50, 0), (60, 0)]
@@ -250,21 +250,21 @@ def _pin_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 def _not_written_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(wal_recovery, "write_again", lambda file, start, end: None)
+    patch.setattr(wal_recovery, "rewrite_file", lambda file, start, end: None)
 
 
 def _piece_not_written_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(install, "write_again", lambda file, start, end: None)
+    patch.setattr(install, "rewrite_file", lambda file, start, end: None)
 
 
 def _given_up_and_forgotten(patch: pytest.MonkeyPatch) -> None:
-    original = Fetcher._done
+    original = Fetcher._on_job_done
 
     def done(self: Fetcher, steps: Steps, done: Future[Any]) -> None:
         if steps is self._steps:
             original(self, steps, done)
 
-    patch.setattr(Fetcher, "_done", done)
+    patch.setattr(Fetcher, "_on_job_done", done)
 
 
 RULES: list[tuple[Rule, Break]] = [

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.state.disk_backlog import Unwritten
+from cute_logger.replication.state.disk_backlog import UnwrittenChanges
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.folder.data_folder import DataFolder
@@ -28,7 +28,7 @@ def test_a_new_stream_is_durable_also_in_a_folder_that_an_earlier_process_made(
     with StreamFiles(folder, disk) as streams:
         streams.open({}, keeps_others=True)
         streams.create(7)
-        unwritten = Unwritten()
+        unwritten = UnwrittenChanges()
         unwritten.runs.append([BATCH])
         streams.write({7: unwritten})
         states = streams.sync()
@@ -55,7 +55,7 @@ def test_a_segment_that_was_missing_is_durable_once_a_later_process_has_written_
         streams.open(vouched, keeps_others=False)
     with StreamFiles(folder, disk) as streams:
         streams.open(vouched, keeps_others=False)
-        unwritten = Unwritten()
+        unwritten = UnwrittenChanges()
         newest = build_batch(b"", count=1, base_offset=count, timestamp=0, max_timestamp=0)
         unwritten.runs[-1].append(newest)
         streams.write({7: unwritten})

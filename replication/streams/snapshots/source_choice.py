@@ -23,15 +23,15 @@ SHUN_S = 5.0
 """Time for which a nearby node is not asked again after a failed request."""
 
 
-class Distant(NamedTuple):
+class PeerDistance(NamedTuple):
     """A reachable peer, with the shortest round trip to it so far."""
 
     round_trip_s: float
     reach: Reach | None
 
 
-class Neighbours:
-    def __init__(self, node_id: str, peers: Callable[[], Mapping[str, Distant]]) -> None:
+class SourceChooser:
+    def __init__(self, node_id: str, peers: Callable[[], Mapping[str, PeerDistance]]) -> None:
         self._node_id = node_id
         self._peers = peers
         self._shunned_until: dict[str, float] = {}

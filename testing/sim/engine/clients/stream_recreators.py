@@ -39,7 +39,7 @@ PATIENCE_S = 3.0
 THINK_S = 0.1
 
 
-class Remaker(Caller):
+class StreamRecreator(Caller):
     def __init__(self, world: Cluster, rng: Random) -> None:
         super().__init__(world, rng)
         self._made = 0
@@ -49,7 +49,9 @@ class Remaker(Caller):
     def begin(self) -> None:
         self._made += 1
         self._values = []
-        self._until_done(lambda node: CreateStream(STREAM, CONFIG, node.wall_ms()), self._next)
+        self._retry_until_decided(
+            lambda node: CreateStream(STREAM, CONFIG, node.wall_ms()), self._next
+        )
 
     def _next(self, outcome: Any = None) -> None:
         if not self.world.is_healing:
@@ -57,14 +59,18 @@ class Remaker(Caller):
             (step,) = self.rng.choices(steps, (6, 4, 1))
             self.later(self.rng.expovariate(1 / THINK_S), step)
 
-    def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
+    def _retry_until_decided(
+        self, make: Callable[[SimNode], Command], then: Callable[[Any], None]
+    ) -> None:
         """Retry an idempotent command until its outcome is certain, then pass that to `then`."""
 
         def ended(outcome: Any) -> None:
             if isinstance(outcome, OutcomeUnknown) or (
                 isinstance(outcome, ReplicationError) and not is_decided(outcome)
             ):
-                self.later(self.rng.uniform(0.01, 0.1), partial(self._until_done, make, then))
+                self.later(
+                    self.rng.uniform(0.01, 0.1), partial(self._retry_until_decided, make, then)
+                )
             else:
                 then(outcome)
 
@@ -80,9 +86,9 @@ class Remaker(Caller):
             once, now_ms = f"key {number}", node.wall_ms()
             return AppendBatch(STREAM, body, 1, len(value), now_ms, None, None, None, once, digest)
 
-        self._until_done(make, partial(self._appended, value))
+        self._retry_until_decided(make, partial(self._on_appended, value))
 
-    def _appended(self, value: bytes, outcome: Any) -> None:
+    def _on_appended(self, value: bytes, outcome: Any) -> None:
         if not isinstance(outcome, Receipt) or outcome.first_offset != len(self._values):
             text = f"{value!r} should be at {len(self._values)}: {outcome!r}"
             self.world.checks.violate("another stream's answer", text)
@@ -95,7 +101,7 @@ class Remaker(Caller):
                 self.world.checks.violate("refused for no reason", repr(outcome))
             self.begin()
 
-        self._until_done(lambda node: DeleteStream(STREAM, node.wall_ms()), deleted)
+        self._retry_until_decided(lambda node: DeleteStream(STREAM, node.wall_ms()), deleted)
 
     def _read(self) -> None:
         """Read the whole stream on a random node, and compare it with the values appended.

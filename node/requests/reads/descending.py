@@ -16,43 +16,43 @@ from msgspec.structs import replace
 
 from cute_logger.replication.errors import OffsetTrimmed
 from cute_logger.replication.model.types import StreamInfo
-from cute_logger.replication.streams.search.downward import Descent
+from cute_logger.replication.streams.search.reverse_reader import ReverseReader
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.filesystem import Buffer
 
 from ..admission.context import Context
 from ..queries import INTEGER_MAX, ReadQuery
-from .freshness import before_refusing
+from .freshness import catch_up_before_refusing
 from .pages import (
     FILTER_READ_BYTES,
     Page,
+    add_matches,
     first_offset,
-    hold,
     offset_at,
     page_by_index,
-    take_batches,
-    take_matches,
+    reserve_page_bytes,
     take_records,
+    visit_batches,
 )
 
 
-async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
+async def read_page_descending(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
     """Read a page in descending offset order, scanning about `max_bytes` bytes.
 
     The caller releases the page's `held_bytes`. Raises Problem `throttled`, and what `Reads.read`
     raises.
     """
     if not isinstance(query.from_time, int):
-        return await _page_down(context, info, query)
+        return await _page_descending(context, info, query)
     low = query.until or 0
     first = await context.live_replica().reads.older_until(info.name, query.from_time)
-    page = await _page_down(context, info, replace(query, until=max(low, first)))
+    page = await _page_descending(context, info, replace(query, until=max(low, first)))
     if page.next_offset <= first:  # the rest of the range is older than `from_time`
         page.next_offset = min(page.next_offset, max(low, page.result.log_start_offset))
     return page
 
 
-async def _page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
+async def _page_descending(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
     replica = context.live_replica()
     if not isinstance(query.timestamp, UnsetType):
         first = await offset_at(context, info, query.timestamp)
@@ -60,14 +60,14 @@ async def _page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Pa
         query = replace(query, timestamp=UNSET, until=low)
     start = await _start(context, query, info)
     if start > info.high_watermark:
-        await before_refusing(context)
+        await catch_up_before_refusing(context)
         info = replica.reads.stream(info.name, info.id)
     replica.reads.check_offset(info.name, start)
     stream = replica.reads.find(info.name)
     low, top = max(stream.log_start_offset, query.until or 0), start
     if query.key is not UNSET:
         skip = replica.reads.searches.time_skip(query.times, may_read=False)
-        top = await skip.down(stream, low, start)
+        top = await skip.skip_backward(stream, low, start)
     offsets = range(low, top)
     if (page := await page_by_index(context, info, query, offsets, query.max_bytes)) is not None:
         page.start = start
@@ -113,16 +113,18 @@ async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery
         return True
 
     count = info.high_watermark - info.log_start_offset
-    descent = Descent(read, page.start, info.bytes / max(1, count))
+    descent = ReverseReader(read, page.start, info.bytes / max(1, count))
     skip = replica.reads.searches.time_skip(query.times, may_read=key is None)
     while page.next_offset > low:
-        descent.at = await skip.down(replica.reads.find(name, info.id), low, descent.at)
+        descent.at = await skip.skip_backward(replica.reads.find(name, info.id), low, descent.at)
         page.next_offset = min(page.next_offset, descent.at)
         bottom, records_max = low, query.limit - len(page.records)
         if key is not None or query.times is not None or query.is_search:
             records_max = INTEGER_MAX
         if key is not None:
-            descent.at, bottom = await replica.indexes.skip_absent_down(name, key, low, descent.at)
+            descent.at, bottom = await replica.indexes.skip_absent_descending(
+                name, key, low, descent.at
+            )
         try:
             bytes_max = query.max_bytes - page.scanned_bytes
             if query.has_fields:
@@ -131,11 +133,11 @@ async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery
         except OffsetTrimmed:
             low = max(low, replica.reads.stream(name).log_start_offset)
             continue
-        hold(context, page, sum(batch.size for batch in batches))
+        reserve_page_bytes(context, page, sum(batch.size for batch in batches))
         if query.is_search:
-            has_room = await take_matches(context, info, page, query, batches, query.max_bytes, low)
+            has_room = await add_matches(context, info, page, query, batches, query.max_bytes, low)
         else:
-            has_room = await take_batches(context, page, batches, query.max_bytes, take)
+            has_room = await visit_batches(context, page, batches, query.max_bytes, take)
         if not has_room:
             return
         page.next_offset = max(min(page.next_offset, descent.at), low)

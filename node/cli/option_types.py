@@ -63,7 +63,7 @@ class PositionType(ParamType[Position]):
         return Position(timestamp=timestamp)
 
 
-def note_per_partition(partitions: int, start: Position, stop: Position | None = None) -> None:
+def warn_per_partition(partitions: int, start: Position, stop: Position | None = None) -> None:
     """Note on stderr that a negative offset applies to each partition, if there are several."""
     for position in (start, stop):
         if partitions > 1 and position is not None and (offset := position.offset or 0) < 0:

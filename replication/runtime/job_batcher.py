@@ -16,7 +16,7 @@ from .runtime import Runtime, WorkerThread
 T = TypeVar("T")
 
 
-class Together:
+class JobBatcher:
     """Starts a job at once if none is running; those submitted meanwhile share the next switch."""
 
     def __init__(self, runtime: Runtime, thread: WorkerThread) -> None:
@@ -30,10 +30,10 @@ class Together:
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting[result] = job
         if not self._is_running:
-            self._begin()
+            self._start_batch()
         return await result
 
-    def _begin(self) -> None:
+    def _start_batch(self) -> None:
         waiting, self._waiting = self._waiting, {}
         self._is_running = True
 
@@ -43,7 +43,7 @@ class Together:
         def ended(outcomes: Future[list[tuple[Any, Exception | None]]]) -> None:
             self._is_running = False
             if self._waiting:
-                self._begin()
+                self._start_batch()
             for result, (value, error) in zip(waiting, outcomes.result(), strict=True):
                 if result.cancelled():
                     continue

@@ -71,15 +71,15 @@ def _install_clocks() -> None:
     # Like the functions that they replace, these must not become methods when a class keeps them.
     vars(time).update({name: staticmethod(clock) for name, clock in clocks.items()})
     utc = datetime.UTC
-    _change_builtin(
+    _patch_builtin(
         datetime.datetime,
         now=lambda cls, tz=None: cls.fromtimestamp(wall(), tz),
         utcnow=lambda cls: cls.fromtimestamp(wall(), utc).replace(tzinfo=None),
     )
-    _change_builtin(datetime.date, today=lambda cls: cls.fromtimestamp(wall()))
+    _patch_builtin(datetime.date, today=lambda cls: cls.fromtimestamp(wall()))
 
 
-def _change_builtin(kind: type, **methods: Callable[..., object]) -> None:
+def _patch_builtin(kind: type, **methods: Callable[..., object]) -> None:
     """Replace class methods of a C type in place, because C libraries need the exact type."""
     (attributes,) = gc.get_referents(vars(kind))
     attributes.update({name: classmethod(method) for name, method in methods.items()})

@@ -31,7 +31,7 @@ Restore = Callable[[SimNode, SimDisk], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class DiskSnapshot:
     """A node's durable disk contents at some moment, with its term and vote then."""
 
     disk: SimDisk
@@ -39,7 +39,7 @@ class Memory:
     vote: str | None
 
 
-class OldBytes:
+class StaleDataFaults:
     def __init__(
         self, world: Cluster, rng: Random, rot: Rot, *, may_lose: Callable[[SimNode], bool]
     ) -> None:
@@ -54,39 +54,39 @@ class OldBytes:
         self._node = world.nodes[rng.choice(world.node_ids)]
         """The only node whose disk reverts to old data."""
 
-    def bring_back(self, kind: str, node: SimNode) -> None:
+    def schedule_revert(self, kind: str, node: SimNode) -> None:
         """Snapshot the chosen node's disk, and schedule a revert to it; `node` is ignored."""
         if self._node.process is None:
             return
         wal = self._node.process.core.journal.wal
         if wal.durable_lsn == wal.lsn:
-            memory = Memory(self._node.disk.synced_only(without=""), wal.term, wal.vote)
+            memory = DiskSnapshot(self._node.disk.synced_only(without=""), wal.term, wal.vote)
             delay_s = self._rng.choice(LATER_S) * self._rng.uniform(0.5, 1.5)
-            self._world.scheduler.after(delay_s, partial(self._put_back, kind, memory))
+            self._world.scheduler.after(delay_s, partial(self._revert_when_safe, kind, memory))
 
-    def _put_back(self, kind: str, memory: Memory, attempts: int = ATTEMPTS) -> None:
+    def _revert_when_safe(self, kind: str, memory: DiskSnapshot, attempts: int = ATTEMPTS) -> None:
         """Revert to the snapshot once the cluster can survive it; try up to `attempts` times."""
         node = self._node
         if self._world.is_healing or not attempts:
             return
         forgets = kind not in ("old_checkpoint", "old_file")
         if not self._may_lose(node) or (forgets and not self._may_forget(memory)):
-            again = partial(self._put_back, kind, memory, attempts - 1)
+            again = partial(self._revert_when_safe, kind, memory, attempts - 1)
             self._world.scheduler.after(self._rng.uniform(0.0, 0.1), again)
             return
         restore: dict[str, Restore] = {
             "old_disk": partial(_put_back, DATA),
             "old_log": partial(_put_back, f"{DATA}/wal"),
             "old_checkpoint": partial(_put_back, f"{DATA}/checkpoint"),
-            "old_file": self._file,
-            "old_sector": self._sector,
+            "old_file": self._revert_file,
+            "old_sector": self._revert_sector,
         }
         node.kill(power=self._rng.random() < 0.5)
         restore[kind](node, memory.disk)
         self._world.trace.add(f"{node.id} has an {kind.replace('_', ' ')}")
         node.start_after(self._rng.uniform(0.1, 1.0))
 
-    def _may_forget(self, memory: Memory) -> bool:
+    def _may_forget(self, memory: DiskSnapshot) -> bool:
         """Return whether the node can safely lose what it has logged since `memory` was taken.
 
         Other nodes that form a majority must have its whole log, and its term and vote must be
@@ -108,7 +108,7 @@ class OldBytes:
         is_held = 2 * len(holders) > len(self._world.nodes)
         return is_held and (memory.term, memory.vote) == (wal.term, wal.vote)
 
-    def _file(self, node: SimNode, old: SimDisk) -> None:
+    def _revert_file(self, node: SimNode, old: SimDisk) -> None:
         """Revert one stream file that still exists to its version on the disk `old`."""
         files = [path for path, _ in old.files_below(f"{DATA}/streams")]
         kept = [path for path in files if node.disk.find_file(path) is not None]
@@ -117,14 +117,14 @@ class OldBytes:
             _put_back(path, node, old)
             self._changed(node, path, 0)
 
-    def _sector(self, node: SimNode, old: SimDisk) -> None:
+    def _revert_sector(self, node: SimNode, old: SimDisk) -> None:
         """Revert one sector that has changed to its contents on the disk `old`."""
         found = []
         for path, file in node.disk.files_below(DATA):
             then = old.find_file(path)
             if then is not None:
                 now, was = file.contents()[1], then.contents()[1]
-                for start in range(0, min(len(now), file.still_size), SECTOR_BYTES):
+                for start in range(0, min(len(now), file.stable_size), SECTOR_BYTES):
                     sector = now[start : start + SECTOR_BYTES]
                     before = was[start : start + len(sector)].ljust(len(sector), b"\0")
                     if sector != before:
@@ -142,4 +142,4 @@ class OldBytes:
 
 
 def _put_back(path: str, node: SimNode, old: SimDisk) -> None:
-    node.disk.put_back(path, old)
+    node.disk.revert(path, old)

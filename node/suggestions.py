@@ -21,22 +21,22 @@ _KNOWN_MAX = 1000
 _CACHED_CHARS_MAX = 32
 
 
-def nearest(name: str, known: Iterable[str]) -> str | None:
+def closest_name(name: str, known: Iterable[str]) -> str | None:
     """Return the most similar known name, however dissimilar; None if `known` is empty."""
     names = sorted(itertools.islice(known, _KNOWN_MAX))
     if (meant := _MEANT.get(name[:100].lower())) in names:
         return meant
     parts = _parts(name)
-    return max(names, key=lambda each: _likeness(parts, _parts(each)), default=None)
+    return max(names, key=lambda each: _similarity(parts, _parts(each)), default=None)
 
 
-def is_near(name: str, other: str) -> bool:
+def is_similar(name: str, other: str) -> bool:
     """Return whether `name` is a likely typo of `other`, or another API's name for `other`."""
-    is_alike = _likeness(_parts(name), _parts(other)) >= _ALIKE
+    is_alike = _similarity(_parts(name), _parts(other)) >= _ALIKE
     return is_alike or _MEANT.get(name.lower()) == other
 
 
-def _likeness(these: frozenset[str], those: frozenset[str]) -> float:
+def _similarity(these: frozenset[str], those: frozenset[str]) -> float:
     """Return Dice's coefficient: 1 for the same name, 0 for names that share no letter.
 
     It takes microseconds, where `difflib` takes a millisecond: refusing has to be cheap.
@@ -45,27 +45,27 @@ def _likeness(these: frozenset[str], those: frozenset[str]) -> float:
 
 
 def _parts(name: str) -> frozenset[str]:
-    return _cached_parts(name) if len(name) <= _CACHED_CHARS_MAX else _split(name[:100])
+    return _cached_parts(name) if len(name) <= _CACHED_CHARS_MAX else _ngrams(name[:100])
 
 
-def _split(name: str) -> frozenset[str]:
+def _ngrams(name: str) -> frozenset[str]:
     """Return the letters and bigrams of the lowercased name, including start and end markers."""
     name = name.lower()
     ended = f"^{name}$"
     return frozenset((*name, *map("".join, itertools.pairwise(ended))))
 
 
-_cached_parts = lru_cache(maxsize=256)(_split)
+_cached_parts = lru_cache(maxsize=256)(_ngrams)
 
 
-def unknown(kind: str, name: str, known: Iterable[str]) -> str:
+def unknown_name_message(kind: str, name: str, known: Iterable[str]) -> str:
     """Return an error message for the unknown `name` that suggests the most similar known name."""
-    hint = nearest(name, known)
+    hint = closest_name(name, known)
     if hint is None:
-        return f"unknown {kind} {_short(name)}: none is accepted here"
+        return f"unknown {kind} {_truncate(name)}: none is accepted here"
     example = ", as in order=desc" if hint == "order" and name.lower() in _MEANT else ""
-    return f"unknown {kind} {_short(name)}: the nearest known one is {_short(hint)}{example}"
+    return f"unknown {kind} {_truncate(name)}: the nearest known one is {_truncate(hint)}{example}"
 
 
-def _short(name: str) -> str:
+def _truncate(name: str) -> str:
     return repr(name if len(name) <= 100 else name[:99] + "…")

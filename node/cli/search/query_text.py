@@ -32,17 +32,17 @@ def _value(typed: str, *, is_json: bool) -> TermValue:
     return typed
 
 
-def described(groups: Groups, sources: Mapping[str, str]) -> str:
+def describe_query(groups: Groups, sources: Mapping[str, str]) -> str:
     """Return a query in words, with each value as it was understood."""
 
     def in_words(term: FieldTerm) -> str:
-        values = " or ".join(map(_shown, values_of(term, sources[term.name])))
+        values = " or ".join(map(_format_value, values_of(term, sources[term.name])))
         return f"{'anything but ' * term.is_negated}{values} in {sources[term.name]}"
 
     return "; or ".join(", and ".join(map(in_words, group)) for group in groups)
 
 
-def _shown(value: TermValue) -> str:
+def _format_value(value: TermValue) -> str:
     shown = json.dumps(value, ensure_ascii=False, default=repr)
     if isinstance(value, str | bytes):
         return shown

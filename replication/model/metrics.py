@@ -46,7 +46,7 @@ class Durations:
         seconds = sorted(seconds for at, seconds in self._recent if at >= now - within_s)
         return seconds[int(share * len(seconds))] if seconds else None
 
-    def cumulated(self) -> Iterator[tuple[float, int]]:
+    def cumulative_buckets(self) -> Iterator[tuple[float, int]]:
         """Yield each bucket's upper bound with its cumulative count, ending with infinity."""
         count = 0
         for bound_s, inside in zip((*self.bounds_s, float("inf")), self._counts, strict=True):
@@ -55,7 +55,7 @@ class Durations:
 
 
 @dataclass(slots=True)
-class Measures:
+class Counters:
     """Counters since the process started. Changed on the event loop only."""
 
     started_at: float = field(default_factory=lambda: clock.now())
@@ -112,7 +112,7 @@ class DamagedPlace:
 class Vitals:
     """A replica's current metrics, besides its `ClusterStatus`."""
 
-    measures: Measures
+    measures: Counters
     wal_pending_bytes: int
     """Bytes in the write-ahead log's buffer that are not durable yet."""
     waiting_bytes: int

@@ -34,7 +34,7 @@ class _Body(msgspec.Struct, gc=False):
     appends: Sequence[_Append] = ()
 
 
-def check_outline(raw: bytes, is_json: bool) -> None:
+def check_body_counts(raw: bytes, is_json: bool) -> None:
     """Refuse an append or transaction with too many records or headers. Raises Problem."""
     try:
         body = (msgspec.json.decode if is_json else msgspec.msgpack.decode)(raw, type=_Body)
@@ -45,24 +45,24 @@ def check_outline(raw: bytes, is_json: bool) -> None:
     parts = [body.records, *(part.records for part in body.appends)]
     if (count := sum(map(len, parts))) > RECORDS_MAX:
         raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
-    headers = _json_headers if is_json else _msgpack_headers
+    headers = _count_json_headers if is_json else _count_msgpack_headers
     check_header_counts([headers(record) for part in parts for record in part])
 
 
-def _msgpack_headers(record: _Record) -> int:
+def _count_msgpack_headers(record: _Record) -> int:
     return max(packed_length(record.headers), packed_length(record.header_list))
 
 
-def _json_headers(record: _Record) -> int:
+def _count_json_headers(record: _Record) -> int:
     """Return a lower bound on a JSON record's header count, by counting strings.
 
     An entry of `headers` has two strings, and an entry of `header_list` up to three.
     """
     if not (record.headers or record.header_list):
         return 0
-    return max(_strings(record.headers) // 2, _strings(record.header_list) // 3)
+    return max(_count_strings(record.headers) // 2, _count_strings(record.header_list) // 3)
 
 
-def _strings(text: Raw) -> int:
+def _count_strings(text: Raw) -> int:
     unescaped = bytes(text).replace(b"\\\\", b"")
     return (unescaped.count(b'"') - unescaped.count(b'\\"')) // 2

@@ -100,7 +100,7 @@ class Outcome:
         }
 
 
-def outcome_of(case: Case, shares: Sequence[tuple[str, Share]]) -> Outcome:
+def aggregate_counts(case: Case, shares: Sequence[tuple[str, Share]]) -> Outcome:
     """Aggregate the results of all workers; `shares` pairs each worker's role with its results."""
     counting = "read" if case.kind in (Kind.CATCH_UP, Kind.TAIL) else "produce"
     counted = [share for role, share in shares if role == counting]

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from .rows import columns_in, first_value
 
 
-class Form(NamedTuple):
+class InputFormat(NamedTuple):
     name: str
     program: str = ""
     """A filter that converts the whole input for `command`; empty if none is needed."""
@@ -26,50 +26,50 @@ FIELDS: Final = frozenset(
 """The names of a record's fields."""
 
 _OBJECTS: Final = {
-    frozenset({"topic", "partition", "payload"}): Form(
+    frozenset({"topic", "partition", "payload"}): InputFormat(
         "it is kcat -J output",
         "jq -c '{key, value: .payload, timestamp: .ts, header_list:"
         " [.headers // [] | range(0; length; 2) as $i | .[$i:$i + 2]]}'",
     ),
-    frozenset({"__REALTIME_TIMESTAMP"}): Form(
+    frozenset({"__REALTIME_TIMESTAMP"}): InputFormat(
         "it is a systemd journal entry",
         "jq -c '{value: tojson, timestamp: (.__REALTIME_TIMESTAMP | tonumber / 1000 | floor)}'",
     ),
-    frozenset({"log", "time"}): Form(
+    frozenset({"log", "time"}): InputFormat(
         "it is a container log line",
         """jq -c '{value: (.log | rtrimstr("\\n")), timestamp: .time}'""",
     ),
-    frozenset({"records"}): Form("it is an HTTP API response", "jq -c '.records[]'"),
+    frozenset({"records"}): InputFormat("it is an HTTP API response", "jq -c '.records[]'"),
 }
 """Known formats of JSON objects, keyed by the field names that identify them."""
-PLAIN_TEXT: Final = Form("it is plain text", command="produce")
-_OTHER_OBJECT: Final = Form("it is an object with other fields", command="produce")
-_LAID_OUT: Final = Form("it is JSON, but not one object per line", is_rows=True)
-_NOT_UTF8: Final = Form("it is not UTF-8 (perhaps windows-1252)", is_rows=True)
-_ARRAY: Final = Form("it is an array, not an object", is_rows=True)
+PLAIN_TEXT: Final = InputFormat("it is plain text", command="produce")
+_OTHER_OBJECT: Final = InputFormat("it is an object with other fields", command="produce")
+_LAID_OUT: Final = InputFormat("it is JSON, but not one object per line", is_rows=True)
+_NOT_UTF8: Final = InputFormat("it is not UTF-8 (perhaps windows-1252)", is_rows=True)
+_ARRAY: Final = InputFormat("it is an array, not an object", is_rows=True)
 
 _CONTAINER_LINE: Final = re.compile(rb"[0-9]{4}-[0-9-]{5}T\S+ (stdout|stderr) [FP] ")
-_CONTAINER_TEXT: Final = Form(
+_CONTAINER_TEXT: Final = InputFormat(
     "it is a container log line",
     r"""jq -Rc 'capture("^(?<timestamp>\\S+) (?:stdout|stderr) [FP] (?<value>.*)")'""",
 )
 
 
-def form_of(line: bytes, *, is_first: bool, text: bytes = b"") -> Form | None:
+def detect_format(line: bytes, *, is_first: bool, text: bytes = b"") -> InputFormat | None:
     """Detect the format of a line that is not a record; None if it is a malformed record.
 
     `text` is the input so far, from this line on. After other records, a command is suggested only
     if it leaves those unchanged.
     """
-    form = _form_of(line, is_first=is_first)
+    form = _format_of_line(line, is_first=is_first)
     if form in (_LAID_OUT, _NOT_UTF8) and not is_first:
         return form
     if form in (_LAID_OUT, _NOT_UTF8, _ARRAY) and is_first:
-        return _form_of_values(form, text or line)
-    return form if form is None or is_first else Form(form.name, command="")
+        return _format_of_values(form, text or line)
+    return form if form is None or is_first else InputFormat(form.name, command="")
 
 
-def _form_of_values(form: Form, text: bytes) -> Form:
+def _format_of_values(form: InputFormat, text: bytes) -> InputFormat:
     """Refine the detected format `form` by the fields of the first JSON value in `text`."""
     value = first_value(text)
     if value is None or _is_record(value):
@@ -86,17 +86,17 @@ def _is_record(value: object) -> bool:
     return bool(fields & {"value", "value_b64"}) and fields <= FIELDS
 
 
-def _form_of(line: bytes, *, is_first: bool) -> Form | None:
+def _format_of_line(line: bytes, *, is_first: bool) -> InputFormat | None:
     try:
         shape = json.loads(line)
     except UnicodeDecodeError:
         return _NOT_UTF8 if line.endswith((b"}", b"]")) else None
     except (ValueError, RecursionError):
-        return _form_of_text(line, is_first=is_first)
+        return _format_of_text(line, is_first=is_first)
     if isinstance(shape, list):
         return _ARRAY
     if not isinstance(shape, dict):
-        return _form_of_text(line, is_first=is_first)
+        return _format_of_text(line, is_first=is_first)
     for fields, form in _OBJECTS.items():
         if fields <= shape.keys():
             return form
@@ -105,7 +105,7 @@ def _form_of(line: bytes, *, is_first: bool) -> Form | None:
     return None
 
 
-def _form_of_text(line: bytes, *, is_first: bool) -> Form | None:
+def _format_of_text(line: bytes, *, is_first: bool) -> InputFormat | None:
     if line.startswith(b"["):
         return _ARRAY
     if line.startswith(b"{"):
@@ -116,4 +116,4 @@ def _form_of_text(line: bytes, *, is_first: bool) -> Form | None:
     if not names:
         return PLAIN_TEXT
     command = "import" if _is_record(dict.fromkeys(names)) else "produce"
-    return Form("it is CSV", command=command, is_rows=True)
+    return InputFormat("it is CSV", command=command, is_rows=True)

@@ -26,7 +26,7 @@ def kafka_digest(count: int) -> bytes:
     return count.to_bytes(16, "big")
 
 
-class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AppendRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The data needed to build an append's receipt."""
 
     first_offset: int
@@ -49,7 +49,7 @@ class KeyTable:
         self.entries_max = entries_max
         self.forgotten_until = 0
         """Log time of the newest key that was evicted before its window ended."""
-        self._entries: OrderedDict[str, Appended] = OrderedDict()
+        self._entries: OrderedDict[str, AppendRecord] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -69,7 +69,7 @@ class KeyTable:
         """Return the log time before which keys may have been forgotten."""
         return max(log_time - self.window_ms, self.forgotten_until)
 
-    def find(self, key: str, log_time: int) -> Appended | None:
+    def find(self, key: str, log_time: int) -> AppendRecord | None:
         known = self._entries.get(key)
         if known is None or known.log_time < log_time - self.window_ms:
             return None
@@ -80,7 +80,9 @@ class KeyTable:
         newest = next(reversed(self._entries), None)
         return newest is not None and self.find(newest, log_time) is not None
 
-    def find_duplicate(self, key: str, digest: bytes, log_time: int) -> Appended | Refused | None:
+    def find_duplicate(
+        self, key: str, digest: bytes, log_time: int
+    ) -> AppendRecord | Refused | None:
         """Return the original append with `key`, a refusal if its records differ, or None."""
         known = self.find(key, log_time)
         if known is not None and known.digest != digest:
@@ -90,7 +92,7 @@ class KeyTable:
             )
         return known
 
-    def remember(self, key: str, appended: Appended, log_time: int) -> None:
+    def remember(self, key: str, appended: AppendRecord, log_time: int) -> None:
         entries = self._entries
         entries.pop(key, None)
         entries[key] = appended
@@ -109,10 +111,10 @@ class KeyTable:
                 break
             self._entries[key] = replace(appended, log_time=now)
 
-    def dump(self) -> list[tuple[str, Appended]]:
+    def dump(self) -> list[tuple[str, AppendRecord]]:
         return list(self._entries.items())
 
-    def load(self, rows: list[tuple[str, Appended]]) -> None:
+    def load(self, rows: list[tuple[str, AppendRecord]]) -> None:
         self._entries = OrderedDict(
             (key, each if each.log_time else replace(each, log_time=each.timestamp))
             for key, each in rows

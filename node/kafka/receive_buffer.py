@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Received:
+class ReceiveBuffer:
     """A buffer of received chunks, which are joined only when a read spans several."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from ..problems import Problem
 from .log_query import LogQuery
 
 
-async def check_shared(replica: Replica, query: LogQuery) -> int | None:
+async def check_cursor_history(replica: Replica, query: LogQuery) -> int | None:
     """Return the last Raft index shared with `query.cluster`; None if that is this cluster.
 
     Raises Problem `session_lost` if the query names a later entry; NotReady.

@@ -13,7 +13,7 @@ BYTES_MAX = 64 * 1024 * 1024
 """Maximum total size of the keys and values that a read without `limit` collects, in bytes."""
 
 
-class Gathered:
+class PageCollector:
     """The records collected so far by one `read` call.
 
     `next` holds the options for the next page request, or None once the read is complete.
@@ -33,8 +33,8 @@ class Gathered:
         """Add the records of a fetched page, and set `next` to the following request or None."""
         asked = self._asked
         self.records += page.records
-        self.is_whole = _ends(page, asked)
-        if self.is_whole or self._is_enough(page):
+        self.is_whole = _reaches_end(page, asked)
+        if self.is_whole or self._has_enough(page):
             self.next = None
             return
         self.next = replace(
@@ -46,7 +46,7 @@ class Gathered:
             wait_ms=0 if self.records else asked.wait_ms,
         )
 
-    def _is_enough(self, page: Page) -> bool:
+    def _has_enough(self, page: Page) -> bool:
         if not self.records:
             return False
         if len(self.records) >= self._asked.limit or self._asked.max_bytes is not None:
@@ -55,7 +55,7 @@ class Gathered:
         return not self._is_limited and self._size >= BYTES_MAX
 
 
-def _ends(page: Page, asked: ReadOptions) -> bool:
+def _reaches_end(page: Page, asked: ReadOptions) -> bool:
     """Return whether the page reaches the end of the range."""
     if asked.order == "desc":
         return page.next_offset <= max(asked.until or 0, page.log_start_offset)
@@ -63,7 +63,7 @@ def _ends(page: Page, asked: ReadOptions) -> bool:
     return page.next_offset >= end
 
 
-def filtered(page: Page, options: ReadOptions, wider: ReadOptions) -> Page:
+def filter_page(page: Page, options: ReadOptions, wider: ReadOptions) -> Page:
     """Filter by key, timestamp and text a page that an older node returned for `wider` options."""
     key, since = options.key_bytes, options.from_time or 0
     until = inf if options.to_time is None else options.to_time

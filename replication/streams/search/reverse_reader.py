@@ -15,7 +15,7 @@ _SHARE: Final = 0.75
 """Fraction of the byte limit that a read aims for, so that it rarely stops before its end."""
 
 
-class Descent:
+class ReverseReader:
     """Reads batches in descending order, several at a time.
 
     A log can find a batch by offset, but not its predecessor. So each read starts below the
@@ -45,11 +45,11 @@ class Descent:
             begin = max(low, self.at - max(1, fitting))
             if begin < self._large_at < self.at:
                 begin = self._large_at
-            batches, size = await self._up_from(begin, bytes_max)
+            batches, size = await self._read_from(begin, bytes_max)
             while batches[-1].next_offset < self.at:
                 self._large_at = batches[-1].next_offset
                 begin = max(self._large_at, self.at - max(1, (self.at - begin) // 4))
-                batches, size = await self._up_from(begin, bytes_max)
+                batches, size = await self._read_from(begin, bytes_max)
             self._record_bytes = size / (batches[-1].next_offset - begin)
             below = [batch for batch in reversed(batches) if batch.base_offset < self.at]
             self.at = min(begin, below[-1].base_offset) if below else begin
@@ -57,7 +57,7 @@ class Descent:
                 return below
         return ()
 
-    async def _up_from(self, begin: int, bytes_max: int) -> tuple[list[Batch], int]:
+    async def _read_from(self, begin: int, bytes_max: int) -> tuple[list[Batch], int]:
         """Read from `begin` to `at`, or up to `bytes_max`. One read may stop at a file's end."""
         batches: list[Batch] = []
         size, end = 0, begin

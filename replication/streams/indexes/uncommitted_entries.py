@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
-from cute_logger.storage.batches.kafka import kept_kafka_batch
+from cute_logger.storage.batches.kafka import stored_kafka_batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.errors import CorruptBatch
 from cute_logger.storage.indexes.leapfrog import Run
@@ -27,7 +27,7 @@ _MERGED_MAX: Final = 4_000
 """Size limit, in entries, for merging adjacent sorted runs."""
 
 
-class Digested(NamedTuple):
+class ExtractedEntries(NamedTuple):
     """The index entries extracted from a range of consecutive records."""
 
     end: int
@@ -36,7 +36,7 @@ class Digested(NamedTuple):
     witness: Witness | None
 
 
-class Newest:
+class UncommittedEntries:
     """A btree index's uncommitted entries, as sorted runs, for the offsets up to `end`."""
 
     def __init__(self, source: Source, through: int) -> None:
@@ -77,7 +77,7 @@ class Newest:
             try:
                 if batch.codec != CODEC_KAFKA:
                     body = batch.unpacked(room)
-                elif kept_kafka_batch(batch.body).compression:
+                elif stored_kafka_batch(batch.body).compression:
                     break  # its size is unknown, and beyond a limit it unpacks to placeholders
                 else:
                     body = batch.unpacked()
@@ -94,11 +94,13 @@ class Newest:
         self._added += entries
         self.add(self.end, end, entries)
 
-    def take_added(self, start: int) -> Digested | None:
+    def take_added(self, start: int) -> ExtractedEntries | None:
         """Return the entries that searches extracted from offset `start` on; None if none did."""
         first = start.to_bytes(OFFSET_SIZE)
         self._added = [each for each in self._added if each[-OFFSET_SIZE:] >= first]
-        return Digested(self.end, [*self._added], self._witness) if self.end > start else None
+        return (
+            ExtractedEntries(self.end, [*self._added], self._witness) if self.end > start else None
+        )
 
     def committed(self, through: int) -> None:
         """Drop the runs that end at or below offset `through`: they are in the tree now."""

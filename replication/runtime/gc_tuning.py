@@ -1,4 +1,4 @@
-"""Tunes Python's garbage collector in a node's own process, from `take_over` on.
+"""Tunes Python's garbage collector in a node's own process, from `tune_collector` on.
 
 A node inside another program, such as a test, leaves that program's collector alone.
 
@@ -28,17 +28,17 @@ _PACED_CONNECTIONS_MAX: Final = 300
 _FULL: Final = 2
 
 _threshold: int | None = None
-"""The collector's threshold without connections; None before `take_over`."""
+"""The collector's threshold without connections; None before `tune_collector`."""
 
 
-def take_over() -> None:
+def tune_collector() -> None:
     """Tune the collector from now on; the process must run nothing but one node."""
     global _threshold
     _threshold = gc.get_threshold()[0]
     gc.callbacks.append(ShortCollections())
 
 
-def pace(connections: int) -> None:
+def set_threshold(connections: int) -> None:
     """Let one request per connection be in flight without triggering a collection.
 
     A collection starts when the number of objects has grown by the threshold. Requests begin and

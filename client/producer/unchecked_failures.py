@@ -16,7 +16,7 @@ FUTURES_MAX = 10_000
 AnyFuture: TypeAlias = asyncio.Future[Any] | SentFuture[Any]
 
 
-class Unseen:
+class UncheckedFailures:
     def __init__(self) -> None:
         self._failed: list[tuple[AnyFuture, int]] = []
         self._left_out = 0
@@ -26,13 +26,13 @@ class Unseen:
         """Remember failed futures, each with its number of records."""
         self._failed += failed
         if len(self._failed) > 2 * FUTURES_MAX:
-            unseen = [each for each in self._failed if _is_unseen(each[0])]
+            unseen = [each for each in self._failed if _is_unchecked(each[0])]
             self._left_out += sum(count for _, count in unseen[FUTURES_MAX:])
             self._failed = unseen[:FUTURES_MAX]
 
     def take(self) -> tuple[int, CuteError | None]:
         """Return the number of uninspected failed records and the first failure; forget them."""
-        unseen = [each for each in self._failed if _is_unseen(each[0])]
+        unseen = [each for each in self._failed if _is_unchecked(each[0])]
         count = sum(count for _, count in unseen) + (self._left_out if unseen else 0)
         failures = [future.exception() for future, _ in unseen]
         self._failed, self._left_out = [], 0
@@ -41,5 +41,5 @@ class Unseen:
         return count, first
 
 
-def _is_unseen(future: AnyFuture) -> bool:
+def _is_unchecked(future: AnyFuture) -> bool:
     return future.done() and future._log_traceback  # cleared by `result` and `exception`

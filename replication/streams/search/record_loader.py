@@ -105,7 +105,7 @@ class KnownMatches:
         self._marks.setdefault(search, {}).update(marks)
 
 
-class Fetched:
+class RecordLoader:
     """Loads the records of index hits, about `MATCH_BYTES` at a time, reading each batch once."""
 
     def __init__(self, stream: Stream, reader: Reader, cache: RecordCache) -> None:
@@ -122,7 +122,7 @@ class Fetched:
         self._is_decodable = not any(UNREADABLE in each.on for each in stream.indexes.values())
 
     @property
-    def is_spent(self) -> bool:
+    def is_budget_spent(self) -> bool:
         """True once the page's read budget is used up."""
         return self._bytes_left <= 0
 
@@ -140,10 +140,10 @@ class Fetched:
         if not missing:
             return
         self._room, first = MATCH_BYTES, ahead[0]
-        self._pick(missing, self._from_memory)
+        self._load_in_order(missing, self._from_memory)
         if first not in self.records:
             self._on_loop_bytes = 0
-            await reader.run(partial(self._pick, missing, self._from_file))
+            await reader.run(partial(self._load_in_order, missing, self._from_file))
         if first not in self.records:  # it is in no file yet, damaged, or trimmed just now
             try:
                 batches = await reader.batches(stream, first, 1)
@@ -152,14 +152,14 @@ class Fetched:
                 return
             if not batches:
                 raise unknown_stream(stream.name)
-            await reader.run(partial(self._take, batches[0], sorted(missing), first))
+            await reader.run(partial(self._load_from_batch, batches[0], sorted(missing), first))
         self._cache.keep(stream.id, self.records, swaps)
 
     def load_from_file(self, offset: int) -> None:
         """Try to load one record, on the streams thread; on failure, `load` tries again later."""
-        self._pick([offset], self._from_file)
+        self._load_in_order([offset], self._from_file)
 
-    def _pick(self, ahead: Sequence[int], read: Callable[[int], Batch | None]) -> None:
+    def _load_in_order(self, ahead: Sequence[int], read: Callable[[int], Batch | None]) -> None:
         """Load the records at `ahead` in order, until a budget is used up or `read` misses."""
         offsets, step_end = sorted(ahead), self._bytes_left - STEP_BYTES
         for number, offset in enumerate(ahead):
@@ -168,9 +168,9 @@ class Fetched:
             if offset not in self.records:
                 if (batch := read(offset)) is None:
                     return
-                self._take(batch, offsets, offset)
+                self._load_from_batch(batch, offsets, offset)
 
-    def _take(self, batch: Batch, offsets: list[int], offset: int) -> None:
+    def _load_from_batch(self, batch: Batch, offsets: list[int], offset: int) -> None:
         """Load the records of `batch` that are among the sorted `offsets`.
 
         `offset`, for which the batch was read, is marked as gone if the batch lacks it.
