@@ -47,7 +47,7 @@ COSTLY = ("tests/cluster", "tests/node/ui")
 
 
 class WithoutWording(ast.NodeTransformer):
-    """Relax a check: a text may differ from the expected one, but must still be there."""
+    """Rewrites a check so that it accepts any wording of an expected message."""
 
     def visit_Compare(self, node: ast.Compare) -> ast.expr:
         self.generic_visit(node)
@@ -72,7 +72,7 @@ class WithoutWording(ast.NodeTransformer):
 
 
 def relaxed(source: str, numbers: Collection[int]) -> str:
-    """Return `source` without the wording of the checks in these lines; no line moves."""
+    """Apply `WithoutWording` to the checks at these line numbers, without moving any line."""
     lines = source.encode().split(b"\n")
     checks = {}
     for node in ast.walk(ast.parse(source)):

@@ -26,12 +26,13 @@ from benchmarks.tools.trial import Trial
 
 class Load(NamedTuple):
     module: str
-    """The module that defines the benchmark: a function of the same name, which takes a `Trial`.
-    Its other parameters are the options, and its docstring heads the report. The modules have
-    different dependencies."""
+    """The module that defines the benchmark, imported only when it runs: dependencies differ.
+
+    The benchmark is the function with its name (`_` for `-`). That function takes a `Trial`; its
+    other parameters become command-line arguments, and its docstring heads the report.
+    """
     quick: str
-    """The options that `--quick` implies: enough for a smoke test,
-    too small for quotable results."""
+    """The options that `--quick` implies. They give a smoke test, not meaningful results."""
 
 
 LOADS = {
@@ -94,7 +95,10 @@ def function_of(name: str) -> Callable[..., Any]:
 
 
 def parser_of(name: str, function: Callable[..., Any]) -> argparse.ArgumentParser:
-    """Return a parser with an option for each parameter that has a default; others are paths."""
+    """Build a benchmark's command-line parser from the signature of its function.
+
+    A parameter with a default becomes an option; one without becomes a positional path.
+    """
     parser = argparse.ArgumentParser(f"benchmarks {name}", description=inspect.getdoc(function))
     for each in [*inspect.signature(function).parameters.values()][1:]:
         if each.default is each.empty:

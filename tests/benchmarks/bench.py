@@ -194,8 +194,10 @@ def _failover_rows(findings: Findings) -> list[list[str]]:
 
 
 def plots_of(findings: Findings) -> dict[str, str]:
-    """Plot throughput by value size, and latency by percentile for loads that
-    do not queue requests."""
+    """Return two SVG plots: throughput by value size, and latency by percentile.
+
+    Pipelined and catch-up cases go into the first, all others into the second.
+    """
     by_name = {name: measured[-1].outcome for name, measured in findings.cases.items()}
     groups: dict[str, dict[int, float]] = defaultdict(dict)
     curves = []

@@ -42,7 +42,7 @@ Rounds = dict[str, dict[str, list[float]]]
 
 
 class Feature(NamedTuple):
-    """A separate benchmark, some of whose results the page quotes."""
+    """Another benchmark that `figures` runs, to quote some of its results in docs/figures.md."""
 
     load: Callable[..., Any]
     options: Mapping[str, float]
@@ -106,7 +106,7 @@ FEATURES = (
 async def figures(
     trial: Trial, rounds: int = 5, seconds: float = 1.5, failovers: int = 5, write: int = 1
 ) -> None:
-    """Measure docs/figures.md: comparisons with NATS and etcd, failover, and some features.
+    """Run the benchmarks for docs/figures.md: comparison with NATS and etcd, failover, features.
 
     With `--write 1`, the page and the README are updated; that needs an idle machine.
     """
@@ -162,8 +162,11 @@ def _cases(seconds: float) -> dict[Case, dict[str, Callable[[Measured], float]]]
 async def _beside_peers(
     trial: Trial, makers: Sequence[Callable[[], System]], rounds: int, seconds: float
 ) -> Rounds:
-    """Run each case on all systems in random order;
-    after round 1, use only their faster clients."""
+    """Run each case on every system, in random order, and return the results of all rounds.
+
+    The first round tries each of a system's clients; later rounds use only the fastest for that
+    case.
+    """
     clients: dict[str, list[System]] = {}
     for make in makers:
         if make is not CuteByHttp:
@@ -221,7 +224,11 @@ async def _failover(trial: Trial, times: int) -> Rounds:
 
 
 def _pauses(gaps_s: Sequence[float]) -> dict[str, list[float]]:
-    """Return the failover columns. Pauses vary by design, because election timeouts are random."""
+    """Return the median and the longest pause in writes, as table columns.
+
+    Each is a single value, so `shown` never omits it as noisy: random election timeouts make pauses
+    vary by design.
+    """
     return {"median": [statistics.median(gaps_s)], "longest": [max(gaps_s)]}
 
 
@@ -243,7 +250,7 @@ async def _features(trial: Trial, seconds: float, rounds: int) -> Rounds:
 
 
 def shown(values: Sequence[float], digits: int = 2) -> str:
-    """Return the median, rounded to allow for noise; a dash if the values are too noisy."""
+    """Format the median to `digits` significant digits, or return a dash if it is too noisy."""
     if len(values) > 1:
         low, _, high = statistics.quantiles(values, method="inclusive")
         if high > NOISE_MAX * low:

@@ -1,5 +1,4 @@
-"""Take screenshots for the manual: every view of the web UI on a busy cluster, and a drill's report
-for docs/failover-tests.md.
+"""Take the manual's screenshots: the web UI on a busy cluster, and a drill's report.
 
     python -m benchmarks.screenshots [--minutes 5]
 
@@ -42,11 +41,11 @@ VIEWS: Final = (
     ("events", "events", "dark", WIDE),
 )
 SETTLED_MS: Final = 20_000
-"""Time until growth rates appear: they need a second poll, which is late on a busy machine."""
+"""The wait before a screenshot: growth rates appear only after the UI's second poll."""
 
 
 async def work(log: AsyncClient) -> None:
-    """Fill streams until cancelled."""
+    """Create sample streams, and keep writing to and consuming them until cancelled."""
     settings: dict[str, dict[str, str]] = {
         "clicks": {"retention.bytes": "10GiB"},
         "invoices": {"immutable": "true"},

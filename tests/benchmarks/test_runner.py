@@ -1,5 +1,4 @@
-"""The table of benchmarks matches the code, its page and the Makefile;
-reports have their results."""
+"""Tests of the benchmark runner: its options, its README, its Makefile targets and its reports."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ def test_a_load_takes_its_quick_options_and_has_a_row(name: str) -> None:
 
 
 def make(*words: str) -> str:
-    """Return the output of `make`, unaffected by the options of one that runs these tests."""
+    """Run `make` without the flags of an outer `make`, and return its output."""
     command = ["env", "MAKEFLAGS=", "make", "--no-print-directory", *words]
     return subprocess.check_output(command, cwd=ROOT, text=True)
 

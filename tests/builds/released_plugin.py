@@ -55,7 +55,7 @@ def is_excluded(item: pytest.Item) -> bool:
 
 
 def is_like(one: object, other: object) -> bool:
-    """Return whether two values are equal, apart from the wording of texts with several words."""
+    """Return whether two values are equal, counting any two texts of several words as equal."""
     if isinstance(one, str | bytes) and type(one) is type(other):
         return one == other or min(len(one.split()), len(other.split())) > 1
     if isinstance(one, list | tuple) and type(one) is type(other):
@@ -66,7 +66,7 @@ def is_like(one: object, other: object) -> bool:
 
 
 def has_like(part: object, whole: object) -> bool:
-    """Return whether `whole` is a text, or has an element that matches `part` by `is_like`."""
+    """A relaxed `part in whole`: any non-empty text passes, and elements compare by `is_like`."""
     if isinstance(whole, str | bytes):
         return bool(whole) or not part
     return any(is_like(part, each) for each in whole)

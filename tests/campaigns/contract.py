@@ -29,14 +29,16 @@ CHECKS: Final = (
     "response_headers_conformance",
 )
 CALLERS: Final = ("open", *get_args(Role), "stranger")
-"""Kinds of caller: `open` uses a cluster without tokens. The others use a cluster that requires
-tokens, with a token of each role, or with none (`stranger`)."""
+"""The ways to authenticate: `open` is a cluster that needs no token; all others need one.
+
+A role's name means a token with that role, and `stranger` means no token.
+"""
 KNOWN: Final = {"stream": "orders", "group": "billing", "index": "by-user", "member": "n9"}
 
 
 @schemathesis.hook
 def map_path_parameters(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Make most requests name the same resources, so that they interact."""
+    """Replace most generated names with fixed ones, so that requests hit the same resources."""
     for name, known in KNOWN.items():
         if given and name in given and len(str(given[name])) % 4:
             given[name] = known
@@ -56,7 +58,7 @@ def map_headers(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] |
 
 
 async def ask(caller: str, examples: int, folder: Path) -> int:
-    """Send the requests as this caller; return 0 if every response was valid."""
+    """Run schemathesis against a new cluster as `caller`; return 0 if it found no problem."""
     root_token = None if caller == "open" else "root-token"
     async with ProcessCluster.running(folder / "data", root_token=root_token) as nodes:
         headers: tuple[str, ...] = ()

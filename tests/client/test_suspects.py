@@ -23,7 +23,7 @@ TTL_MS = 30_000
 
 
 class Cluster:
-    """A bare state machine, called in the way that a leader calls it."""
+    """A fake cluster: a state machine that gets the job commands that a leader would propose."""
 
     def __init__(self, rng: Random, attempts: int) -> None:
         self.rng = rng

@@ -1,4 +1,4 @@
-"""Each client survives repeated leader kills; `make failovers` is the long version."""
+"""Each client survives repeated leader kills; `make load NAME=failovers` is the long version."""
 
 from __future__ import annotations
 

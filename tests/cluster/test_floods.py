@@ -28,7 +28,7 @@ from support.floods import FLOODS, MIB, RAFT_FLOODS, RAFT_TLS_FLOODS, flooded, p
 from support.waiting import DEADLINE_S, until, until_blocking
 
 CALM = "--election-timeout-min 59s --election-timeout-max 60s --check-quorum 59s"
-"""A busy machine causes no election. `raft_is_served` notices a flood that would."""
+"""Election timeouts that a busy machine never reaches; `raft_is_served` checks Raft's delays."""
 RAFT_ROUND_CPU_S_MAX = 2.5
 GROWTH_MAX = 64 * MIB
 SAMPLE = (

@@ -68,7 +68,7 @@ def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
 
 
 async def level_of(url: str) -> int | None:
-    """Return the feature level that a node reports; earlier builds report none."""
+    """Return the feature level that a node reports; None if its build predates them."""
     async with AsyncClient([url]) as client:
         return (await client.cluster()).feature_level
 
@@ -132,7 +132,7 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 async def claim(client: AsyncClient, name: str) -> None:
-    """Claim a number-like id as text, which succeeds once. The number 7 is already taken."""
+    """Check that the digits `name` can be claimed once as a text id, distinct from that number."""
     record = Record(json.dumps({"id": name}).encode(), key=name.encode())
     with pytest.raises(ConditionFailed):
         await client.produce("ids", record, only_if=NoMatch("by-id", "7", -1))

@@ -24,8 +24,7 @@ from support.waiting import until
 
 @pytest.mark.parametrize("round_trip_s", extent([None], [None, 0.08]))
 async def test_site_failover_and_failback(tmp_path: Path, round_trip_s: float | None) -> None:
-    """Runs on loopback and in namespaces; `make second-site` is the long
-    version and checks times."""
+    """Runs on loopback and in namespaces; `make load NAME=second-site` also checks the times."""
     if round_trip_s is not None and (reason := netns.why_not()):
         pytest.skip(reason)
     async with two_sites(tmp_path, round_trip_s) as sites:

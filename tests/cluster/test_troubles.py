@@ -87,7 +87,7 @@ async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> S
 
 
 async def check_fine(book: Runbook, blocks: int = 1) -> None:
-    """Run blocks that end with `cute doctor`: it finds nothing, or only a slow machine."""
+    """Run runbook blocks that end with `cute doctor`, which may report only a slow machine."""
     output = await book.do(blocks, code=None)
     verdicts = re.findall(r"^(fine|attention|down): ", output, re.MULTILINE)
     assert (book.code, verdicts[-1:]) in ((0, ["fine"]), (1, ["attention"])), output

@@ -1,4 +1,4 @@
-"""Tests of the applications in this folder; `make applications` is the long version."""
+"""Tests of the applications in this folder; `make load NAME=applications` is the long version."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ MADE = {
     "billing": ("invoices", [b"for a pear", b"for two apples"]),
     "painters": ("pictures", [b"of a pear", b"of two apples"]),
 }
-"""The stream that a group appends to, and its sorted values, by group."""
+"""For each group, the stream that its program appends to, and the expected values, sorted."""
 DEADLINE_S = 60
 
 

@@ -114,7 +114,10 @@ def type_session(cluster: CuteCluster, page: str) -> None:
 
 
 def shape(answer: str) -> str:
-    """Return a pattern: `…` matches anything, a long number any number, and spaces are ignored."""
+    """Turn a page's output into a regex: `…` matches anything, and a long number any number.
+
+    Whitespace is removed.
+    """
     pattern = re.escape("".join(answer.split())).replace("…", ".*")
     return re.sub(r"\d{5,}", r"\\d+", pattern)
 

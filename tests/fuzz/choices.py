@@ -19,7 +19,7 @@ _NESTED_MAX = 6
 
 
 class Choices:
-    """Consumes `data` from the start, and supplies zeros once it is exhausted."""
+    """Derives choices from the bytes of `data`; after the last byte, every choice is zero."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -50,8 +50,7 @@ class Choices:
         return options[self.below(len(options))]
 
     def number(self) -> int:
-        """Return any number that msgpack can encode: a small one,
-        a boundary value, or any other."""
+        """Return an integer that msgpack can encode, often a small one or a boundary value."""
         match self.below(4):
             case 0:
                 return self.below(256)
@@ -68,8 +67,7 @@ class Choices:
         return self.binary(size_max).decode("utf-8", "replace")
 
     def value(self, wanted: inspect.Type, depth: int = 0) -> Any:
-        """Return a value that encodes to roughly the type `wanted`,
-        or occasionally to another type."""
+        """Return a value for the msgspec type `wanted`; occasionally a part has the wrong type."""
         if depth > _NESTED_MAX:
             wanted = self.pick(_OTHERS[:_SCALARS])
         elif self.below(24) == 23:
@@ -142,13 +140,13 @@ def type_of(wanted: Any) -> inspect.Type:
 
 
 def packed(choices: Choices, wanted: inspect.Type) -> bytes:
-    """Return msgpack of roughly the type `wanted`, occasionally with edited bytes."""
+    """Return `choices.value(wanted)` as msgpack, with corrupted bytes one time in four."""
     data = msgspec.msgpack.encode(choices.value(wanted))
     return edited(data, choices) if choices.below(4) == 3 else data
 
 
 def edited(data: bytes, choices: Choices) -> bytes:
-    """Return `data` with up to four bytes changed, inserted or deleted."""
+    """Return `data` after one to four edits: a replaced byte, insertion, deletion or bit flip."""
     edits = bytearray(data)
     for _ in range(1 + choices.below(4)):
         at = choices.below(len(edits) + 1)

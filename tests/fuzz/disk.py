@@ -8,8 +8,11 @@ from cute_logger.storage.filesystem import File
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 READ_BYTES_MAX = 4 << 20
-"""Larger reads must lie within the file. A read allocates the requested size, so a parser must
-check a length field against the file's size first."""
+"""A read above this size must not extend past the end of the file.
+
+A read allocates the requested size, so a parser must check a length field against the file's size
+first.
+"""
 
 
 class Disk(SimDisk):
@@ -36,7 +39,7 @@ class Disk(SimDisk):
 
 
 class _Checked:
-    """An open `File` whose reads are checked."""
+    """Wraps a `File`, and fails on a read with a negative or unchecked position or length."""
 
     def __init__(self, file: File) -> None:
         self._file = file

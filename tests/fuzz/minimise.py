@@ -1,4 +1,4 @@
-"""Minimize the committed corpus to the smallest inputs that cover the same lines.
+"""Reduce each fuzz corpus to its shortest inputs that add coverage, up to a size limit.
 
     python tests/fuzz/minimise.py [TARGET …]
 

@@ -22,7 +22,7 @@ from support.extent import extent
 HERE = Path(__file__).parent
 TARGETS = sorted(path.stem for path in (HERE / "targets").glob("*.py"))
 MEMORY_BYTES_MAX = 24 << 20
-"""Memory limit for inputs of a few KB: a target's data, its in-memory disk, and a read window."""
+"""The most memory that one corpus input may allocate, including the target's in-memory disk."""
 
 Edit: TypeAlias = tuple[int, int, bytes]
 """An edit: position, number of bytes to delete, and bytes to insert."""

@@ -1,4 +1,4 @@
-"""The long run of the model test: `make model BENCH="--minutes 60"`."""
+"""Run the model test with many seeds: `make model BENCH="--minutes 60"`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Compare a node with the model, using every registered reader.
 
-One plain read of each partition is checked against the model's bounds; that is the node's *view*.
-Every other reader has to agree with the view exactly. If one does not, and retention or compaction
-has changed the view meanwhile, it reads again.
+First, one plain read of each partition is checked against what the model allows; its result is the
+node's *view*. Every registered reader must then return exactly the view's records. If one does not,
+and retention or compaction has changed the view meanwhile, that reader is run again.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ READERS: list[Callable[[View], Awaitable[None]]] = []
 
 
 def reader(read: Callable[[View], Awaitable[None]]) -> Callable:
-    """Register `async def read(view)`, which raises Difference unless it reads what `view` has."""
+    """Register `async def read(view)`, which raises Difference if it reads other records."""
     READERS.append(read)
     return read
 
 
 def client_of(run: Run, node: str) -> AsyncClient:
-    """Return a client that does not move on to the other nodes, whose files may differ."""
+    """Return a client that is pinned to one node, because other nodes' files may differ."""
     url = run.cluster.url(node)
     client = AsyncClient(url, timeout=DEADLINE_S / 2)
     client._caller._endpoints.candidates = lambda **_: [url]

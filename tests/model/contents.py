@@ -38,7 +38,7 @@ def examples(strategy: st.SearchStrategy, count: int, seed: int) -> list:
 
 
 class Contents:
-    """Small pools of keys, values and headers, so that they repeat and collide."""
+    """Generates records from small pools of keys, values and headers, so that they often repeat."""
 
     def __init__(self, seed: int, model: Model) -> None:
         self.keys = [*examples(awkward.keys, 12, seed), b"x" * 479, b"x" * 479 + b"\0z"]
@@ -69,5 +69,5 @@ class Contents:
 
 
 def stamped(random: Random, content: Content) -> Content:
-    """Return the record with a timestamp, for writers that are not told the cluster's timestamp."""
+    """Give the record an explicit timestamp, for writers that do not learn the cluster's."""
     return content._replace(timestamp=EPOCH_MS + random.randrange(SPAN_MS))

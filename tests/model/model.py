@@ -1,7 +1,7 @@
 """The in-memory model: what the cluster has to hold after the operations so far.
 
-Retention and compaction run in the background, so the model knows which records they *may* have
-removed, not which they have. `Partition.check_kept` tests a node's records against those bounds.
+Retention and compaction run in the background, so the model knows only which records they *may*
+have removed. `Partition.check_kept` checks that a node lacks no other record.
 """
 
 from __future__ import annotations
@@ -140,8 +140,7 @@ class Partition:
         self.may_start = max(self.may_start, before)
 
     def allow_removals(self) -> None:
-        """Mark the records that retention and compaction may have removed under
-        the current settings."""
+        """Mark the records that retention or compaction may have removed by now."""
         bounds = [self.may_start]
         if (age_ms := self.retention("ms")) >= 0:
             old = time.monotonic() - age_ms / 1000 + TICK_S  # an append has the last tick's time
@@ -196,7 +195,7 @@ class Model:
         self.history: list[Partition] = []
         """All partitions that ever existed, oldest first."""
         self.documents: dict[bytes, Any] = {}
-        """The members `id` and `tags` of the record values that have them."""
+        """The fields `id` and `tags` of each JSON or msgpack value, keyed by the value's bytes."""
         self.pattern_groups: dict[str, PatternGroup] = {}
         self._writes = itertools.count()
         self.step_began_at = 0.0
@@ -211,8 +210,7 @@ class Model:
     def is_recreated(self, partition: Partition) -> bool:
         """Return whether a deleted stream had this name.
 
-        After a lost response, a producer that wrote to the deleted stream cannot tell where its
-        batch went.
+        If so, a producer that loses a response cannot tell which of the two streams got its batch.
         """
         return any(each.is_deleted and each.name == partition.name for each in self.history)
 

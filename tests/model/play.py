@@ -1,4 +1,4 @@
-"""Run one seed, from an empty cluster to the comparison of its restored backup."""
+"""Run one seed of the model test: start a cluster, apply random operations, compare, restore."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ for _module in pkgutil.iter_modules(features.__path__):
 
 STEPS = 80
 FAILOVER_SHARE = 0.1
-"""The share of retried operations during which the leader is killed."""
+"""The probability that the leader is killed during an operation that has `is_retried`."""
 
 
 def schedule(seed: int, steps: int) -> list[str]:

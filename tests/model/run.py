@@ -45,11 +45,11 @@ OBSERVERS: list[Callable[[Run], Any]] = []
 
 
 def operation(weight: float = 1, *, is_retried: bool = False) -> Callable:
-    """Register `async def act(run)`, which changes the cluster and the model alike.
+    """Register `async def act(run)`, which makes the same change to the cluster and the model.
 
-    Every run performs it once, and more often according to its `weight`. `is_retried` means that
-    its client retries with exactly-once semantics, so the leader may be killed while it is in
-    flight.
+    Every run performs it at least once, and more often according to its `weight`. `is_retried`
+    means that its client retries with exactly-once semantics, so the leader may be killed while it
+    is in flight.
     """
 
     def register(act: Callable[[Run], Awaitable[None]]) -> Callable:
@@ -61,7 +61,7 @@ def operation(weight: float = 1, *, is_retried: bool = False) -> Callable:
 
 
 def observer(manager: Callable[[Run], Any]) -> Callable:
-    """Register an async context manager that lasts as long as a cluster does."""
+    """Register an async context manager that is entered for the lifetime of each cluster."""
     OBSERVERS.append(manager)
     return manager
 
@@ -82,7 +82,7 @@ class Run:
         """State that operations keep for later steps, each under its own key."""
         self.steps: list[str] = []
         self.counts = Counter[str]()
-        """Counts of notable events, which show that runs reach them."""
+        """Counts of operations and notable events, which show what the runs have covered."""
         self.stall_s = 0.0
         self.cluster: ProcessCluster
         self.log: AsyncClient
@@ -171,7 +171,7 @@ class Run:
         await self._observing.aclose()
 
     async def leave(self) -> None:
-        """Check the nodes' health, and kill them."""
+        """Finish with the cluster: end its observers, kill it, and check its metrics and logs."""
         await self.end_observers()
         await self._serving.aclose()
         await self.read_metrics(*self.cluster.http)
@@ -192,14 +192,13 @@ class Run:
         return await self.cluster.leader()
 
     def kill(self, *nodes: str) -> None:
-        """Kill nodes as `kill -9` does. Call `read_metrics` first: metrics are
-        lost with the process."""
+        """Kill nodes with SIGKILL. Their metrics are lost, so call `read_metrics` first."""
         self.cluster.kill(*nodes)
         for node in nodes:
             del self.cluster.processes[node]
 
     async def read_metrics(self, *nodes: str) -> None:
-        """Record the nodes' longest stall, and check that no derived work has failed."""
+        """Record the longest event loop stall; fail on any `cute_derived_work_errors_total`."""
         for node in nodes:
             async with self.http.get(f"{self.cluster.url(node)}/metrics") as response:
                 families = text_string_to_metric_families(await response.text())
@@ -242,7 +241,7 @@ class Run:
 
 
 async def eventually(check: Callable[[], Awaitable[None]]) -> None:
-    """Repeat a check until it finds no difference; raise the last one after a deadline."""
+    """Repeat `check` until it stops raising Difference; re-raise the last one at the deadline."""
     deadline = time.monotonic() + DEADLINE_S / 2
     while True:
         try:

@@ -28,7 +28,7 @@ def make(base_offset: int, count: int = 1, value_bytes: int = 100) -> Batch:
 SIZE = make(0).size
 TAKEN = SIZE + OBJECTS_BYTES
 READ = TAKEN + OBJECTS_BYTES
-"""The cache space of a batch that was read on its own."""
+"""The cache space that a batch takes if it was read from a file by itself."""
 
 
 def offsets(batches: list[Batch] | None) -> list[int] | None:

@@ -197,8 +197,7 @@ def test_a_stream_that_is_not_compacted_any_more_stays_as_it_is(applied: Applied
 
 
 def test_checkpoint_keeps_pending_compactions(applied: Applied) -> None:
-    """A compaction is pending until the files match the segment list,
-    whether or not the node noticed."""
+    """A checkpoint has a compaction as pending exactly if the files do not reflect it yet."""
     machine = applied.machine
     segments = machine.streams["s"].segments.rows()
     extents = [(row.base_offset, row.size_bytes) for row in segments]

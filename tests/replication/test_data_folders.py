@@ -34,7 +34,7 @@ async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
 
 
 def as_then(now: dict[str, Any], then: dict[str, Any]) -> Any:
-    """Return `now` without the fields that later versions added."""
+    """Return `now` with only the fields that `then`, from an earlier version, also has."""
     known = {name: value for name, value in now.items() if name in then}
     return {
         name: as_then(value, then[name]) if isinstance(value, dict) else value

@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., float | None]:
-    """A function from the GB used in each hour to the forecast hours until 300 GB are used up."""
+    """A function that takes the GB written in each hour, and forecasts the hours to fill 300 GB."""
 
     def after(taken_gb: Iterable[int], ends: Iterable[tuple[float, float]] = ()) -> float | None:
         now, free_gb = 0.0, 10_000

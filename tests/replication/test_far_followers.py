@@ -84,8 +84,7 @@ def test_snapshot_source_prefers_or_waits_for_a_nearby_node(
 async def test_a_follower_knows_that_it_is_behind(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The follower keeps hearing from the leader,
-    so nothing else would stop it serving stale reads."""
+    """The follower still hears from the leader, so only its reported lag shows that it is stale."""
     cluster, _, slow, _ = await with_paced_voter(make_cluster, monkeypatch)
     status = cluster.running[slow].status
     await until(lambda: any(n.behind_ms for n in status.cluster().nodes if n.id == slow), "a word")
@@ -95,8 +94,7 @@ async def test_a_follower_knows_that_it_is_behind(
 async def test_a_voter_is_not_paced_while_appends_wait_for_it(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
-    """The third voter responds and has all committed entries,
-    but that does not help the appends."""
+    """The other follower is up to date, but cannot replace the slow one for new appends."""
     cluster, leader, slow, other = await with_paced_voter(make_cluster, monkeypatch)
     core, engine = leader._engine.core, cluster.running[other]._engine
     if trouble == "hands over":

@@ -168,8 +168,7 @@ async def test_forced_recovery_requires_the_cluster_id(make_cluster: MakeCluster
 
 
 async def test_kafkas_members_join_again_and_its_producers_abort(make_cluster: MakeCluster) -> None:
-    """This includes a producer with no open transaction here,
-    whose next one may have lost writes."""
+    """This includes a producer with no open transaction on this node, which may have missed one."""
     cluster = await make_cluster(timing=FAST)
     await cluster.append(b"a")
     leader = await cluster.leader()

@@ -33,7 +33,7 @@ LIMITS = Limits(
     wal_segment_bytes=MiB,
     wal_retain_bytes=MiB,
 )
-"""The ballast is 4 MiB, and a disk is critical below 2 MiB."""
+"""With these limits, a node's ballast file has 4 MiB, and below 2 MiB free a disk is critical."""
 
 
 @pytest.fixture

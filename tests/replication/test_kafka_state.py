@@ -161,8 +161,7 @@ def test_no_transaction_appears_committed_or_continues_after_a_fork(applied: App
 
 
 def test_each_cluster_gives_kafkas_producers_ids_of_its_own(applied: Applied) -> None:
-    """This includes inherited names: the old cluster may already have issued
-    that id's next epoch."""
+    """This includes inherited transactional ids: the old cluster may have issued later epochs."""
     applied.machine.cluster_id = "old"
     old, _ = register(applied, "till", is_kafka=True)
     assert register(applied, "till", is_kafka=True) == (old, 1)

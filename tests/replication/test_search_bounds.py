@@ -29,7 +29,7 @@ MIB = 1 << 20
 
 
 class Metered(Indexed):
-    """Counts the work between two thread switches, on the loop and in jobs."""
+    """Records the most bytes parsed or decompressed in one step, on the event loop and in jobs."""
 
     parses = 0
     _parsed = _unpacked = 0

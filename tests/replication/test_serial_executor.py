@@ -56,7 +56,7 @@ async def test_hung_job_blocks_the_loop_no_longer_than_the_limit(
 async def test_job_ending_at_the_timeout_is_reported_once(
     thread: SerialExecutor,
 ) -> None:
-    """Tests a race. One job in a hundred has no wait at all, and one is awaited until it ends."""
+    """Most timeouts race with the job's end; one in a hundred is zero, and one is very long."""
     rng = random.Random(1)
     heard: list[int] = []
     late = 0

@@ -81,7 +81,7 @@ def test_every_offset_is_found(folder: Path, batches: list[Batch]) -> None:
 
 
 def test_one_batch_is_right_or_damaged_whichever_byte_is_wrong(tmp_path: Path) -> None:
-    """The headers of the preceding batches are trusted without a check."""
+    """A read skips the preceding batches by their headers, without verifying their checksums."""
     batches = [batch(BASE + 2 * number, count=2) for number in range(3)]
     segment = Segment.create(OS_FILES, str(tmp_path), BASE, INTERVAL)
     segment.append(batches)
@@ -144,7 +144,7 @@ def cut_in_half(data: bytes) -> bytes:
 
 
 def shift_positions(data: bytes) -> bytes:
-    """Return entries that are in ascending order but all wrong."""
+    """Return the index file with each entry's position off by one byte."""
     words = [int.from_bytes(data[i : i + 8], "little") + 1 for i in range(0, len(data), 8)]
     return b"".join(word.to_bytes(8, "little") for word in words)
 

@@ -25,8 +25,10 @@ def append(wal: Wal, indexes: range, *, term: int, size: int = 20) -> None:
 
 
 def rewritten(folder: str) -> Wal:
-    """Write three segments: entries 1 … 100; 101 … 199 of term 1;
-    TRUNCATE 90 and 90 … 150 of term 2."""
+    """Write three segments, the third of which truncates the log and rewrites part of it.
+
+    They have entries 1 … 100 and 101 … 199 of term 1, and then 90 … 150 of term 2.
+    """
     wal = Wal.open(folder, segment_bytes_max=1, cache_bytes_max=CACHE_NOTHING)
     append(wal, range(1, 101), term=1)
     flush(wal)

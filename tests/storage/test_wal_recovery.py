@@ -51,8 +51,10 @@ class TestTornTail:
     def make(
         self, folder: Path
     ) -> tuple[int, list[int], list[tuple[list[Entry], int, str | None]]]:
-        """Write two flushes; return the start of the second,
-        and its frames' end positions and states."""
+        """Write two flushes, and return where the second starts.
+
+        Also return the end position of each of its frames, and the log's contents up to each.
+        """
         wal = Wal.open(str(folder))
         wal.set_hard_state(1, "a")
         append(wal, 3)

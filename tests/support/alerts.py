@@ -35,8 +35,10 @@ async def scrape(cluster: ProcessCluster) -> Scrape:
 
 
 async def scrape_all(urls: Mapping[str, str], trust: ssl.SSLContext | bool = True) -> Scrape:
-    """Scrape the nodes at these URLs. The current time counts as 0,
-    where promtool's clock starts."""
+    """Scrape the nodes at these URLs.
+
+    Timestamp metrics are made relative to now, because promtool's clock starts at 0.
+    """
     figures: Scrape = {}
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session:
         for node, url in urls.items():

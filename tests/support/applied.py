@@ -30,8 +30,7 @@ class Applied:
         self.term = 1
 
     def __call__(self, *commands: Command) -> Any:
-        """Apply one entry, and return its results;
-        for a single command, return that command's result."""
+        """Apply the commands as one entry; return their results, or a single command's result."""
         told: list[Command] = [Tick(self.now)] if self.machine.feature_level >= 2 else []
         payload = memoryview(encode_commands([*told, *commands]))
         results = self.machine.apply(self.machine.applied_index + 1, self.term, payload)[

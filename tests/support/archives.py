@@ -1,4 +1,4 @@
-"""Waiting for an archive, and `cute backup follow` as a process."""
+"""Helpers that run `cute backup follow` as a process, and wait for its archive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.waiting import DEADLINE_S
 
 
 def pieces_in(location: Path) -> list[Path]:
-    """Return the complete pieces of all clusters, each cluster's oldest first."""
+    """Return the archive's finished files at `location`, sorted by cluster and then by age."""
     files = (each for each in location.glob("archive/*/**/*") if each.is_file())
     return sorted(each for each in files if each.suffix != ".partial")
 

@@ -42,8 +42,10 @@ def why_not() -> str | None:
 
 
 class Arena:
-    """The nodes with their networks and disks.
-    Closing always removes processes, namespaces, mounts and loop devices."""
+    """A running cluster in which each node has its own network namespace, disk and clock.
+
+    `close` removes all processes, namespaces, mounts and loop devices.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -134,7 +136,7 @@ class Arena:
 
     @contextlib.asynccontextmanager
     async def loaded(self) -> AsyncIterator[Load]:
-        """Yield a load on a new stream; on exit, let it run a little longer and then stop it."""
+        """Run a `Load` on a new stream before, during and briefly after the block."""
         await self.cluster.leader()
         stream = next(self._streams)
         async with AsyncClient(self.cluster.urls) as client:
@@ -152,8 +154,7 @@ class Arena:
                 await running
 
     async def violations(self, load: Load) -> list[Violation]:
-        """Wait for a leader, then compare all nodes' records with the
-        responses that clients got."""
+        """Check all nodes' records against the load's responses; return the violations."""
         await self.cluster.leader()
         served = await load.served_by(*self.cluster.urls)
         by_node = dict(zip(NAMES, served, strict=True))

@@ -94,7 +94,7 @@ BOM = b"\xef\xbb\xbf"
 texts = st.sampled_from(
     ["", "a", "b", "ü", "😀", "\0", "\r\n", "\u2028", "\\", '"', "\ufeff", "\\ud83d", "x" * 479]
 ) | st.text(max_size=6)
-"""Valid Unicode."""
+"""Valid Unicode strings, often with characters that need escaping."""
 keys = (
     texts.map(str.encode)
     | st.sampled_from([b"\xff", b"\xed\xa0\xbd", b"\0\xff", b"x" * 479 + b"\0z", b"x" * 600])
@@ -112,7 +112,7 @@ scalars = (
 
 
 class Document(NamedTuple):
-    """A record value with known members `id` and `tags` among awkward ones."""
+    """A JSON or msgpack value with known fields `id` and `tags`, among hard-to-decode ones."""
 
     data: bytes
     id: Any

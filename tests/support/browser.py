@@ -16,7 +16,7 @@ ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
 
 
 def missing() -> str | None:
-    """Return what must be installed, or None if nothing is missing."""
+    """Return the reason why browser tests cannot run here, or None."""
     try:
         import playwright  # noqa: F401
     except ImportError:

@@ -30,9 +30,9 @@ _CLAIMED_VERSIONS = {LEVEL_1: "0.1.0", LEVEL_5: "0.1.0", LEVEL_6: "0.3.0", LEVEL
 
 
 def command_of(build: Path, folder: Path | None = None) -> tuple[str, ...]:
-    """Return the prefix that runs a command with `build` in place of this build.
+    """Return a command prefix that runs Python with the release `build` instead of this checkout.
 
-    All tests share one copy, which is compiled only once. Pass `folder` for a private copy.
+    The release is unpacked once, and shared by all tests. Pass `folder` for a private copy.
     """
     if folder is not None:
         _unpack(build, folder)

@@ -9,7 +9,7 @@ from .kafka import of, one
 
 
 class Member:
-    """Adopts each assignment at once, and reports it back in its next heartbeat."""
+    """A group member that adopts each assignment at once, and confirms it in its next heartbeat."""
 
     def __init__(self, ask: Any, group: str, name: str, **settings: Any) -> None:
         self.ask = ask

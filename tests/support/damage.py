@@ -36,12 +36,15 @@ def flip_random_bit(folder: Path, pattern: str) -> None:
 
 
 def _newest(data: Path, pattern: str) -> Path:
-    """Return the newest matching folder; the load's stream was the last to be created."""
+    """Return the last folder by name that matches `pattern`, or `data` for an empty pattern.
+
+    Among stream folders, that is the one of the load's stream, which was created last.
+    """
     return max(data.glob(pattern)) if pattern else data
 
 
 async def flip_bit(arena: Arena, load: Load, name: str, *, folder: str, pattern: str) -> None:
-    """Flip a bit on the disk of the stopped node `name`, and check that it is repaired."""
+    """Flip a bit in a file of the stopped node `name`, restart it, and check what it serves."""
     flip_random_bit(_newest(arena.cluster.data_of(name), folder), pattern)
     logged = len(arena.cluster.log_of(name))
     await _start_and_serve(arena, load, name)
@@ -58,7 +61,7 @@ async def tear_log(arena: Arena, load: Load, name: str) -> None:
 
 
 async def _start_and_serve(arena: Arena, load: Load, name: str) -> None:
-    """Start the node, and check that it serves all acknowledged records byte for byte."""
+    """Start the node, wait until it is ready, and check that all nodes serve the same records."""
     arena.cluster.start(name)
     assert await _is_ready(arena, name), f"{name} ended\n{arena.cluster.log_of(name)[-2000:]}"
     right, *others = await load.served_by(*arena.cluster.urls)

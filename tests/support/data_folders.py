@@ -14,7 +14,7 @@ COMMITTED: Final = Path(__file__).parents[1] / "data_folders"
 
 
 def copied(name: str, folder: Path) -> Path:
-    """Return a copy of a committed folder, or of a packed one, made in `folder`."""
+    """Copy or unpack the committed data folder `name` into `folder`, and return its path."""
     if (packed := COMMITTED / f"{name}.tar.xz").exists():
         with tarfile.open(packed) as archive:
             archive.extractall(folder, filter="data")
@@ -25,7 +25,7 @@ def copied(name: str, folder: Path) -> Path:
 def copy_running(folder: Path, copy: Path) -> None:
     """Copy the folder of a running node as a crash would leave it.
 
-    A copy during which the node changed a file is not such a state, and is repeated.
+    The copy is retried until the node has changed no file during it.
     """
 
     def is_copied() -> bool:
@@ -48,7 +48,7 @@ def commit(name: str, folder: Path, facts: object) -> None:
 
 
 def facts_of(name: str) -> Any:
-    """Return the contents that the node reported when the folder was made."""
+    """Return what the node reported about its contents when the data folder `name` was made."""
     return json.loads((COMMITTED / f"{name}.json").read_text())
 
 

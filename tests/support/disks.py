@@ -45,7 +45,7 @@ def why_not() -> str | None:
 
 
 class Disk:
-    """A loop-mounted disk, for which `folder` is created. Raises CalledProcessError on failure."""
+    """An ext4 image that is mounted at `root`, below `folder`. Setup raises CalledProcessError."""
 
     def __init__(self, folder: Path, size_bytes: int, options: str = _FORGETFUL) -> None:
         _sweep()

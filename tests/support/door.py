@@ -85,7 +85,7 @@ Play = Callable[[DoorEnd, Frame], Awaitable[None]]
 
 
 class ScriptedDoor:
-    """A scripted node that speaks only the framed protocol."""
+    """A fake node for the framed protocol, which passes each request frame to `play`."""
 
     def __init__(self, play: Play, *, greets: bool = True) -> None:
         self.greets = greets

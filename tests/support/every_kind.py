@@ -19,7 +19,7 @@ JOBS: Final = [f"mail {number}" for number in range(8)]
 
 
 async def fill(url: str, token: str) -> str:
-    """Create the streams with the root token `token`. Return a new token that may read `jobs*`."""
+    """Create the sample streams with the root token `token`; return a token that reads `jobs*`."""
 
     async def ask(method: str, path: str, body: Any = None) -> Any:
         headers = {"Authorization": f"Bearer {token}"}

@@ -1,7 +1,7 @@
-"""The extent of long campaigns: a sample of each by default, all of it in `make test-all`.
+"""Choose between a sample of a long test's cases (the default) and all (`make test-all`).
 
-The one switch is the variable `TEST_ALL=1`. Every behaviour keeps at least one case in the sample,
-and the sample is the same in every run.
+The variable `TEST_ALL=1` selects all cases. The sample is the same in every run, and has at least
+one case for each behaviour.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Every kind of fault, each as a *strike* on an arena under load that is healed at the end.
+"""The faults that can be injected into an `Arena` under load.
 
-A strike calls `load.strike()` when the write gap starts to count, and returns once all nodes run
-again. It asserts only the node's own behaviour; the records are checked afterwards.
+Each is a function (a `Strike`) that calls `load.strike()` to start measuring the write gap, and
+undoes the fault before it returns. It asserts only how the nodes react; the caller checks the
+records afterwards.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ class Fault:
     name: str
     strike: Strike
     takes_all: bool = False
-    """Whether the fault stops all nodes. If so, the write gap is measured from their restart."""
+    """Whether the fault blocks all writes. If so, the write gap is measured from its end."""
     needs_tracing: bool = False
     gap_s_median_max: float | None = None
     gap_s_max: float | None = None
 
 
 async def _hold(load: Load) -> None:
-    """Keep the fault active until writes resume and all nodes have noticed it."""
+    """Wait until writes have resumed, and the fault has lasted at least `HOLD_S`."""
     await load.goes_on()
     await asyncio.sleep(max(0.0, load.struck_at + HOLD_S - load.seen.now()))
 
@@ -199,8 +200,7 @@ async def hang_leaders_fsync(arena: Arena, load: Load) -> None:
 
 
 async def stall_followers_fsync(arena: Arena, load: Load) -> None:
-    """Delay every fsync of a majority beyond the leader's timeout for responses. The leader must
-    keep its role, although acknowledgements are late."""
+    """Delay each fsync of both followers by 2 s, and check that this causes no election."""
     leader = await arena.cluster.leader()
     term = await arena.term()
     for name in arena.followers(leader):
@@ -241,8 +241,10 @@ async def fill_majority(arena: Arena, load: Load) -> None:
 
 
 async def _until_clocks_agree(url: str) -> None:
-    """Wait until the clocks agree. Nodes report them once a second,
-    so an earlier jump may linger."""
+    """Wait until all nodes report a clock offset below a second.
+
+    Nodes report their clocks once a second, so a jump from an earlier round may still show.
+    """
     async with asyncio.timeout(STOP_S), AsyncClient([url]) as client:
         while True:
             offsets_ms = [node.clock_offset_ms for node in (await client.cluster()).nodes]
@@ -252,8 +254,11 @@ async def _until_clocks_agree(url: str) -> None:
 
 
 async def jump_clocks(arena: Arena, load: Load) -> None:
-    """Shift each node's wall clock, the leader's ahead and then back;
-    a majority is always right."""
+    """Shift wall clocks by an hour, and check that no record gets a timestamp in the future.
+
+    The leader's clock jumps ahead and then back, one follower's ahead, and the other's back. The
+    shifts stay in place until the end, so by then all three clocks are wrong.
+    """
     leader = await arena.cluster.leader()
     ahead, back = arena.followers(leader)
     await _until_clocks_agree(arena.cluster.url(leader))

@@ -36,9 +36,9 @@ from .door import append, batch
 from .processes import http
 
 STREAM: Final = "flooded"
-"""An existing stream with 1 MiB of records."""
+"""The name of a stream that `prepare` fills with 1 MB of records."""
 TINY: Final = "tiny"
-"""An existing stream with 200,000 one-byte records."""
+"""The name of a stream that `prepare` fills with 200,000 one-byte records."""
 MIB: Final = 1 << 20
 _RECORDS: Final = f"/v1/streams/{STREAM}/records"
 
@@ -93,7 +93,7 @@ def _gzipped(body: bytes, content_type: str, path: str = _RECORDS) -> bytes:
 
 
 def _tiny_elements() -> bytes:
-    """Two appends of 600,000 elements: a valid array, and a truncated one."""
+    """Return two gzipped appends of a 600,000-element JSON array, one valid and one truncated."""
     start = b"[" + b"0," * 600_000
     return b"".join(_gzipped(start + end, "application/json") for end in (b"0]", b""))
 

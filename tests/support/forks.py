@@ -4,9 +4,9 @@ Imports take nine tenths of the CPU time of a start, and the tests start hundred
 process runs the same `python -m` module, and is a child of the test's process like any other.
 Nodes have three servers, so that n1, n2 and n3 hash strings differently, as on separate machines.
 
-A process starts from scratch if it has a prefix, or if the test has changed anything that a fork
-would not inherit. So do the nodes of `cute up`, commands in a shell (the manual's examples and the
-runbooks), and everything in `make test-all`.
+A process starts normally, without a fork, if its command has a prefix such as `env`, or if the test
+has changed anything that a fork would not inherit. So do the nodes of `cute up`, commands in a
+shell (the manual's examples and the runbooks), and everything in `make test-all`.
 
 These other ways to speed up the tests do not pay:
 
@@ -42,7 +42,7 @@ from unittest import mock
 PYTHON_M: Final = [sys.executable, "-P", "-m"]
 MAIN: Final = "cute_logger.node.cli.main"
 NOT_FORKED: Final = frozenset(("drill", "node", "sim", "up"))
-"""Commands that take long to import, and that few tests run."""
+"""Commands that always start without a fork: they import slowly, and few tests run them."""
 NODE_SERVERS: Final = 3
 MESSAGE_BYTES: Final = 1 << 18
 READY: Final = b"ready"
@@ -54,7 +54,7 @@ return before the others have elected a new one."""
 
 @contextmanager
 def forked_processes() -> Iterator[None]:
-    """Fork the nodes of `ProcessCluster` and `CuteCluster`, and commands, if the system can."""
+    """Start test nodes and `cute` commands by forking during the block, if this is Linux."""
     with ExitStack() as stack:
         if sys.platform == "linux" and _adopt_orphans(False):
             Forked.inherited = _inherited(os.environ)
@@ -69,7 +69,7 @@ def forked_processes() -> Iterator[None]:
 
 
 class Forked(Popen[bytes]):
-    """A process that is forked if it has a server, and otherwise starts as usual."""
+    """A `Popen` that gets its process from a fork server if it can, or else starts it as usual."""
 
     inherited: object
 
@@ -185,7 +185,7 @@ def _is_pipe(descriptor: int) -> bool:
 
 
 def _inherited(variables: Mapping[str, str]) -> object:
-    """Return the state that a process takes from its parent before it runs its command."""
+    """Return the settings that are fixed when a fork server starts; a fork needs them unchanged."""
     read_later = ("CUTE_", "PYTEST_", "SSL_CERT_FILE")
     return (
         {name: value for name, value in variables.items() if not name.startswith(read_later)},

@@ -1,4 +1,4 @@
-"""An index that is built in steps; `python -m support.growing_index FOLDER` runs all steps."""
+"""Test helpers that build an index in steps; `python -m support.growing_index FOLDER` runs all."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def open_index(folder: str, *, backfill: bool = False) -> ValueIndex:
 
 
 def grow(index: ValueIndex, end: int) -> None:
-    """Add the records up to `end`, cycling through ten values."""
+    """Index the offsets from the index's current end up to `end`, cycling through ten values."""
     entries = [entry(b"\5%03d\0\0" % (n % 10), n) for n in range(index.through, end)]
     index.add(sorted(entries), end, (1, end))
 
 
 def check(index: ValueIndex, step: int = 100) -> None:
-    """Walk over all entries. Raises BadIndex."""
+    """Run the index's integrity check to completion; raises BadIndex on damage."""
     walk = index.begin_check()
     while not index.check(walk, step):
         pass

@@ -1,4 +1,4 @@
-"""Guards and their matcher without an engine."""
+"""Helpers for testing the guards of conditional appends without a Raft engine."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ManualJobs:
 def watch_of(
     stream: Stream, value: bytes, start: int = 0, source: Source = KEYS
 ) -> StreamConditions:
-    """Return an unchecked watch for the condition that no record from `start` on has `value`."""
+    """Return a pending condition: no record from offset `start` on has `value` in `source`."""
     watch = StreamConditions(stream)
     watch.checked_to = start
     watch.add(ExcludedRecords(Query([[Term(source, [text(value)])]]), start))

@@ -1,4 +1,4 @@
-"""The responses that clients got, checked against the records that nodes serve."""
+"""A load that records its responses, to check them against the records that nodes serve."""
 
 from __future__ import annotations
 
@@ -53,8 +53,10 @@ class History:
                 await asyncio.sleep(0.01)
 
     def check(self, served: list[bytes | None]) -> None:
-        """Check that acknowledged values are at their offsets,
-        refused ones absent, and none duplicated."""
+        """Check that acknowledged values are at their offsets, and that no value is duplicated.
+
+        Refused values, and values that were never sent, must be absent.
+        """
         for value, receipt in self.acknowledged.items():
             assert served[receipt.first_offset] == value
         assert len(served) == len(set(served)), "a value is there twice"
@@ -78,8 +80,7 @@ async def served_by(url: str, stream: str) -> list[bytes | None]:
 
 @contextlib.asynccontextmanager
 async def load_on(cluster: ProcessCluster) -> AsyncIterator[History]:
-    """Append with our client during the block;
-    none may fail, and all nodes must serve each once."""
+    """Keep appending during the block; no append may fail, and all nodes must serve each once."""
     async with AsyncClient(cluster.urls) as client:
         await client.create_stream("load")
     history = History(cluster.urls, "load")

@@ -1,4 +1,4 @@
-"""Runtimes without threads or time, for tests."""
+"""Fake `Runtime`s for tests, which use no threads or real timers."""
 
 from __future__ import annotations
 

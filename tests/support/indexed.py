@@ -1,4 +1,4 @@
-"""A state machine, its files and its indexes; no cluster, thread or clock around them."""
+"""A test fixture with a state machine, its files and its indexes, but no cluster or threads."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Indexed:
             self.indexer.poll(self.now, is_synced=True)
 
     def settle(self) -> None:
-        """Run the background work until none is left."""
+        """Poll the indexer 200 times, which is enough to finish its background work."""
         self.turn(200)
 
     # ---- commands
@@ -127,7 +127,11 @@ class Indexed:
         self._write()
 
     def compact(self, before_swap: Callable[[], None] = lambda: None) -> None:
-        """Compact all records; `before_swap` runs when a run is applied but not in the files."""
+        """Compact the whole stream.
+
+        `before_swap` is called after each compaction run is applied, before its files are swapped
+        in.
+        """
         stream, now = self.stream, self.applied.now
         self.seal()
         end = stream.next_offset
@@ -203,7 +207,7 @@ class Indexed:
                 return offsets
 
     def first_match(self, items: AskedItems, after: int) -> int | None:
-        """Return the offset of the first record that violates a condition."""
+        """Return the first offset above `after` that matches the condition `items`, or None."""
         query, end = self.searches.query(self.stream, items).as_condition(), self.stream.next_offset
         return drive(self.searches.first_match(self.stream, query, range(after + 1, end)))
 

@@ -1,4 +1,4 @@
-"""A node that is behind, with another node's snapshot staged, on a simulated disk."""
+"""Helpers for tests of snapshot installation: a lagging node and a leader on simulated disks."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def read_all(disk: SimDisk, path: str, start: int = 0) -> bytes:
 
 
 def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, LocalExtent]]:
-    """Return a lagging node that has staged a whole snapshot."""
+    """Stage a snapshot on a lagging node; return its disk, staging area, pieces and extents."""
     source, leader = grown(seed, THERE)
     disk, node = grown(seed, HERE)
     staging = Staging(disk, node.folder)

@@ -1,4 +1,4 @@
-"""Client load on a cluster during one fault, with measurements of the clients' delays."""
+"""The client load that runs during a fault, with measurements of how long appends stall."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ class Load(load.Load):
     def __init__(self, urls: Sequence[str], stream: str) -> None:
         super().__init__(urls, stream, Observations())
         self.struck_at = 0.0
-        """The time, by `seen.now`, when the fault began;
-        if it stopped all nodes, when they restarted."""
+        """When the write gap starts to count, on the clock of `seen`; `strike` sets it."""
         self.remarks: list[str] = []
         """Notes on what a node did where several behaviours are valid."""
 
@@ -34,8 +33,7 @@ class Load(load.Load):
         return max(after - before for before, after in self.seen.gaps(self.struck_at, last))
 
     def first_after_strike_s(self) -> float:
-        """Return the time from the fault to the first acknowledgement of an
-        append begun after it."""
+        """Return the seconds from `strike` until an append that began after it was acknowledged."""
         told = self.seen.acknowledged()
         return min(each.ended for each in told if each.began > self.struck_at) - self.struck_at
 

@@ -1,4 +1,4 @@
-"""A proxy that forwards requests to a node, and drops responses."""
+"""A proxy that forwards requests to a node, and drops selected responses."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from typing import Self
 
 
 class LossyProxy:
-    """While `lose` is positive, drops the response to a request that begins with `target`: once the
-    node has responded, it runs `meanwhile` and cuts the connection."""
+    """Drops the responses to the next `lose` requests that begin with the bytes `target`.
+
+    Once the node has responded to such a request, the proxy runs `meanwhile` and cuts the
+    connection.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The loss of the first site and the failback, under load, following the runbook."""
+"""A scenario that loses the first site under load, and fails over and back by the runbook."""
 
 from __future__ import annotations
 
@@ -35,8 +35,7 @@ class Ack(NamedTuple):
 
 @dataclass
 class Story:
-    """One run of the scenario. Machine-independent properties are asserted;
-    times are only recorded."""
+    """One run of the scenario. It asserts correctness, and records timings in `figures`."""
 
     sites: TwoSites
     book: Runbook
@@ -96,8 +95,7 @@ class Story:
         return float(max(await until(told, "a leader that knows how far the learner is")))
 
     async def _read_nearby(self) -> None:
-        """Check that a client whose first address is remote moves its
-        subscription and reads nearby."""
+        """Check that a client whose first address is the remote node switches to a nearby one."""
         far, near = (self.sites.cluster.url(name) for name in (FAR, "n1"))
         async with AsyncClient([far, near]) as log, aclosing(log.tail(STREAM)) as records:
 
@@ -128,7 +126,7 @@ class Story:
         self.figures["catch-up after the cut, s"] = time.monotonic() - healed_at
 
     async def _burn(self) -> tuple[float, float]:
-        """Cut the link, then lose the site. Return the lag metric's last value, and the time."""
+        """Cut the link, then kill the first site; return the learner's lag and the kill's time."""
         self.sites.cut()
         await self._appends(1.0)
         said_s = await self._behind_s()
@@ -155,8 +153,7 @@ class Story:
         strays = 0
 
         async def are_fenced() -> bool:
-            """Return whether the old nodes are fenced;
-            meanwhile a new client tries the first address."""
+            """Return whether the old nodes are fenced; also count it if n1 accepts an append."""
             nonlocal strays
             url, body = (
                 f"{cluster.url('n1')}/v1/streams/bulk/records",
@@ -196,7 +193,7 @@ class Story:
         assert roles == dict.fromkeys(FIRST, "voter") | {FAR: "learner"}
 
     async def _import_lost(self) -> list[bytes]:
-        """Import the longest of the saved files, and return its values."""
+        """Import the largest export of lost records by the runbook, and return its values."""
         files = self.sites.cluster.folder.glob(f"*-lost/{STREAM}.jsonl")
         longest = max(files, key=lambda file: file.stat().st_size)
         self.book.here[LOST] = str(longest.parent)

@@ -85,11 +85,14 @@ def _installed_paths(name: str, extra: str = "") -> Iterator[Path]:
 
 
 class Machine:
-    """A machine that exists from `build` until `remove`; `root` is its `/`."""
+    """A machine or container: `build` mounts its file system at `root`, and `remove` ends it."""
 
     def __init__(self, disk: Path, product: Path, network: str | None = None) -> None:
-        """Take an empty folder `disk`, the `product` that `installed` yields,
-        and the path of a `network` namespace."""
+        """Prepare a machine in the empty folder `disk`.
+
+        `product` is the folder that `installed` yields, and `network` the path of a network
+        namespace.
+        """
         self.root = disk / "root"
         self._disk = disk
         self._product = product
@@ -153,7 +156,7 @@ class Machine:
         return (done.stdout + done.stderr).strip()
 
     def init(self) -> str:
-        """Return the host's pid of the machine's init process; before boot, the invalid pid 0."""
+        """Return the host's pid of the machine's init process, or "0" if it has not started."""
         assert self._container is not None
         process = self._container.pid
         return Path(f"/proc/{process}/task/{process}/children").read_text().strip() or "0"

@@ -75,8 +75,7 @@ class Network:
 
     @contextmanager
     def entered(self, name: str | None = None) -> Iterator[None]:
-        """Make this thread open its sockets in the node's namespace,
-        or the hub's, during the block."""
+        """Switch this thread to the node's network namespace, or the hub's, during the block."""
         with open("/proc/thread-self/ns/net") as home, open(self.file(name)) as there:
             _enter(there.fileno())
             _renew_thread_pool()
@@ -122,8 +121,7 @@ class Network:
         self._apply({receiver for _, receiver in ways})
 
     def both_ways(self, name: str, *others: str) -> list[tuple[str, str]]:
-        """Return both directions between `name` and each of the named nodes,
-        by default all others."""
+        """Return the (sender, receiver) pairs between `name` and `others`, by default all nodes."""
         return self.ways_from(name, *others) + [way[::-1] for way in self.ways_from(name, *others)]
 
     def ways_from(self, name: str, *others: str) -> list[tuple[str, str]]:
@@ -186,8 +184,7 @@ def _chance(share: float) -> str:
 
 
 def _renew_thread_pool() -> None:
-    """Give `asyncio.to_thread` new threads, because a thread stays in the
-    namespace it started in."""
+    """Replace the loop's thread pool: its threads stay in the namespace in which they started."""
     with suppress(RuntimeError):  # no loop is running
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 

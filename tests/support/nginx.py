@@ -19,18 +19,18 @@ PAGE = Path(__file__).parents[2] / "deploy/reverse-proxy.md"
 DEFAULTS = (
     "server { listen 127.0.0.1:8080; location /cute/ { proxy_pass http://127.0.0.1:8101/; } }"
 )
-"""A path prefix, and otherwise nginx's default settings."""
+"""An nginx configuration that adds the path prefix `/cute/`, and changes no default."""
 
 
 def documented() -> str:
-    """Return the settings in the manual."""
+    """Return the nginx configuration from deploy/reverse-proxy.md."""
     (settings,) = re.findall(r"^```nginx\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     return settings
 
 
 @contextmanager
 def nginx(folder: Path, settings: str, nodes: Sequence[str]) -> Iterator[str]:
-    """Run nginx, with the URLs of `nodes` in place of the ports from 8101; yield its URL."""
+    """Run nginx with `settings`, and yield its URL; ports from 8101 on stand for `nodes`."""
     program = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
     if program is None:
         pytest.skip("nginx is not installed")

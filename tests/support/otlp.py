@@ -46,7 +46,10 @@ def any_value(value: Any) -> dict[str, Any]:
 
 
 def export(kind: str, records: Iterable[dict[str, Any]], **resource: Any) -> bytes:
-    """Return a request from the logger `cart` of the service `shop`; records are as in JSON."""
+    """Encode an OTLP logs request as `kind`; `records` are given in OTLP's JSON form.
+
+    The logger is `cart`, and the service is `shop`.
+    """
     records = list(records)
     head = {"attributes": pairs({"service.name": "shop"} | resource)}
     scopes = [{"scope": {"name": "cart"}, "logRecords": records}]

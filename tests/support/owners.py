@@ -1,4 +1,4 @@
-"""Folders that belong to another user while root works in them."""
+"""Helpers for tests in which root works in a folder that belongs to another user."""
 
 from __future__ import annotations
 

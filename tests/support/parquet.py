@@ -1,6 +1,6 @@
-"""History's files, read without the product as any engine would, and kills of its copy.
+"""Helpers for `cute history copy`: read its Parquet files directly, and kill it at a chosen step.
 
-`python -m support.parquet STEP ARGUMENT…` runs `cute`, which dies before that step of a copy.
+`python -m support.parquet STEP ARGUMENT…` runs `cute`, and exits abruptly before that step.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def rows_in(location: Path, stream: str) -> list[Row]:
 
 @contextmanager
 def before_step(step: int, act: Callable[[], object]) -> Iterator[None]:
-    """Call `act` before the given step; each change to a location or a cluster is one step."""
+    """Call `act` just before the copy's `step`-th change to the history location or the cluster."""
     numbers = itertools.count()
 
     def counted(original: Callable[..., Any]) -> Callable[..., Any]:

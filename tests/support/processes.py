@@ -9,12 +9,14 @@ import aiohttp
 from .waiting import DEADLINE_S
 
 PATIENT = ("--election-timeout-min=3s", "--election-timeout-max=4s", "--check-quorum=3s")
-"""Settings with which a busy machine causes no election. A killed leader's connections close, so
-it is still replaced at once."""
+"""Election timeouts long enough that a busy machine causes no election.
+
+A killed leader is still replaced at once, because its connections close.
+"""
 
 
 async def http(method: str, url: str, **arguments: Any) -> tuple[int, Any, Any]:
-    """Send one request; return the status, the body (decoded if it is JSON) and the headers."""
+    """Send one request; return the status, the decoded JSON body (else None) and the headers."""
     async with (
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DEADLINE_S)) as session,
         session.request(method, url, **arguments) as answer,

@@ -53,7 +53,10 @@ class Replaced:
 
 @asynccontextmanager
 async def replaced(folder: Path) -> AsyncIterator[Replaced]:
-    """Yield n1 as the leader, and n2 as a learner that has the empty stream `s` and is down."""
+    """Yield a cluster that is ready to fail over: n1 leads, and the learner n2 is stopped.
+
+    Both have the empty stream `s`.
+    """
     secret = folder / "root"
     secret.write_text(f"{ROOT}\n")
     secret.chmod(0o600)

@@ -55,13 +55,12 @@ class Cluster:
         timing: Timing,
         certificates: Path | None = None,
     ) -> None:
-        """Set up the nodes. They use TLS if `certificates` is a folder with a
-        certificate for each."""
+        """Set up the nodes; they use TLS if `certificates` is a folder with their certificates."""
         ports = free_ports(count)
         self.addresses = {f"n{i}": ("127.0.0.1", port) for i, port in enumerate(ports, 1)}
         self.running: dict[str, Replica] = {}
         self.initial_members = list(self.addresses)
-        """The members that the settings list; other nodes join later."""
+        """The members in the nodes' initial configuration; other nodes join later."""
         self.timing = timing
         """The timing of nodes that are started from now on."""
         self._keys = itertools.count()

@@ -53,7 +53,10 @@ class Runbook:
         return await self._run(typed, self.here, code)
 
     async def do_on_each(self, here_by_node: Mapping[str, Mapping[str, str]]) -> None:
-        """Run the next block on each node's machine in turn; the cluster stands in for systemd."""
+        """Run the next block once per node, with that node's replacements from `here_by_node`.
+
+        `systemctl stop cute` and `systemctl start cute` stop and start the node's process.
+        """
         lines = [line.strip() for line in self._blocks.pop(0).splitlines()]
         for node, here in here_by_node.items():
             for line in lines:

@@ -54,7 +54,7 @@ def play_cases(scenario: Path, names: Sequence[str]) -> dict[str, Outcome]:
 
 
 def said(outcome: Outcome, who: str) -> list[str]:
-    """Return the history lines of `who`, without time and name."""
+    """Return the messages that `who` has in the run's history, without their time and name."""
     lines = [line.split(maxsplit=2) for line in outcome.history]
     return [line[-1] for line in lines if line[1] == who]
 

@@ -25,7 +25,7 @@ def problem(status: int, code: str, side_effect: str = "none", **facts: Any) -> 
 
 
 def as_said(request: web.Request, raw: bytes) -> dict[str, Any]:
-    """Return an append of one batch in its JSON form, with its codec."""
+    """Decode an append request that has one binary batch into its JSON form, plus its codec."""
     assert request.content_type == "application/vnd.cute.batch"
     batch = parse_batch(raw)
     assert batch.size == len(raw)
@@ -43,7 +43,7 @@ def as_said(request: web.Request, raw: bytes) -> dict[str, Any]:
 
 
 class ScriptedNode:
-    """A fake node that applies appends in sequence, unless `plays` specifies another action."""
+    """A fake node that stores appends in memory, unless `plays` has another action for them."""
 
     def __init__(self) -> None:
         self.plays: list[Play | None] = []

@@ -21,7 +21,7 @@ RSYSLOG = shlex.split(os.environ.get("RSYSLOG", ""))
 
 
 def recipes() -> list[str]:
-    """Return the settings for syslog-ng and for rsyslog."""
+    """Return the manual's configurations for syslog-ng and rsyslog, in that order."""
     return re.findall(r"^```text\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL)
 
 
@@ -53,7 +53,7 @@ def rsyslog(folder: Path, url: str, port: int) -> list[str]:
 def shipping(
     command: Callable[[int], list[str]], token: str = ""
 ) -> Iterator[tuple[socket.socket, int]]:
-    """Run the command for a free port; yield a connection to that port, and the process id."""
+    """Start `command(port)` on a free port; yield a connection to that port, and the process id."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = free.getsockname()
     connections = []

@@ -26,7 +26,7 @@ FAILING = (
     ("gateway", "WARNING", "upstream is slow, retrying", 20),
 )
 INCIDENT = (0.62, 0.71)
-"""The range of the lines, as fractions, in which payments fail."""
+"""The start and end of the payment outage, as fractions of the generated lines."""
 TRACEBACK = """Traceback (most recent call last):
   File "/srv/payments/charge.py", line 88, in charge
     with pool.connection(timeout=5) as connection:

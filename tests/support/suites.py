@@ -53,9 +53,9 @@ SLOW: Final = (
     "replication/test_removed_nodes.py",
     "storage/test_value_index_crashes.py",
 )
-"""Whatever installs packages, drives a browser, follows the manual or takes long for other reasons.
+"""Tests that install packages, drive a browser, follow the manual or are otherwise slow.
 
-Files run in this order, before all others: a long one that starts last keeps the run waiting.
+They run first and in this order, so that no long file starts last and delays a parallel run.
 """
 QUICK: Final = (
     "cluster/test_any_node.py",
@@ -66,7 +66,7 @@ QUICK: Final = (
     "testing/sim/engine/test_rules.py",
     "testing/sim/test_cases.py",
 )
-"""Exceptions, so that `make test` covers the simulator, leader kills and a restore."""
+"""Files in slow folders that `make test` runs anyway, to cover simulation, kills and a restore."""
 
 
 def suite_of(file: Path) -> str:

@@ -16,7 +16,7 @@ def has_json(value: bytes) -> bool:
 
 
 def readings(value: bytes) -> list[str]:
-    """Return the value as it is stored and, if it has JSON, with its escapes decoded."""
+    """Return the texts to search: the value itself and, if it contains JSON, its unescaped form."""
     text = value.decode(errors="surrogateescape")
     if not has_json(value):
         return [text]

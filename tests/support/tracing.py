@@ -33,7 +33,7 @@ def why_not() -> str | None:
 
 
 class Injection:
-    """Applies a strace `action` (`error=EIO`, `delay_exit=200000`) to all threads' next calls.
+    """Makes strace apply `action` (`error=EIO`, `delay_exit=200000`) to a process's system calls.
 
     Raises OSError if the process cannot be traced.
     """

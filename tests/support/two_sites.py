@@ -50,7 +50,7 @@ class TwoSites:
         await self.cluster.leader()
 
     async def status(self, name: str) -> dict[str, Any]:
-        """Return the node's view of the cluster, which is empty if it has none yet."""
+        """Return the node's view of the cluster; empty if it is unreachable or returns an error."""
         try:
             code, body, _ = await http("GET", f"{self.cluster.url(name)}/v1/cluster")
         except (OSError, aiohttp.ClientError):
@@ -71,8 +71,11 @@ class TwoSites:
 async def two_sites(
     folder: Path, round_trip_s: float | None = None, *settings: str
 ) -> AsyncIterator[TwoSites]:
-    """Yield the first site once it has a leader. With `round_trip_s`, each node has a network
-    namespace, and this thread and its children run at the first site."""
+    """Start the first site, and yield both sites once it has a leader; the learner is not started.
+
+    With `round_trip_s`, each node has a network namespace, and this thread and its child processes
+    run at the first site.
+    """
     with ExitStack() as stack:
         network, sites = None, {}
         if round_trip_s is not None:

@@ -15,7 +15,7 @@ DEADLINE_S = 120.0
 async def until(
     condition: Callable[[], Any], what: str = "the condition", deadline_s: float = DEADLINE_S
 ) -> Any:
-    """Return the first true result of `condition`, which may return an awaitable."""
+    """Poll `condition`, which may be async, and return its first true result, or time out."""
     try:
         async with asyncio.timeout(deadline_s) as deadline:
             while True:

@@ -35,9 +35,9 @@ from cute_logger.node.cli.bench.target import Target
 class Plan:
     streams: tuple[int, ...]
     spread_mib: int
-    """MiB to append for each number of streams; more than is written between two checkpoints."""
+    """MiB to append at each stream count; enough to trigger a checkpoint."""
     kept_kib: tuple[int, ...]
-    """Amounts of retained data, in segments of the default size."""
+    """Stream sizes to measure, in KiB, with the default segment size."""
     small_segments: tuple[int, ...]
     readers: tuple[int, ...]
     nodes: tuple[int, ...]

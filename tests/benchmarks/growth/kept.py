@@ -1,4 +1,4 @@
-"""Scaling with the data retained in one stream, in default-sized and in many small segments."""
+"""Benchmarks of how costs grow with one stream's size, and with its number of segments."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ READS = 300
 RESTARTS = 3
 SMALL_SEGMENT_BYTES = 64 * KIB
 SMALL_CHECKPOINT_BYTES = 2 * 1024 * KIB
-"""Checkpoint threshold, scaled so that the unsynced share of the data is as with the defaults."""
+"""A checkpoint threshold that is scaled down along with the segment size."""
 
 
 async def measure_bytes(sizes_kib: Sequence[int], folder: Path) -> list[Point]:
-    """Measure the curve over the retained size, in MiB."""
+    """Run the scaling benchmark at each stream size in `sizes_kib`; the x-axis is in MiB."""
     return await _measure([size * KIB for size in sizes_kib], 1024 * KIB, {}, folder)
 
 
 async def measure_segments(counts: Sequence[int], folder: Path) -> list[Point]:
-    """Measure the curve over the number of segments."""
+    """Run the scaling benchmark at each segment count in `counts`."""
     os.environ["CUTE_CHECKPOINT_BYTES"] = str(SMALL_CHECKPOINT_BYTES)  # the nodes inherit it
     try:
         sizes = [count * SMALL_SEGMENT_BYTES for count in counts]
@@ -88,7 +88,7 @@ async def _read_ms(client: AsyncClient, records: int) -> float:
 
 
 async def _restart_s(cluster: CuteSystem) -> float:
-    """Kill and restart a follower several times, and measure the time from start to ready."""
+    """Kill and restart a follower `RESTARTS` times; return the median seconds until it is ready."""
     node = await cluster.follower()
     taken = []
     for _ in range(RESTARTS):

@@ -1,4 +1,4 @@
-"""Metrics that nodes report while their load grows."""
+"""Read the nodes' checkpoint metrics and open file counts, for the scaling benchmarks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ async def checkpoints(cluster: CuteSystem) -> dict[str, tuple[float, float]]:
 async def longest_checkpoint_s(
     cluster: CuteSystem, since: Mapping[str, tuple[float, float]]
 ) -> float:
-    """Wait until every node has taken a checkpoint after `since`; return the longest duration."""
+    """Wait until every node has taken another checkpoint; return the longest one's seconds.
+
+    `since` is an earlier result of `checkpoints`.
+    """
     async with asyncio.timeout(CHECKPOINT_WITHIN_S):
         while True:
             now = await checkpoints(cluster)

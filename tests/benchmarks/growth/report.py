@@ -50,7 +50,7 @@ class Curve:
 
 
 def reasons_in(text: str) -> dict[str, str]:
-    """Return the sections of a text by their headings."""
+    """Return the `##` sections of a Markdown text, keyed by heading."""
     sections = [section.partition("\n") for section in text.split("\n## ")[1:]]
     return {heading: body.strip("\n") + "\n" for heading, _, body in sections}
 
@@ -71,7 +71,7 @@ def text_of(curves: Sequence[Curve], head: str) -> str:
 
 
 def plots_of(curves: Sequence[Curve]) -> dict[str, str]:
-    """Return one plot per curve, with the positive results that share a unit."""
+    """Return an SVG plot for each curve. The axes are logarithmic, so zero values are omitted."""
     plots = {}
     for curve in curves:
         title = TITLES[curve.name]

@@ -1,4 +1,4 @@
-"""Scaling of a fixed append load with the number of streams."""
+"""A benchmark that spreads the same append load over more and more streams."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ APPENDS_UNDER_WAY = 32
 
 
 async def measure_streams(counts: Sequence[int], mib: int, folder: Path) -> list[Point]:
-    """Append 16 KB batches round-robin to each number of streams, with 32 in flight."""
+    """At each stream count in `counts`, append `mib` MiB round-robin and measure the cost.
+
+    Batches have 16 KB, and 32 are in flight.
+    """
     points = []
     names: list[str] = []
     async with cute_cluster(folder) as cluster, AsyncClient(cluster.servers) as client:

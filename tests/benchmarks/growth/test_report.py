@@ -1,4 +1,4 @@
-"""The scaling report, built from known data points."""
+"""Tests of the scaling report's tables and plots, with fixed data points."""
 
 from __future__ import annotations
 

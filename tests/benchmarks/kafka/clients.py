@@ -1,11 +1,14 @@
-"""Kafka clients produce, copy in transactions, and consume while leaders are killed.
+"""Run real Kafka clients that produce, copy and consume records while leaders are killed.
 
-Each client is a program `with_NAME` in this folder. It reads numbers from standard input, sends
-them to one topic as an idempotent producer, and prints `sent N` once N is acknowledged. It also
-runs a consumer that copies them to a second topic in transactions, and a group consumer that reads
-the second topic, prints `seen N`, and commits. A client without transactions consumes the first
-topic instead. The Python and Java clients print `joined 0` when their first consumer gets its
-partitions. In addition to their copier, a plain consumer prints `read N` for the first topic.
+Each client is a program `with_NAME` in this folder. It does the following concurrently:
+
+- It sends the numbers from standard input to a topic as an idempotent producer, and prints
+  `sent N` once N is acknowledged.
+- It copies them to a second topic in transactions, unless it runs without transactions.
+- It consumes the last of these topics in a group, prints `seen N`, and commits.
+
+Some clients also print `joined 0` when their first consumer is assigned partitions, and `read N`
+for each record that an additional plain consumer gets from the first topic.
 """
 
 from __future__ import annotations
@@ -42,8 +45,10 @@ CLIENTS: Final[Mapping[str, Sequence[str]]] = {
     "Java": ("java", "with_java.java", "copies"),
     "Java-848": ("java", "with_java.java", "copies"),
 }
-"""Each client's command. Names that end in -848 use Kafka's consumer
-protocol, not the classic one."""
+"""Each client's interpreter, script and, if it uses transactions, the topic that it copies to.
+
+Names that end in -848 use Kafka's new consumer group protocol (KIP-848).
+"""
 NEEDED: Final[Mapping[str, str]] = {"kafkajs": "npm", "kcat": "kcat"}
 """External programs that clients need, which are not installed with the Python packages."""
 MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
@@ -51,17 +56,17 @@ NODE_MODULES: Final = report.BUILD / "node_modules"
 PAUSE_S: Final = 0.01
 """Delay between sending two numbers."""
 BACKLOG_MAX: Final = 1000
-"""A client gets no more numbers while this many are unseen, so that a slow one can catch up."""
+"""Stop feeding a client while this many numbers are unconsumed, so that a slow one catches up."""
 START_S: Final = 300.0
-"""The longest wait for all clients to see their first number."""
+"""Timeout for every client to consume its first number."""
 PATIENCE_S: Final = 120.0
 """Timeout for a client that makes no progress."""
 SELDOM_S: Final = 10.0
-"""Minimum interval between kills at which librdkafka's reconnect backoff does not grow."""
+"""If kills are less than this many seconds apart, librdkafka's reconnect backoff must be capped."""
 
 
 class Told:
-    """The numbers that a client has reported."""
+    """Counts how often a client printed each number, and tracks the longest gap between two."""
 
     def __init__(self) -> None:
         self.numbers = Counter[int]()
@@ -76,7 +81,7 @@ class Told:
 
 
 class Work:
-    """A client process that runs until `close` is called."""
+    """Runs one client program until `close`, feeding it numbers and collecting its output."""
 
     def __init__(self, name: str, cluster: CuteCluster, every_s: float) -> None:
         program, script, *others = CLIENTS[name]
@@ -86,7 +91,7 @@ class Work:
         nodes = ",".join(url.removeprefix("http://") for url in cluster.urls)
         self.sent, self.read, self.seen, self.joined = Told(), Told(), Told(), Told()
         self.troubles: list[str] = []
-        """The client's other output."""
+        """Output lines other than progress reports, such as errors."""
         self.count = 0
         often = "yes" if every_s < SELDOM_S else ""
         protocol = "consumer" if name.endswith("-848") else "classic"
@@ -132,7 +137,7 @@ class Work:
         self._is_over.set()
 
     def wait_until_all_seen(self) -> None:
-        """Wait until the client has seen all numbers, or has made no progress for a while."""
+        """Wait until the client has consumed all numbers, or makes no progress for `PATIENCE_S`."""
         self._threads[0].join(PATIENCE_S)
         before, deadline = -1, 0.0
         while len(self.seen.numbers) < self.count and (
@@ -151,7 +156,7 @@ class Work:
             thread.join()
 
     def judge(self, log: Client) -> dict[str, float]:
-        """Check the topics, and return the results for the report."""
+        """Compare the topics with the numbers sent; return the client's row of the report."""
         wrong = 0
         for topic in self.topics:
             records = log.read_iter(topic, consistency="linearizable")
@@ -172,7 +177,10 @@ class Work:
 
 
 def available() -> list[str]:
-    """Return the available clients: kafkajs needs npm, and Java's needs its jar in CLASSPATH."""
+    """Return the names of the clients that can run here, and install kafkajs if it is one.
+
+    kafkajs needs npm, kcat must be on the PATH, and Java needs the kafka-clients jar in CLASSPATH.
+    """
     names = [name for name in CLIENTS if name not in NEEDED or shutil.which(NEEDED[name])]
     if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
         names = [name for name in names if not name.startswith("Java")]
@@ -212,14 +220,14 @@ def survive(
 
 
 def until_seen(works: Iterable[Work]) -> None:
-    """Wait until every consumer has received a record."""
+    """Wait until every client has consumed a record, or `START_S` has passed."""
     deadline = time.monotonic() + START_S
     while not all(work.seen.numbers for work in works) and time.monotonic() < deadline:
         time.sleep(0.05)
 
 
 def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
-    """Kafka clients run concurrently while leaders are killed with `kill -9`.
+    """Run Kafka clients concurrently while leaders are killed with `kill -9`.
 
     Each sends 100 numbers a second, copies them in transactions if it supports them, and consumes
     them in a group. No number may be lost, duplicated or reordered in a topic, and each must be

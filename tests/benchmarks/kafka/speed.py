@@ -23,10 +23,10 @@ MEMBERS = 4
 async def kafka_speed(
     trial: Trial, program: Path, rounds: int = 5, megabytes: int = 100, seconds: float = 3.0
 ) -> None:
-    """Append and read throughput of librdkafka, our Python client and NATS, interleaved.
+    """Compare the append and read throughput of librdkafka, our Python client and NATS.
 
-    `program` is librdkafka's `examples/rdkafka_performance`. Each load sends batches to three
-    nodes, and reads them again from the beginning.
+    `program` is the path of librdkafka's `examples/rdkafka_performance`. The clients take turns:
+    each sends batches to a three-node cluster, and reads a stream from the beginning.
     """
     os.environ["CUTE_KAFKA_PARTITIONS"] = str(MEMBERS)
     makers, missing = systems_of(["nats"])

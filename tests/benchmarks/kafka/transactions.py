@@ -1,4 +1,4 @@
-"""Kafka transactions with librdkafka: a large one against plain appends, and many small ones."""
+"""Benchmarks of Kafka transactions with librdkafka: one very large one, and many small ones."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ from cute_logger.testing import CuteCluster
 
 RECORD_BYTES = 1000
 SETTLE_S = 600.0
-"""Timeout after which remaining segment references fail the benchmark."""
+"""Seconds that the nodes get to materialize a committed transaction before the benchmark fails."""
 
 
 def kafka_transactions(
     trial: Trial, rounds: int = 5, megabytes: int = 100, small: int = 500
 ) -> None:
-    """One transaction of many megabytes, interleaved with the same records as plain appends.
+    """Compare one transaction of `megabytes` MB with plain appends of the same amount.
 
     Records have 1,000 random bytes, and go to one partition on three nodes. The commit is timed
-    after a flush; materialization is the time from then until no node has a segment reference. Then
-    `small` transactions of one record run sequentially, without and with a group's offset.
+    after a flush. "Settling" is the time from then until every node has copied the staged segments
+    into the partition. Finally, `small` one-record transactions run one after another, with and
+    without a consumer group's offset.
     """
     count = megabytes * 1_000_000 // RECORD_BYTES
     with CuteCluster(trial.folder) as cluster:
@@ -66,7 +67,7 @@ def _send(producer: Producer, topic: str, count: int) -> float:
 
 
 def _settle(trial: Trial, stream: StreamInfo) -> float:
-    """Return the seconds until all three nodes have materialized every segment reference."""
+    """Wait until all three nodes have materialized the stream's segments; return the seconds."""
     made = f"*/**/streams/{int(stream.id.rpartition('-')[2]):010}/*-1.log"
     began = time.monotonic()
     while len([*trial.folder.glob(made)]) < 3 * (stream.segments - 1):

@@ -1,4 +1,4 @@
-"""`python with_aiokafka.py NODES NUMBERS COPIES`: see `clients.py`."""
+"""The aiokafka client for `clients.py`: `python with_aiokafka.py NODES NUMBERS COPIES`."""
 
 import asyncio
 import sys
@@ -31,7 +31,10 @@ def tell_sent(number: str, sent: asyncio.Future[object]) -> None:
 
 
 class Handover(ConsumerRebalanceListener):
-    """The transactional copier from `docs/kafka.md`, for one partition."""
+    """Holds the copier's transactional producer, and closes it when the partition is revoked.
+
+    It follows the example in `docs/kafka.md`, for one partition.
+    """
 
     def __init__(self) -> None:
         self.busy = asyncio.Lock()
@@ -52,7 +55,10 @@ class Handover(ConsumerRebalanceListener):
 
 
 async def copy() -> None:
-    """Copy in transactions. A producer fails if a node dies while it asks for its coordinator."""
+    """Copy records in transactions, and replace the producer after any Kafka error.
+
+    An aiokafka producer fails permanently if a node dies while it looks up its coordinator.
+    """
     options = GROUP | {"group_id": NUMBERS, "isolation_level": "read_committed"}
     handover, consumer = Handover(), AIOKafkaConsumer(**AT, **options)
     consumer.subscribe([NUMBERS], listener=handover)

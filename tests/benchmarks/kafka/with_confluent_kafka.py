@@ -1,4 +1,7 @@
-"""`python with_confluent_kafka.py NODES NUMBERS COPIES`: see `clients.py`."""
+"""The confluent-kafka client for `clients.py`.
+
+Usage: `python with_confluent_kafka.py NODES NUMBERS COPIES`.
+"""
 
 import os
 import sys
@@ -48,8 +51,7 @@ def copy() -> None:
 
 
 def copy_some(consumer: Consumer, producer: Producer) -> None:
-    """Copy the available records in one transaction.
-    If the transaction is lost, read them again."""
+    """Copy the available records in one transaction; if it must abort, rewind the consumer."""
     records = [each for each in consumer.consume(500, timeout=0.05) if each.error() is None]
     if not records:
         return

@@ -1,4 +1,4 @@
-"""`python with_faststream.py NODES NUMBERS`: see `clients.py`."""
+"""The FastStream client for `clients.py`: `python with_faststream.py NODES NUMBERS`."""
 
 import asyncio
 import sys

@@ -1,6 +1,6 @@
-"""`python with_kafka_python.py NODES NUMBERS`: see `clients.py`.
+"""The kafka-python client for `clients.py`: `python with_kafka_python.py NODES NUMBERS`.
 
-Uses no transactions: if a coordinator dies, version 3.0.13 may drop the request for it and hang.
+It uses no transactions, because version 3.0.13 can hang when a transaction coordinator dies.
 """
 
 import sys

@@ -16,8 +16,7 @@ from support.runbooks import Runbook
 
 
 async def sends(trial: Trial, records: int = 200_000, rounds: int = 5) -> None:
-    """Throughput of each Python client's `send` with 100-byte records,
-    until all are acknowledged."""
+    """Measure the throughput of each Python client's `send`, with 100-byte records."""
     value = os.urandom(100)
 
     async def with_asyncio() -> None:
@@ -42,7 +41,7 @@ async def sends(trial: Trial, records: int = 200_000, rounds: int = 5) -> None:
 
 
 async def restarts(trial: Trial, rounds: int = 5, rate: float = 200.0, quiet_s: int = 10) -> None:
-    """A rolling restart of all nodes, following docs/runbooks/upgrade.md.
+    """Measure append latency during rolling restarts that follow docs/runbooks/upgrade.md.
 
     Appends of 1 KB continue at a fixed rate, and none may fail.
     """

@@ -31,11 +31,12 @@ GROWTH_MIB_MAX = 32
 async def archive(
     trial: Trial, rounds: int = 5, mib: int = 256, appends: int = 20_000, memory_mib: int = 2048
 ) -> None:
-    """Append throughput of three nodes with and without the archiver, interleaved; then a restore.
+    """Compare append throughput with and without the archiver, and time a restore from the archive.
 
-    Archiving may lower the throughput by 25 %. Replay must be five times as fast as the appends
-    were; its time excludes the restore of the empty backup. The archiver's memory may grow by
-    32 MiB (two pieces) between an eighth of `memory_mib` and all of it.
+    Fails if archiving lowers the throughput by more than 25 %, or if replaying the archive is not
+    at least five times as fast as the appends were. Replay time excludes restoring the empty base
+    backup. Then `memory_mib` MiB are appended: after the first eighth, the archiver's peak memory
+    may grow by at most 32 MiB.
     """
     async with ProcessCluster.running(trial.folder) as cluster, AsyncClient(cluster.urls) as log:
         loads = {

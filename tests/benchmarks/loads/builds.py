@@ -3,8 +3,9 @@
     git worktree add ../earlier COMMIT && make -C ../earlier .venv/.installed
     python -m benchmarks builds ../earlier
 
-This file is also the program that runs a build's nodes. That program imports `tools` from its own
-checkout, so it may use only what earlier builds provide.
+This file also runs as a script, once per build, to start and measure that build's nodes. The script
+imports the benchmark helpers from that build's checkout, so it may use only helpers that earlier
+builds have.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ FAILOVERS = ("kill_leader", "freeze_leader", "transfer_leadership")
 
 
 def builds(trial: Trial, earlier: Path, rounds: int = 12, only: str = "") -> None:
-    """Batches, catch-up, 100 subscribers and failovers, interleaved with an earlier checkout.
+    """Compare this checkout with `earlier` on batched appends, reads, subscribers and failovers.
 
-    Each build has its own clients and three nodes, which run throughout. CPU time covers all nodes
-    and clients. A gap is the longest time without an acknowledgement, with an append every 5 ms.
-    `only` selects cases by substring. A round of all cases takes a minute.
+    Each build has its own clients and three nodes, which run throughout; the builds take turns. CPU
+    time covers all nodes and clients. A gap is the longest time without an acknowledgement, with an
+    append every 5 ms. `only` selects cases by substring. A round of all cases takes a minute.
     """
     names = [name for name in (*(case.name for case in CASES), *FAILOVERS) if only in name]
     with ExitStack() as stack:

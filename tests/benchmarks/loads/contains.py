@@ -23,7 +23,7 @@ HIT_EVERY = 1000
 """One in this many lines matches, which is one per batch."""
 SEARCHES = 3
 SINGLE, SINGLE_SHARE = "appended one at a time", 50
-"""The case that searches one-record batches, and the factor by which its stream is shorter."""
+"""The name of the case that searches one-record batches; its stream has 1/50 of the lines."""
 ALONE, BESIDE = "appends alone", "appends during searches"
 
 
@@ -35,7 +35,7 @@ def plain(number: int) -> Record:
 
 
 def as_json(number: int) -> Record:
-    """Return a line with headers, in JSON; every tenth has escapes."""
+    """Return `plain(number)` as a JSON record with headers; every tenth has additional escapes."""
     stamp, level, host, message = plain(number).value.decode().split(" ", 3)
     message += ' user="Jürgen"\n' if number % 10 == 0 else ""
     value = json.dumps({"time": stamp, "level": level, "host": host, "message": message})
@@ -43,7 +43,7 @@ def as_json(number: int) -> Record:
 
 
 def in_cyrillic(number: int) -> Record:
-    """Return a line of 240 bytes in JSON, most of it escapes."""
+    """Return a JSON log line of 240 bytes, mostly Cyrillic text written as Unicode escapes."""
     event = "ошибка оплаты" if number % HIT_EVERY == 7 else "заказ оплачен"
     line = {"n": number, "level": "INFO", "message": f"запрос пользователя: {event}"}
     return Record(json.dumps(line).encode())
@@ -52,11 +52,12 @@ def in_cyrillic(number: int) -> Record:
 async def contains(
     trial: Trial, lines: int = 1_000_000, rounds: int = 5, seconds: float = 5.0, rate: float = 200.0
 ) -> None:
-    """Search the leader of three nodes for text that one line in 1,000 contains.
+    """Measure the leader's CPU time to search for text that one line in 1,000 contains.
 
-    Lines have about 100 bytes, or 150 and two headers as JSON, in batches of 1,000. Lines that were
-    appended one at a time are measured too, without a limit. Then appends of 1 KB at a fixed rate
-    are measured alternately with and without continuous searches.
+    Lines have about 100 bytes, or 150 and two headers as JSON, in batches of 1,000. A search may
+    take 1 µs per line; that limit does not apply to lines that were appended one at a time. Then
+    1 KB appends run at a fixed rate, with and without continuous searches, which may raise their
+    p99 latency by at most half.
     """
     async with cute_cluster(trial.folder) as cluster:
         leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""Snapshots and backups of many small streams, while others are created and deleted."""
+"""Benchmarks of snapshots and backups of many small streams over slow links."""
 
 from __future__ import annotations
 
@@ -48,13 +48,14 @@ async def copies(
     streams: int = 5000,
     only: str = "",
 ) -> None:
-    """A new node's snapshot over a round trip of 150 ms, and a backup to S3 with 30 ms of latency.
+    """Time a new node's snapshot over a 150 ms round trip, and a backup to S3 with 30 ms latency.
 
-    One node gets 150 small appends a second, over all streams in turn. The snapshot of `partitions`
-    streams and the backup of `stored` alternate with the checkout `earlier`, and must take a fifth
-    of its time. Then this build copies `streams` streams while one is created and deleted each
-    second, and must need one attempt. A snapshot's time runs from its offer until it is verified
-    and durable; a backup's is that of the command. `only` selects rows by substring.
+    Throughout, one node gets 150 small appends a second, spread over all streams. A snapshot of
+    `partitions` streams and a backup of `stored` streams run alternately with this build and the
+    checkout `earlier`; this build may take at most a fifth of the time. Then this build copies
+    `streams` streams while one is created and one deleted each second, and must succeed on the
+    first attempt. A snapshot is timed from its offer until it is verified and durable, a backup for
+    the whole command. `only` selects rows by substring.
     """
     builds = {"now": _importing(trial, "now", ROOT), "earlier": _importing(trial, "old", earlier)}
     for name, copy, count in (("snapshot", _snapshot, partitions), ("backup", _backup, stored)):
@@ -81,7 +82,7 @@ def _importing(trial: Trial, name: str, checkout: Path) -> str:
 
 
 class TwoNodes(ProcessCluster):
-    """The voter n1 and the new node n2, which reach each other through `_delaying`."""
+    """A cluster of the voter n1 and the new node n2, with a delay on their Raft connections."""
 
     def __init__(self, folder: Path, python_path: str) -> None:
         super().__init__(folder, 2, SETTINGS)
@@ -108,7 +109,11 @@ class TwoNodes(ProcessCluster):
 async def _loaded(
     folder: Path, python_path: str, count: int, deletes: bool = False
 ) -> AsyncIterator[TwoNodes]:
-    """Yield a cluster whose first node has `count` active streams, and has dropped its log."""
+    """Yield a cluster in which only n1 runs, with `count` streams that keep getting appends.
+
+    n1 has dropped the start of its Raft log, so a new node needs a snapshot. With `deletes`, a
+    stream is also created and one deleted every second.
+    """
     folder.mkdir()
     cluster = TwoNodes(folder, python_path)
     async with AsyncExitStack() as stack:
@@ -179,7 +184,8 @@ async def _snapshot(cluster: TwoNodes) -> dict[str, float]:
 async def _slow_bucket() -> AsyncIterator[dict[str, str]]:
     """Serve an S3 bucket from memory, and yield the environment variables that point to it.
 
-    It only adds the delay `STORE_S`; moto would use as much time again on the same CPUs.
+    Each request is delayed by `STORE_S`. moto is not used: its own CPU time would double that
+    delay.
     """
     objects: dict[str, bytes] = {}
 

@@ -1,8 +1,9 @@
 """Count the work that each process does for one small append, instead of timing it.
 
-    python -m benchmarks.loads.counts DOOR URL
+    python -m benchmarks.loads.counts PROTOCOL URL
 
-runs a client, which reads a number from each input line and appends that many records one by one.
+runs the client process, for the protocol `frames`, `HTTP` or `Kafka`. It reads a number from each
+input line, and appends that many records one by one.
 """
 
 from __future__ import annotations
@@ -37,19 +38,22 @@ OURS: Final = ("cute_logger/", "pysyncobj/")
 SEND: Final = "peers/links.py:Outbound.send"
 TOKEN: Final = "a-root-token-for-counting"
 NAMED: Final = 6
-"""The number of most frequent system calls that the report names."""
+"""How many of the most frequent system calls the report lists."""
 _VALUE: Final = b"x" * 1000
 
 Append: TypeAlias = Callable[[], Awaitable[Any]]
 Look: TypeAlias = Callable[
     [Path, Mapping[str, int], Callable[[], None], int], dict[str, dict[str, Any]]
 ]
-"""A measurement. Takes a folder, pids by process, an append function and a count;
-returns results by process."""
+"""A function that counts each process's work per append; it returns the counts by process name.
+
+Its arguments are a scratch folder, the pids by name, a function that makes the appends, and the
+number of appends that this makes.
+"""
 
 
 async def counts(trial: Trial, appends: int = 400, only: str = "frames,HTTP,Kafka") -> None:
-    """Calls of our Python functions, system calls, wake-ups and messages for one append of 1 KB.
+    """Count Python calls, system calls, wake-ups and Raft messages per append of 1 KB.
 
     Counts vary less between machines and runs than times do, although other load still raises them.
     Messages are those to other nodes, heartbeats included. Needs strace.
@@ -73,7 +77,7 @@ async def counts(trial: Trial, appends: int = 400, only: str = "frames,HTTP,Kafk
 
 @asynccontextmanager
 async def _cluster(folder: Path, path: str, *, is_secure: bool) -> AsyncIterator[ProcessCluster]:
-    """Yield nodes; they and all processes started meanwhile have `path` as their PYTHONPATH."""
+    """Run a cluster with `path` as PYTHONPATH, which processes started in the block inherit too."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("COUNTED", str(folder))
         patch.setenv("PYTHONPATH", path)
@@ -159,7 +163,7 @@ def _look_at_python(
 
 
 def _calls(folder: Path, pid: int) -> dict[str, int]:
-    """Return a process's call counts since the previous request."""
+    """Return a process's Python call counts by function, and reset them."""
     path = folder / f"{pid}.json"
     os.kill(pid, signal.SIGUSR2)
     deadline = time.monotonic() + 30
@@ -178,7 +182,7 @@ def _sleeps(pid: int) -> int:
 
 
 def _summary(log: Path, appends: int) -> dict[str, float]:
-    """Parse strace's summary: a line per system call that ends with its name, then the total."""
+    """Return the system calls per append, by name, from the output of `strace --summary-only`."""
     rows = [line.split() for line in log.read_text().splitlines()[2:-2]]
     return {row[-1]: int(row[3]) / appends for row in rows}
 

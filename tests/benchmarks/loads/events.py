@@ -43,7 +43,7 @@ def cpu_ms(pids: Iterable[int]) -> float:
 
 
 async def index_all(log: AsyncClient, pids: list[int]) -> None:
-    """Create the indexes, and wait until the nodes have built them and checked them once."""
+    """Create the indexes, and wait until they are ready and the nodes' CPU use is back to idle."""
     for name, on in INDEXES.items():
         await log.create_index(STREAM, name, on)
     async with asyncio.timeout(QUIET_WITHIN_S):
@@ -58,12 +58,13 @@ async def index_all(log: AsyncClient, pids: list[int]) -> None:
 async def conditions(
     trial: Trial, records: int = 200_000, rounds: int = 5, seconds: float = 3.0, rate: int = 200
 ) -> None:
-    """Three nodes, a stream with three indexes, and eight writers that append single events.
+    """Compare the cost of conditional and plain appends on three nodes, with three indexes.
 
-    Each event is the first of its aggregate, which its condition checks over the whole stream. CPU
-    time is per append, summed over all nodes, minus their idle use. The writers append a total of
-    `rate` events a second at random times, or at full speed in lockstep. In lockstep a plain append
-    is cheapest, because eight share an entry. The limit applies to the fixed rate.
+    Eight writers append single events. Each event starts a new aggregate, so its condition covers
+    the whole stream. CPU time is per append, summed over all nodes, minus their idle use. The
+    writers append either `rate` events a second in total, at random times, or as fast as they can
+    ("flat out"), which favours plain appends because eight of them share a Raft entry. Fails if, at
+    the fixed rate, a condition that holds raises the CPU time by more than 20 %.
     """
     names = (f"new-{number}" for number in itertools.count())
     kinds: dict[str, Callable[[str], dict[str, object]]] = {
@@ -132,10 +133,10 @@ async def conditions(
 async def aggregates(
     trial: Trial, records: int = 500_000, batch: int = 100, loads: int = 300, rounds: int = 3
 ) -> None:
-    """Load aggregates from one node; each has 100 events, spread evenly over the stream.
+    """Measure the time to load an aggregate of 100 events that are spread evenly over a stream.
 
-    Results are per load. The first load finds each event in its batch, in memory or in a file;
-    later loads find it in the node's record cache.
+    There is one node. The first load of an aggregate extracts each event from its batch, in memory
+    or in a file; later loads find the events in the node's record cache.
     """
     count = records // EVENTS
     unread = iter(range(count))

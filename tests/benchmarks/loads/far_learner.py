@@ -1,4 +1,4 @@
-"""The first site's latency with and without a learner at a second site."""
+"""A benchmark of append latency with and without a learner at a distant second site."""
 
 from __future__ import annotations
 
@@ -29,11 +29,12 @@ async def far_learner(
     seconds: float = 15.0,
     rounds: int = 7,
 ) -> None:
-    """Append latency at the first site, timed from each scheduled start; rows are interleaved.
+    """Compare append latency with no learner, with a distant one, and while that one catches up.
 
-    Hosts are network namespaces, and the link between the sites delays each frame. To act like a
-    separate machine, the learner keeps its data in memory and runs at idle priority, as does the
-    link. The partition lasts a third of a row's run. Needs root.
+    Latency is timed from each append's scheduled start. Hosts are network namespaces, and the link
+    between the sites delays each packet. The learner keeps its data in memory, and it and the link
+    run at idle priority, so that they compete with the voters as little as a separate machine
+    would. Before the catch-up, the link is cut for a third of `seconds`. Needs root.
     """
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         async with two_sites(trial.folder, round_trip_ms / 1000) as sites:

@@ -1,4 +1,4 @@
-"""Filters and counts on log lines, compared with jq, grep and DuckDB; their effect on appends."""
+"""Benchmarks of filters and counts on log lines, compared with jq, grep and DuckDB."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ async def filters(
     seconds: float = 5.0,
     rate: float = 200.0,
 ) -> None:
-    """JSON log lines without an index are filtered by two fields, and counted by minute and level.
+    """Measure filtering JSON log lines by two fields, and counting them by minute and level.
 
-    Their messages are drawn from the files `*.log` in the folder `logs`, or else generated. The CPU
-    time is that of the node and the Python client together; jq, `grep -F` and DuckDB with one
-    thread read the same lines from an uncompressed file. Ten minutes from the middle of the stream
-    are compared with ten minutes of a stream a tenth as long. Then appends of 1 KB at a fixed rate
-    alternate between running alone and beside four scans. There is one node.
+    There is one node, and no index. The messages come from the files `*.log` in the folder `logs`,
+    or else are generated. CPU time covers the node and the Python client; jq, `grep -F` and
+    single-threaded DuckDB read the same lines from an uncompressed file. The benchmark also
+    compares reading ten minutes from this stream and from one a tenth as long, and the latency of
+    1 KB appends with and without four concurrent scans.
     """
     path = trial.folder / "lines.jsonl"
     async with cute_cluster(trial.folder, 1) as cluster:
@@ -123,7 +123,7 @@ def _cpu_s(node: int) -> float:
 
 
 def _methods(log: AsyncClient, path: Path) -> dict[str, dict[str, Method]]:
-    """Return the methods of answering each query; all except grep must return the same result."""
+    """Return the tools to compare, by query and name. All but grep must give the same result."""
     offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
     database = duckdb.connect(config={"threads": 1, **offline})
     columns = "{time: 'VARCHAR', level: 'VARCHAR', service: 'VARCHAR'}"

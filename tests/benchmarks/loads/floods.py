@@ -17,7 +17,7 @@ KINDS = [*FLOODS, *RAFT_FLOODS, *RAFT_TLS_FLOODS]
 
 
 async def floods(trial: Trial, seconds: float = 10.0, only: str = "") -> None:
-    """A legitimate client appends while hostile clients flood the leader, one kind at a time.
+    """Measure a legitimate client's appends while the leader is flooded, one flood at a time.
 
     Floods target the client port and the Raft port. Each append uses a new connection, alternately
     to the leader and to a follower. Memory is the leader's growth during the flood. Targets: p99

@@ -20,7 +20,7 @@ class Case(NamedTuple):
     create: bool = True
     wait: bool = False
     share: float = 1
-    """Fraction of the lines that the case logs."""
+    """The number of lines that this case logs, as a multiple of `lines`."""
     pause_s: float = 0
     threads: int = 1
 
@@ -38,9 +38,10 @@ CASES = {
 async def handler(
     trial: Trial, file: str = "/var/log/dpkg.log", lines: int = 50_000, rounds: int = 3
 ) -> None:
-    """Log the lines of a file as JSON through a `LogHandler` to three nodes, repeating the file.
+    """Measure the cost of logging a file's lines through a `LogHandler` to three nodes.
 
-    The bytes are those of one node's segments. No line may be lost.
+    The file is repeated as needed. Bytes per line are those in one node's segments. Fails if a line
+    is lost.
     """
     texts = (await asyncio.to_thread(Path(file).read_text, errors="replace")).splitlines()
     trial.remark(f"The file's lines have {sum(map(len, texts)) / len(texts):.0f} characters.")

@@ -1,4 +1,4 @@
-"""More log lines than the nodes' disks hold, moved to a real S3 server by `cute history copy`."""
+"""A benchmark in which `cute history copy` moves more logs to S3 than the nodes' disks can hold."""
 
 from __future__ import annotations
 
@@ -61,12 +61,13 @@ async def history(
     logs: str = "",
     weed: str = "weed",
 ) -> None:
-    """Three nodes with `disk_mib` of disk each take `mib` of JSON log lines, beside a copy to S3.
+    """Append `mib` MiB of log lines to nodes with `disk_mib` MiB disks, while copying them to S3.
 
-    The messages are the lines of the files `*.log` below `logs`, or else generated ones. The server
-    is SeaweedFS on loopback. A copy with a trim starts after every `step_mib`, while appends go on.
-    History and nodes together must have every line once. Then `lines` lines are appended by OTLP
-    and copied, in turns. Wanted: under 400 MiB, 25 bytes for a real line, and at least OTLP's rate.
+    The messages come from the files `*.log` below `logs`, or else are generated. The S3 server is
+    SeaweedFS on loopback. After every `step_mib`, a copy runs and trims the stream while appends
+    continue. At the end, S3 and the nodes together must have every line exactly once. Then each
+    round ingests `lines` lines by OTLP and copies them. Fails if a copy needs 400 MiB of memory, a
+    line from `logs` takes over 25 bytes in S3, or copying is slower than OTLP ingestion.
     """
     if reason := disks.why_not() or (not shutil.which(weed) and f"there is no program {weed}"):
         raise SystemExit(reason)
@@ -102,7 +103,7 @@ class Copier:
         self.timeouts = 0
 
     async def run(self, stream: str, *options: str, **variables: str) -> tuple[Any, str]:
-        """Run the command; return its result for the stream, and its stderr."""
+        """Run `cute history copy`; return its JSON result for the stream, and its stderr."""
         words = (sys.executable, "-c", MEASURED, "history", "copy", stream, URL, "--json", *options)
         environment = os.environ | self.variables | variables
         done = await asyncio.to_thread(
@@ -119,7 +120,7 @@ class Copier:
         return json.loads(result)["streams"][0], done.stderr
 
     async def idle_requests(self) -> int:
-        """Return the number of requests to S3 of a run with nothing new."""
+        """Run a copy that has nothing new to copy, and return how many S3 requests it made."""
         cpu_s = self.cpu_s
         result, told = await self.run("logs", "--trim-older-than=1h", S3FS_LOGGING_LEVEL="DEBUG")
         assert not result["records"]
@@ -141,7 +142,10 @@ def _messages(logs: str) -> list[tuple[str, str, str]]:
 
 
 def _batches(messages: list[tuple[str, str, str]]) -> Iterator[list[RecordRow]]:
-    """Yield lines without end, one every 20 ms on average from 90 days ago, with a header each."""
+    """Yield endless batches of 2,000 JSON log lines, each with a `level` header.
+
+    Timestamps start 90 days ago, and advance by 20 ms per line on average.
+    """
     random, names = Random(1), ("level", "service", "message")
     tails = cycle(
         (json.dumps(dict(zip(names, each, strict=True)))[1:].encode(), {"level": each[0]})
@@ -222,7 +226,7 @@ async def _overflow(
 
 
 def _digest_of_history(variables: dict[str, str]) -> tuple[Any, int, int, int]:
-    """Return the digest of the values by offset, and the counts of lines, bytes and files."""
+    """Read the Parquet files in S3; return the values' digest, and line, byte and file counts."""
     system = s3fs.S3FileSystem(endpoint_url=variables["AWS_ENDPOINT_URL"], key="k", secret="s")
     files = system.find(f"{URL}/stream=logs", detail=True)
     digest, count = xxhash.xxh3_128(), 0

@@ -1,4 +1,4 @@
-"""A secondary index of millions of records: build cost, and speedups from it and Bloom filters."""
+"""Benchmarks of building a secondary index, and of look-ups with it and with Bloom filters."""
 
 from __future__ import annotations
 
@@ -33,10 +33,11 @@ async def indexes(
     rounds: int = 5,
     seconds: float = 3.0,
 ) -> None:
-    """One node with records of 100 bytes on random keys, which are looked up without an index.
+    """Measure key look-ups and index builds on one node, with 100-byte records and random keys.
 
-    Then appends are measured alternately with and without an index build. Finally one index is
-    built completely and used for look-ups. `--records 10000000` is the full size.
+    First a missing key is looked up without an index. Then append throughput is measured
+    alternately with and without an index build in progress. Finally an index is built completely
+    and used for look-ups. `--records 10000000` is the full size.
     """
     used: list[bytes] = []
 

@@ -21,10 +21,10 @@ RECORDS = {
 
 
 async def jobs(trial: Trial, jobs: int = 200_000, workers: int = 2, rounds: int = 3) -> None:
-    """Worker processes with an empty job handler share a stream of 100-byte records.
+    """Measure how many jobs per second `workers` processes complete with an empty handler.
 
-    With 10,000 keys, each record waits for the previous one with its key. A job counts once its
-    completion is stored on a majority.
+    Records have 100 bytes. In the row `keys` they share 10,000 keys, and each job waits for the
+    previous one with its key. A job counts once its completion is stored on a majority.
     """
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         for number in range(rounds):

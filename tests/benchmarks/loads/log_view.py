@@ -31,10 +31,11 @@ VIEWS = {
 
 
 async def log_view(trial: Trial, lines: int = 5_000_000, rounds: int = 5) -> None:
-    """Read ten minutes from a stream of log lines (50 a second), and from one a tenth as long.
+    """Compare reading ten minutes of log lines from a long stream and from one a tenth as long.
 
-    The first read by time builds the time blocks, and is reported separately. Then Chromium, with
-    an empty cache, opens the log view of the long stream. There is one node.
+    There is one node, and the streams have 50 lines per second. The first read by time builds the
+    time index, and is reported separately. Then Chromium opens the log view with an empty cache,
+    and the time until its first lines appear is measured.
     """
     async with cute_cluster(trial.folder, 1) as cluster:
         node, end_ms = await cluster.leader(), int(time.time() * 1000)
@@ -91,7 +92,7 @@ def _ways(log: AsyncClient, stream: str, start_ms: int) -> dict[str, Callable[[]
 
 
 async def _until_idle(pid: int) -> None:
-    """Wait until the indexer has saved the blocks of all sealed segments."""
+    """Wait until the node's CPU use drops, which shows that its background indexing is done."""
     before_s = -1.0
     while (now_s := cpu_s(pid)) - before_s > 0.1:
         before_s = now_s

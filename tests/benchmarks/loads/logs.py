@@ -62,11 +62,12 @@ FORMS: dict[str, tuple[str, str, Callable[[list[tuple[int, str]]], bytes]]] = {
 async def logs(
     trial: Trial, folder: str = "/var/log", lines: int = 32_000, rounds: int = 5, mib: int = 64
 ) -> None:
-    """Send the lines of the files `*.log` in a folder through both log routes of one node.
+    """Send the lines of the files `*.log` in `folder` to one node, by OTLP and as plain log lines.
 
-    Requests have 512 lines, each with a time, host, service and level. Targets: at most 30 bytes a
-    line on disk, shippers' lines at least as fast as OTLP, and 100 MiB for one request of 64 MiB.
-    syslog-ng, if installed, relays the lines with the manual's settings, and with others.
+    Requests have 512 lines, each with a time, host, service and level. Targets: at most 30 bytes
+    per line on disk, `/v1/logs/lines` at least as fast as OTLP, and at most 100 MiB of additional
+    memory for one request of 64 MiB. If syslog-ng is installed, it also relays the lines, with the
+    manual's settings and with variants.
     """
     texts = list(islice(cycle(_texts(Path(folder))), lines))
     trial.remark(f"The lines have {sum(map(len, texts)) / lines:.0f} characters on average.")
@@ -157,7 +158,7 @@ async def _syslog_ng(trial: Trial, cluster: ProcessCluster, texts: list[str]) ->
 
 
 def _large(name: str, texts: list[str], size: int) -> bytes:
-    """Return a request of nearly `size` bytes, which repeats some lines."""
+    """Return a request body of nearly `size` bytes in the format `name`, by repeating lines."""
     part = FORMS[name][2]([*enumerate(texts[:: max(1, len(texts) // 2000)])])
     start, end, separator = {
         "OTLP": (b"", b"", b""),

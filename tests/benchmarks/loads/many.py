@@ -1,4 +1,4 @@
-"""Many connections, each with one small append in flight, in all three protocols and on NATS."""
+"""A benchmark of many connections with one small append in flight each, compared with NATS."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Protocol(NamedTuple):
 
     greeting: Callable[[int], bytes]
     request: Callable[[int], bytes]
-    """Builds a request. Like `greeting`, it takes the connection's number."""
+    """Returns the append request for the connection with the given number."""
     is_complete: Callable[[bytes], bool]
     """Returns whether a whole response has arrived; fails if it is an error."""
 
@@ -90,11 +90,11 @@ _NATS = Protocol(
 async def many(
     trial: Trial, rounds: int = 5, seconds: float = 2.0, connections: str = "1,32,256"
 ) -> None:
-    """Each connection to the leader appends 1 KB at a time, and waits for the response.
+    """Measure 1 KB appends over many connections to the leader, each with one request in flight.
 
-    Raft entries, the leader's fsyncs, its packets to the followers, and CPU time are per append,
-    and show how much work appends share. If NATS JetStream is installed, it is interleaved with
-    Cute Logger, with an fsync on three replicas.
+    Raft entries, the leader's fsyncs, its packets to the followers, and CPU time are reported per
+    append, which shows how well concurrent appends are batched. If NATS JetStream is installed, it
+    gets the same load in turn, with an fsync on three replicas.
     """
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(cute_cluster(trial.folder))
@@ -200,7 +200,7 @@ def _repeat(
 
 
 def _packets(pid: int, ports: list[int]) -> float:
-    """Return how many packets with data a process has sent to these ports since it connected."""
+    """Return how many data packets a process has sent on its open connections on these ports."""
     asked = " or ".join(f"dport = :{port} or sport = :{port}" for port in ports)
     told = subprocess.run(
         ["ss", "--tcp", "--info", "--processes", "--oneline", "--no-header", asked],

@@ -21,10 +21,10 @@ STREAM = "millions"
 async def millions(
     trial: Trial, records: int = 10_000_000, restarts: int = 5, reads: int = 2000
 ) -> None:
-    """Restart time of a follower with many 100-byte records, and latency of random reads.
+    """Measure a follower's restart time and random read latency with many 100-byte records.
 
-    A start is timed until /readyz. Reads go over HTTP to that node, and to its files in this
-    process; the files are in the page cache by then.
+    A restart is timed until /readyz succeeds. Reads go over HTTP to that node, and then directly to
+    its files from this process; the files are in the page cache by then.
     """
     async with cute_cluster(trial.folder) as cluster:
         async with AsyncClient(cluster.servers) as log:

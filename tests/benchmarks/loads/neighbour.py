@@ -14,14 +14,14 @@ from benchmarks.tools.trial import Trial
 
 FILE_MIB = 64
 WAYS = {"no writer": 0, "syncs at the end": 1 << 30, "syncs each 64 MiB": 64, "syncs each MiB": 1}
-"""MiB that the writer writes between syncs, by row; 0 means no writer."""
+"""For each row of the report, the MiB that the other writer writes between syncs; 0 disables it."""
 
 
 def neighbour(trial: Trial, mib: int = 512, rate: float = 100.0, rounds: int = 5) -> None:
-    """Append 1 KB and fdatasync it a hundred times a second, as a write-ahead log does.
+    """Measure the latency of a 1 KB write and fdatasync, as in a WAL, while the disk is busy.
 
-    Another thread writes files of 64 MiB at `rate` MiB a second, as a node that catches up does,
-    and syncs them as each row specifies. The rows are interleaved.
+    The write repeats every 10 ms. Meanwhile another thread writes 64 MiB files at `rate` MiB a
+    second, like a node that catches up, and syncs them as often as each row says.
     """
     value = os.urandom(1000)
     for way, sync_mib in rounds * [*WAYS.items()]:

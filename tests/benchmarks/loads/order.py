@@ -30,10 +30,11 @@ async def order(
     places: int = 100,
     readers: int = 200,
 ) -> None:
-    """Records of 100 bytes in batches of 100, either spread over many streams or all in one.
+    """Compare reading records from many streams in global order with reading them from one stream.
 
-    Both layouts are read to the end from a follower, interleaved. Then pages of 500 records are
-    read from random cursors, and subscribers get single records as server-sent events.
+    Records have 100 bytes, in batches of 100, and are read from a follower. The benchmark also
+    measures the first page at `places` random Raft indexes, and the cost of delivering single
+    records to `readers` subscribers as server-sent events.
     """
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         first, last = await _fill(log, records, streams)
@@ -62,7 +63,10 @@ async def order(
 
 
 async def _fill(log: AsyncClient, records: int, streams: int) -> tuple[int, int]:
-    """Append the records in both layouts, and return the first and the last Raft index."""
+    """Append the records to the stream `one`, and also spread over the streams `many-N`.
+
+    Return the Raft indexes before and after.
+    """
     names = [f"many-{number}" for number in range(streams)]
     for name in (*names, "one"):
         await log.create_stream(name)
@@ -89,7 +93,7 @@ async def _read_all(pages: AsyncIterator[Any], records: int, pid: int) -> dict[s
 
 
 async def _deliver(url: str, readers: int, append: Callable[[], Awaitable[Any]], pid: int) -> float:
-    """Return the node's CPU time per event and subscriber, in µs."""
+    """Send 50 records to `readers` subscribers; return the node's CPU µs per delivered event."""
     async with AsyncExitStack() as stack:
         connector, accept = aiohttp.TCPConnector(limit=0), {"Accept": "text/event-stream"}
         session = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))

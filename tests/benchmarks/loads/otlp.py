@@ -26,12 +26,13 @@ _MARK = b"########"
 async def otlp(
     trial: Trial, lines: int = 1_000_000, kills: int = 10, senders: int = 6, rounds: int = 3
 ) -> None:
-    """Send log lines by OTLP in protobuf, 512 per request, round-robin to three nodes.
+    """Measure OTLP ingestion on three nodes, and check that leader kills lose no line.
 
-    A line has 80 characters, a trace id, three attributes and three of its resource. Each round
-    sends a fifth of the lines; the target is 50,000 a second. Then all are sent while leaders are
-    killed. Senders retry as OTLP specifies, on the next node. No line may be lost; duplicates are
-    counted.
+    Requests are protobuf, have 512 lines, and go to the nodes round-robin. A line has 80
+    characters, a trace id, three attributes and three resource attributes. Each round sends a fifth
+    of `lines` without faults; the target is 50,000 a second. Then all `lines` are sent while
+    leaders are killed. Senders retry on the next node as OTLP specifies, so duplicates are counted
+    but allowed.
     """
     count = -(-lines // BATCH)
     async with ProcessCluster.running(trial.folder) as cluster:

@@ -1,4 +1,4 @@
-"""Campaigns of `cute sim --app` on the examples of its guide."""
+"""Run many seeds of `cute sim --app` on the examples in docs/simulation.md."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ FOUND_WITHIN = 30
 
 
 def simulation(trial: Trial, seeds: int = 300, again: int = 20, only: str = "") -> None:
-    """Run the guide's examples, buggy and fixed, on all cores. The first `again` seeds are rerun in
-    other processes, and must give the same traces."""
+    """Simulate each example of the guide, with its bug and with the fix, on all cores.
+
+    The bug must be found within 30 seeds, and the fixed version must pass all of them. The first
+    `again` seeds are rerun in other processes, and must give the same traces.
+    """
     jobs = os.cpu_count() or 1
     for cured in (False, True):
         write_examples(trial.folder, cured=cured)

@@ -24,12 +24,12 @@ PROBED_RECORDS = 40_000
 async def streams(
     trial: Trial, count: int = 20_000, record_bytes: int = 5_000, idle_s: float = 10.0
 ) -> None:
-    """One node with many streams, each of which gets two appends.
+    """Measure one node's resource use with `count` streams, each of which gets two appends.
 
-    Another stream is searched and read from its files throughout, until a checkpoint covers the
-    appends. Memory is the growth of the anonymous memory, after the caches were filled. Bounds:
-    1,000 open files, 15 KB for each stream, 5 % of a core when idle, 10 s for a restart, and 0.5 s
-    for a read or a search.
+    Another stream is searched and read from disk throughout, until a checkpoint covers the appends.
+    Memory is the growth of anonymous memory after the caches were filled. Limits: fewer than 1,000
+    open files, 15 KB per stream, 5 % of a core when idle, 10 s for a restart, and 0.5 s for a read
+    or a search.
     """
     names = [f"chat-{number}" for number in range(count)]
     value = os.urandom(record_bytes)
@@ -77,7 +77,7 @@ async def streams(
 
 
 async def _idle_share(pid: int, seconds: float) -> float:
-    """Wait for `seconds`; return the process's CPU use in percent over the next `seconds`."""
+    """Let the process settle for `seconds`, then return its CPU percentage over as long again."""
     await asyncio.sleep(seconds)
     before = cpu_s(pid)
     await asyncio.sleep(seconds)
@@ -128,7 +128,7 @@ async def _probe(
 
 
 async def _follow(trial: Trial, log: AsyncClient, names: list[str]) -> None:
-    """Time the first pages of a pattern that matches all streams, and a tail from its end."""
+    """Time the first page of a pattern that matches all streams, and delivery to a subscriber."""
     for order in ("asc", "desc"):
         began = time.monotonic()
         page = await log.read_log_page("chat-*", order=order, limit=100)

@@ -32,10 +32,10 @@ DISK_BYTES = 8 << 30
 
 
 async def small(trial: Trial, rounds: int = 15, only: str = "nats") -> None:
-    """Single appends of 1 KB, interleaved with other systems: one at a time, and 500 a second.
+    """Compare the latency of single 1 KB appends with other systems, sequentially and at 500/s.
 
-    Runs on the folder's file system and, as root, also on an ext4 image in that folder, with a
-    journal as distributions set it up. CPU time is per record, for all nodes and the client.
+    Runs on the data folder's file system and, as root, also on an ext4 image with the default
+    journal settings. CPU time is per record, for all nodes and the client.
     """
     makers, missing = systems_of(only.split(","))
 
@@ -55,7 +55,7 @@ async def small(trial: Trial, rounds: int = 15, only: str = "nats") -> None:
 
 
 async def tls(trial: Trial, rounds: int = 15) -> None:
-    """Records of 1 KB, singly and in batches, to clusters with and without TLS, interleaved.
+    """Compare clusters with and without TLS, for single and batched appends of 1 KB records.
 
     CPU time is per record, for all nodes and the client.
     """
@@ -78,7 +78,7 @@ async def _take_turns(
     cases: Mapping[str, Case],
     rounds: int,
 ) -> None:
-    """Record a row for each running system, and compare it with the last system."""
+    """Run the cases on each system in turn, and report each one's ratios to the last system."""
     *others, baseline = running
     for _ in range(rounds):
         order = random.sample([*running], len(running))

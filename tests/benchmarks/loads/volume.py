@@ -30,8 +30,10 @@ SETTLED_S = 8.0
 
 
 async def memory(trial: Trial, mib: int = 1024, record_bytes: int = 1000) -> None:
-    """Each node's resident memory after 64 MiB and at the end.
-    None may grow by more than 60 MiB."""
+    """Measure each node's RSS after appending 64 MiB and again at the end.
+
+    Fails if any grows by more than 60 MiB.
+    """
     async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
         leader = await cluster.leader()
         await log.create_stream(STREAM)
@@ -52,9 +54,10 @@ async def catchup(
     rate: float = 200.0,
     quiet_s: int = 15,
 ) -> None:
-    """A follower that is far behind restarts while appends of 1 KB continue at a fixed rate.
+    """Measure how long a follower that missed `mib` MiB takes to catch up after a restart.
 
-    Catch-up is timed from its start until it is ready, including verification.
+    The time runs from its start until it is ready, including verification. Meanwhile 1 KB appends
+    run at a fixed rate, and their latency and the leader's memory are measured.
     """
     async with cute_cluster(trial.folder) as cluster:
         leader, away = await cluster.leader(), await cluster.follower()
@@ -80,11 +83,11 @@ async def backup(
     rate: float = 200.0,
     quiet_s: int = 15,
 ) -> None:
-    """Back up a cluster while appends of 1 KB continue at a fixed rate, then destroy and restore
-    it.
+    """Time a backup under load, then destroy the cluster and time its restore.
 
-    A second backup covers the records appended meanwhile. Every node of the new cluster must have
-    the same bytes as the old cluster, and a group must keep its offset.
+    The load is 1 KB appends at a fixed rate, which a second, incremental backup picks up. Every
+    node of the restored cluster must serve the same bytes as the old cluster, and a consumer group
+    must keep its offset.
     """
     place = str(trial.folder / "backups")
     async with cute_cluster(trial.folder) as cluster:
@@ -154,10 +157,10 @@ async def compaction(
     rate: float = 100.0,
     quiet_s: int = 15,
 ) -> None:
-    """Enable compaction on a stream of 100-byte records with few keys.
+    """Time the compaction of a stream of 100-byte records with few distinct keys, under load.
 
-    Until the files of all nodes have shrunk, appends of 1 KB continue at a fixed rate. At a quarter
-    of that rate, a follower serves reads of ten records at random offsets.
+    Until the files of all nodes have shrunk, 1 KB appends run at a fixed rate. At a quarter of that
+    rate, a follower serves reads of ten records at random offsets.
     """
     os.environ.update(CUTE_COMPACTION_BYTES_PER_S=pace, CUTE_COMPACTION_PERIOD="500ms")
     picked = random.Random(0)
@@ -197,8 +200,10 @@ def _stored_bytes(cluster: CuteSystem) -> list[int]:
 
 
 async def _until_settled(cluster: CuteSystem, before: int) -> float:
-    """Wait until the files of all nodes have shrunk and stopped changing;
-    return when they stopped."""
+    """Wait until the nodes' segment files are equal in size, under half of `before`, and stable.
+
+    Return the monotonic time of their last change.
+    """
     seen, since = _stored_bytes(cluster), time.monotonic()
     while not (min(seen) == max(seen) < before // 2 and time.monotonic() - since > SETTLED_S):
         await asyncio.sleep(0.2)

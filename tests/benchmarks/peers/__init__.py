@@ -1,8 +1,9 @@
-"""Other systems that store records durably on a majority, one module each.
+"""The systems that Cute Logger is compared with, one module each.
 
-Each module has a `System` (its servers, see `tools/systems.py`) and a `Target` (its standard Python
-client, see `cute_logger.node.cli.bench.target`), and reports why it is unavailable, if it is. The
-clients are listed in `requirements.txt`; none is a dependency of the product.
+Each module has a `System` (its servers, see `tools/systems.py`), a `Target` (its standard Python
+client, see `cute_logger.node.cli.bench.target`), and `why_not`, which returns the reason if the
+system is unavailable. The clients are listed in `requirements.txt`; none is a dependency of the
+product.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ def values_in(batch_bytes: int, value_bytes: int, values_max: int) -> int:
 
 
 class Processes:
-    """Named processes, each in its own session together with its children."""
+    """Starts and stops named processes and their children, each in a session of its own."""
 
     def __init__(self) -> None:
         self._started: dict[str, subprocess.Popen[bytes]] = {}
@@ -78,7 +78,7 @@ class Processes:
 
 
 class ThreeNodes:
-    """A system of three nodes: `_start_node` starts one of them, by its number."""
+    """Base class for a three-node cluster of another system; subclasses implement `_start_node`."""
 
     ports_count: ClassVar[int] = 6
     """Number of ports for all nodes; the first three are for clients."""
@@ -129,7 +129,7 @@ class ThreeNodes:
 
 
 def _sessions() -> list[tuple[int, int]]:
-    """Return every running process with its session."""
+    """Return the pid and session id of every running process."""
     found = []
     for entry in os.listdir("/proc"):
         if entry.isdecimal():

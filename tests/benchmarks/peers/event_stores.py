@@ -1,4 +1,4 @@
-"""Cute Logger, UmaDB and PostgreSQL as event stores, interleaved."""
+"""A benchmark that compares Cute Logger, UmaDB and PostgreSQL as event stores."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ START_S = 60
 
 
 class Tagged:
-    """A DCB recorder of `eventsourcing`. An aggregate is a tag; appends check a position."""
+    """An event store behind `eventsourcing`'s DCB (dynamic consistency boundary) recorder.
+
+    Each event is tagged with its aggregate's id, and appends are conditional on a log position.
+    """
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         factory = DCBInfrastructureFactory.construct(Environment("tagged", variables))
@@ -44,19 +47,18 @@ class Tagged:
         self.recorder.append([DCBEvent("E", DATA, [str(each)]) for each in aggregates])
 
     def append(self, aggregate: UUID, after: int | None) -> None:
-        """Append one event if the aggregate has none since `load` returned `after`."""
+        """Append one event; raise IntegrityError if the aggregate has any after `after`."""
         condition = DCBAppendCondition(DCBQuery([DCBQueryItem(tags=[str(aggregate)])]), after)
         self.recorder.append([DCBEvent("E", DATA, [str(aggregate)])], condition)
 
     def load(self, aggregate: UUID, after: int | None = None) -> tuple[int, int | None]:
-        """Return the number of events since `after`, and the `after` for the next call."""
+        """Return the aggregate's event count after position `after`, and the new position."""
         found = self.recorder.read(DCBQuery([DCBQueryItem(tags=[str(aggregate)])]), after=after)
         return len(list(found)), found.head
 
 
 class Versioned:
-    """An application recorder of `eventsourcing`, with the API of `Tagged`;
-    appends check a version."""
+    """Like `Tagged`, but with `eventsourcing`'s application recorder, which checks versions."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         factory = InfrastructureFactory.construct(Environment("versioned", variables))
@@ -116,7 +118,7 @@ class Store(NamedTuple):
 async def event_stores(
     trial: Trial, writers: int = 8, seconds: float = 5.0, rounds: int = 3, aggregates: int = 200
 ) -> None:
-    """Conditional appends of 100 B from several writer processes, and loads of one aggregate.
+    """Compare event stores on conditional 100-byte appends, and on loading one aggregate.
 
     Cute Logger has three nodes, the others one; all fsync. *Own*: each append starts a new
     aggregate, so none conflicts. *Shared*: all append to one aggregate, and read its new events
@@ -203,7 +205,7 @@ def _appends(
 
 
 _together: Any = None
-"""The barrier that all writer processes wait at, so that each gets exactly one job."""
+"""A barrier for the writer processes, so that they start together and each takes one pool task."""
 
 
 def _join(barrier: Any) -> None:
@@ -243,7 +245,7 @@ def _pairs(module: str, **variables: str) -> tuple[tuple[str, str], ...]:
 
 @contextmanager
 def _others(folder: Path) -> Iterator[dict[str, Store]]:
-    """Run UmaDB and PostgreSQL."""
+    """Run UmaDB and PostgreSQL, and yield their stores by name."""
     binaries = programs()
     if binaries is None:
         sys.exit("there is no PostgreSQL server: apt-get install postgresql")

@@ -82,7 +82,7 @@ class System(ThreeNodes):
 
 
 async def _ignore(error: Exception) -> None:
-    """Ignore a connection error: it also makes appends fail."""
+    """Ignore a connection error, which the appends that it breaks will report anyway."""
 
 
 class Target:

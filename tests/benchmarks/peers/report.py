@@ -20,14 +20,14 @@ OURS = CuteSystem.name
 BATCH_BYTES = (256 * 1024, 1024 * 1024)
 """Batch sizes tried for every system and record size; the better result is reported."""
 BATCHES_IN_FLIGHT = 5
-"""Batches in flight for every producer; each chooses its own number of records per batch."""
+"""The number of batches that a producer keeps in flight, which is the same for all systems."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     rounds: int
     heat_s: float
-    """Warm-up time before measuring, which lets a JVM compile."""
+    """Seconds of unmeasured load on a new cluster before its first case."""
     seconds: float
     warm_up_s: float
     catch_up_bytes: int
@@ -43,7 +43,7 @@ QUICK = Plan(1, 2.0, 1.5, 0.5, 2 * 1024 * 1024, 1, 2.0, 200)
 
 @dataclass
 class Findings:
-    """The results of one system with one client, one entry per round."""
+    """The results of one system with one client, over all rounds."""
 
     system: str
     cases: dict[str, list[Measured]] = field(default_factory=lambda: defaultdict(list))
@@ -158,10 +158,10 @@ def _percentiles(found: Findings, case: Case) -> str:
 
 
 def ratio_rows(all_findings: dict[str, Findings], plan: Plan) -> list[list[str]]:
-    """Return Cute Logger's throughput and latency as ratios to the other systems'.
+    """Return table rows with Cute Logger's throughput and latency as ratios to other systems'.
 
-    Each system is represented by its better client in each case. The best of all systems is
-    compared too.
+    In each case, a system counts with its fastest client. If there are several systems, a further
+    row compares with the best of them.
     """
     peers: dict[str, list[Findings]] = defaultdict(list)
     for found in all_findings.values():

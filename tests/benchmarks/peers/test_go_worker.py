@@ -1,4 +1,4 @@
-"""The Go load generators report missing tools, and their results can be merged with ours."""
+"""Tests that the Go load generators name the package that is missing to build them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The comparison report, built from known results."""
+"""Tests of the comparison report's ratios, with fixed results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BY_HTTP = title_of(CuteByHttp())
 
 
 def findings_of(system: str, rounds: list[int], late_s: float = 0.001) -> Findings:
-    """Return results with the same number of records in every case, one entry per round."""
+    """Return fake results in which every case handled `rounds[i]` records in round i."""
     found = Findings(system)
     latencies = Histogram()
     latencies.add(late_s)

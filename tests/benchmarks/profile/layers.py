@@ -129,7 +129,7 @@ async def profile(cluster: CuteSystem, case: Case, folder: Path) -> Profiled:
 
 
 def section(profiled: Profiled) -> str:
-    """Return a table for one case: CPU microseconds per record and milliseconds per MB."""
+    """Return one case's section of the report, with the CPU time per record and per MB by layer."""
     outcome, parts, records = profiled.outcome, profiled.parts, profiled.records
     megabytes = records * outcome.case.value_bytes / 1e6
     order = [*dict.fromkeys(name for name, _ in LAYERS), LOOP, SYSTEM]

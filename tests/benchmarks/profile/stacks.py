@@ -90,7 +90,7 @@ def package_roots() -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """One process under one load: CPU seconds by layer, or by thread."""
+    """One process's CPU seconds: by layer for the event loop, and by name for other threads."""
 
     seconds: dict[str, float]
     samples: int
@@ -117,7 +117,10 @@ def split_up(
     names: dict[int, str],
     samples: Counter[Spot],
 ) -> Profile:
-    """Divide the event loop's time among layers by their samples, and name the other threads."""
+    """Build a `Profile` from the threads' CPU times before and after sampling.
+
+    The event loop's user time is divided among the layers in proportion to their samples.
+    """
     spent: dict[str, float] = defaultdict(float)
     functions: dict[str, float] = defaultdict(float)
     for thread in after.user_s:

@@ -75,10 +75,10 @@ async def probe(log: AsyncClient) -> Call:
 async def paced(
     trial: Trial, calls: Mapping[str, tuple[Call, float]], quiet_s: float
 ) -> AsyncIterator[None]:
-    """Make each call at its rate, and record its latencies before and during the block.
+    """Run background calls at fixed rates, and record their latencies before and during the block.
 
-    Each call is timed from its scheduled start, so a stall counts for all calls that it delays. The
-    first failure ends the benchmark.
+    `calls` maps a name to a call and its rate per second. Each call is timed from its scheduled
+    start, so a stall counts for all calls that it delays. The first failure ends the benchmark.
     """
     taken: dict[str, list[float]] = {name: [] for name in calls}
 

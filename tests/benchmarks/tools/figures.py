@@ -23,7 +23,7 @@ TICK_S = 0.005
 TICK_TIMEOUT_S = 30.0
 TICKS_UNDER_WAY_MAX = 2000
 CALM_S = 1.0
-"""Writes count as resumed after this long without a gap in acknowledgements."""
+"""Writes count as resumed after this many seconds without a pause of `CALM_GAP_S` or more."""
 CALM_GAP_S = 0.25
 
 
@@ -45,7 +45,7 @@ class Measured:
         return self.nodes_cpu_us + self.outcome.client_cpu_us
 
     def figures(self) -> dict[str, float]:
-        """Return columns of a report: the rate of batches, or the latency of single appends."""
+        """Return report columns: CPU time, and throughput for a pipelined case, else latency."""
         if self.outcome.case.kind is Kind.PIPELINED:
             return {"records/s": self.outcome.records_per_s, "CPU µs": self.cpu_us}
         latency = self.outcome.latency_ms
@@ -149,7 +149,7 @@ class Ticks:
             self.failed += 1
 
     async def gap_s(self, moment: float) -> float:
-        """Wait until writes resume after `moment`; return the longest time without one."""
+        """Wait until writes are steady again; return the longest gap in acks since `moment`."""
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 await asyncio.sleep(0.05)
@@ -161,7 +161,7 @@ class Ticks:
 
 
 def is_calm(moments: list[float], now: float) -> bool:
-    """Whether the last second up to `now` had acknowledgements without a gap."""
+    """Return whether the second before `now` has no gap of `CALM_GAP_S` between `moments`."""
     recent = [at for at in moments if at >= now - CALM_S]
     edges = [now - CALM_S, *recent, now]
     return all(b - a < CALM_GAP_S for a, b in itertools.pairwise(edges))
@@ -183,7 +183,10 @@ class Failovers:
 async def fail_over(
     system: System, take_leader_away: Callable[[], Awaitable[None]], times: int
 ) -> Failovers:
-    """Fail over repeatedly under a light load; check that all acknowledged records are present."""
+    """Remove and restore the leader `times` times under a light load, and measure the write gaps.
+
+    The result also counts lost and duplicated records; the caller decides whether to fail.
+    """
     target = system.target()
     stream = "failover"
     try:

@@ -82,7 +82,7 @@ def busy_share(seconds: float = 1.0) -> float:
 
 
 def _synced_writes(folder: Path, rounds: int) -> tuple[Histogram, Histogram]:
-    """Time synced appends to an empty file, then synced overwrites of a zero-filled file."""
+    """Return the latencies of fdatasynced writes that extend a file, and that overwrite zeros."""
     block = os.urandom(BLOCK_BYTES)
     results = []
     for is_filled in (False, True):

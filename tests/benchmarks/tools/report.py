@@ -75,7 +75,7 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> float | None:
 
 
 def how_run(module: str, busy: float) -> str:
-    """Return a sentence with the command, and the share of the CPUs that other processes used."""
+    """Return the report's sentence that names the command and how busy the CPUs were before it."""
     command = " ".join([f"benchmarks.{module}", *sys.argv[1:]])
     return f"`{command}`; {100 * busy:.0f} % of the processors were busy before it began."
 
@@ -90,7 +90,7 @@ def machine_table(description: Mapping[str, str], limits: Mapping[str, float]) -
 
 
 def write(folder: Path, name: str, text: str, raw: object, plots: Mapping[str, str]) -> Path:
-    """Write `NAME.md`, `.json` and one SVG for each plot; return the first."""
+    """Write the report as Markdown, JSON and one SVG per plot; return the Markdown file's path."""
     folder.mkdir(parents=True, exist_ok=True)
     shown = "".join(f"\n![{plot}]({name}-{plot}.svg)\n" for plot in plots)
     path = folder / f"{name}.md"

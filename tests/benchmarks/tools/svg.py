@@ -73,7 +73,7 @@ def lines(
 
 
 def number(value: float) -> str:
-    """Format with three significant digits or the whole integer part, and thousands separators."""
+    """Format a number with thousands separators and at least three significant digits."""
     if value == 0:
         return "0"
     digits = max(0, 2 - math.floor(math.log10(abs(value))))

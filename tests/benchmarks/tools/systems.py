@@ -98,7 +98,7 @@ class CuteSystem:
         self.nodes[node] = await start_node(place, self._places)
 
     async def leader(self) -> NodeProcess:
-        """Wait until all running nodes agree on a leader."""
+        """Wait until all running nodes agree on a leader, and return it."""
         return self.nodes[await wait_for_leader([*self.nodes.values()])]
 
     async def follower(self) -> NodeProcess:
@@ -138,7 +138,7 @@ class CuteSystem:
             await client.transfer_leadership()
 
     async def kill_all(self) -> None:
-        """Kill all nodes at once, like a power failure that loses no written data."""
+        """Kill all nodes at once with SIGKILL, and wait until they have exited."""
         for node in self.nodes.values():
             node.signal(signal.SIGKILL)
         await asyncio.gather(*(node.process.wait() for node in self.nodes.values()))
@@ -162,7 +162,7 @@ class CuteSystem:
 
 
 class CuteByHttp(CuteSystem):
-    """Sends single appends over plain HTTP instead of the client's framed protocol."""
+    """A Cute Logger cluster whose load generator appends over HTTP, not the framed protocol."""
 
     client = "HTTP"
     worker = (sys.executable, "-m", "benchmarks.tools.http_worker")
@@ -174,7 +174,7 @@ async def metrics_of(node: NodeProcess) -> dict[str, float]:
 
 
 def plain_metrics(text: str) -> dict[str, float]:
-    """Read the metrics without labels."""
+    """Parse Prometheus text, and return the metrics that have no labels."""
     lines = [line.split() for line in text.splitlines() if line and line[0] not in "#"]
     return {name: float(value) for name, value, *_ in lines if "{" not in name}
 

@@ -1,4 +1,4 @@
-"""Failover measurements on an in-memory log: the length of the gap, and lost records."""
+"""Tests of `fail_over` against an in-memory log: gap lengths, lost records and duplicates."""
 
 from __future__ import annotations
 

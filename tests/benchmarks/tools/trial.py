@@ -43,7 +43,7 @@ class Trial:
             self.remark(f"**Failed: {otherwise}.**")
 
     def text(self) -> str:
-        """Return Markdown: a table for each set of columns, then the remarks."""
+        """Return the Markdown report: one table per set of columns, then the remarks."""
         tables = defaultdict[tuple[str, ...], list[list[str]]](list)
         for row, columns in self.rounds.items():
             tables[*columns].append([row, *(self._cell(row, column) for column in columns)])
@@ -61,7 +61,7 @@ class Trial:
 
 
 def spread(ours: Sequence[float], theirs: Sequence[float]) -> str:
-    """Return the median of the rounds' ratios, with the 95 % interval of the sign test."""
+    """Format the median ratio of paired rounds, with its 95 % confidence interval (sign test)."""
     ratios = sorted(a / b for a, b in zip(ours, theirs, strict=True))
     middle, reach = len(ratios) // 2, round(0.98 * len(ratios) ** 0.5)
     low, high = ratios[max(0, middle - reach)], ratios[min(len(ratios) - 1, middle + reach)]

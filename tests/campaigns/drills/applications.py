@@ -30,10 +30,10 @@ STUCK_S = 60
 
 
 async def applications(trial: Trial, kills: int = 20, program_every_s: float = 5.0) -> None:
-    """Run two order services, two log shippers and four workers, and feed them work.
+    """Run two order services, two log shippers and four workers while they and leaders are killed.
 
-    Leaders and programs are killed one at a time, and restarted. The programs' output is compared
-    with the expected output.
+    Each killed process is restarted. At the end, the streams that the programs wrote must have
+    exactly the expected records.
     """
     work = partial(keep_busy, trial.folder / "app.log", program_every_s)
     await note_drill(trial, "applications", work, kills * ["kill-leader"])
@@ -89,7 +89,7 @@ def _customer(text: bytes) -> bytes:
 
 
 def _due(count: int) -> dict[str, list[bytes]]:
-    """Return the markers of the records that each stream must contain at the end."""
+    """Return the fingerprints (`mark_of`) of the records expected in each output stream."""
     due, spent = defaultdict[str, list[bytes]](list), Counter[bytes]()
     for text in (b"%d" % number for number in range(count)):
         who = _customer(text)
@@ -111,7 +111,10 @@ async def _wait_for(log: AsyncClient, stream: str, count: int) -> None:
 
 
 async def _note_due(log: AsyncClient, report: Report, stream: str, due: list[bytes]) -> None:
-    """Report each expected record to the drill's checker as acknowledged at its correct offset."""
+    """Register the expected records with the drill's checker, as if they had been acknowledged.
+
+    Any other record in the stream is reported as a violation.
+    """
     records = log.read_iter(stream, consistency="linearizable")
     found = {mark_of(each.value, each.key): each.offset async for each in records}
     for offset, mark in enumerate(due):

@@ -22,7 +22,7 @@ from support.command import CUTE
 
 STREAM = "demo"
 TITLE = b"The texts of this machine, for a demo of Cute Logger"
-"""The first record, which identifies the text to the checker; other lines are not unique."""
+"""The first record. The drill's checker locates the text by it, because other lines can repeat."""
 FILES = {
     "/var/lib/dpkg": ("status", "available", "info/*.list", "info/*.md5sums"),
     "/usr/share": ("doc/**/changelog*", "doc/**/copyright", "common-licenses/*"),
@@ -35,7 +35,8 @@ async def demo(trial: Trial, kills: int = 2, lines_per_s: int = 50_000) -> None:
 
     The text comes from this machine: Debian's package database and documentation, both plain and
     compressed (to include arbitrary bytes), and the repository's history. `cute read` must return
-    every byte from every node. The gap of `kill-all` includes 1.5 s in which no node runs.
+    every byte from every node. The write gap reported for `kill-all` includes 1.5 s in which no
+    node runs.
     """
     faults = [*kills * ["kill-leader"], "kill-all"]
     await note_drill(trial, "demo", partial(_stream_text, lines_per_s), faults)
@@ -74,7 +75,7 @@ async def _cute(server: str, *words: str, **pipes: int) -> asyncio.subprocess.Pr
 
 
 def _lines() -> Iterator[bytes]:
-    """Yield the lines of this machine's text files; compressed files are also yielded raw."""
+    """Yield the lines of `FILES` and of the git history; gzip files both raw and decompressed."""
     for folder, patterns in FILES.items():
         for path in (path for pattern in patterns for path in sorted(Path(folder).glob(pattern))):
             with suppress(OSError):

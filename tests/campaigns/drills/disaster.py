@@ -1,4 +1,4 @@
-"""The loss of all nodes, their disks and the archiver, under load."""
+"""A drill that destroys all nodes and their disks under load, and restores from the archive."""
 
 from __future__ import annotations
 
@@ -63,11 +63,11 @@ class Store:
 
 
 async def disaster(trial: Trial, rounds: int = 1, outage_s: float = 15.0) -> None:
-    """Three nodes and the archiver are killed under load, and the nodes' disks are erased.
+    """Kill three nodes and the archiver under load, erase the disks, and check the restore.
 
-    The restore may lack at most the last 15 s, and no transaction may be torn. With S3, the
-    archiver is first killed and restarted, and the store then refuses requests and hangs, each for
-    `outage_s`.
+    At most the last 15 s of writes may be lost, and no transaction may be restored in part. This
+    runs with a folder and with S3 as the backup location. With S3, three outages of `outage_s` come
+    first: the archiver is down, then the store refuses requests, then it hangs.
     """
     for number in range(rounds):
         folder = trial.folder / f"folder-{number}"
@@ -138,7 +138,7 @@ async def _write(log: AsyncClient, acknowledged_at: list[float]) -> None:
 async def _restore(
     trial: Trial, row: str, folder: Path, url: str, variables: dict[str, str]
 ) -> int:
-    """Restore to a new node, check its transactions, and return their number."""
+    """Restore to a new node, check that its transactions are whole, and return how many it has."""
     folder.mkdir()
     node = ProcessCluster(folder, 1)
     target = ("--data", str(node.data_of("n1")), "--id=n1")

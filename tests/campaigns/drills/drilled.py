@@ -1,4 +1,4 @@
-"""Finite workloads for a drill (`cute_logger.testing.drill`)."""
+"""Run a drill (`cute_logger.testing.drill`) with a workload that finishes after the last fault."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ from cute_logger.testing.drill.workload import WorkloadFailed
 
 Figures = dict[str, float]
 Work = Callable[[list[str], Report, asyncio.Event], Awaitable[Figures]]
-"""A workload that runs against these nodes until the event is set, and then finishes. It records
-the expected contents of each stream in the report's `seen`, and returns its own results."""
+"""A workload. It takes the nodes' URLs, the drill's report, and an event that tells it to finish.
+
+It records its appends in `report.seen` for the drill to check, and returns its own measurements.
+"""
 COUNTED = ("lost", "doubled", "moved")
 
 
 async def drilled(
     cluster: CuteCluster, work: Work, faults: Iterable[str]
 ) -> tuple[Report, Figures]:
-    """Inject the faults while the workload runs; return the checked report and its results."""
+    """Inject the faults while `work` runs; return the drill's report and the result of `work`."""
     figures: Figures = {}
 
     async def workload(*_: object) -> None:
@@ -47,8 +49,7 @@ async def drilled(
 
 
 async def note_drill(trial: Trial, name: str, work: Work, faults: Iterable[str]) -> None:
-    """Run a drill on new nodes; record the workload's results, the gaps,
-    and the checker's counts."""
+    """Run a drill on a new cluster, and record its measurements and violations in `trial`."""
     with CuteCluster(trial.folder / name) as cluster:
         report, figures = await drilled(cluster, work, faults)
     kinds = Counter(violation.kind for violation in report.violations)

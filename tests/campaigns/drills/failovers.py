@@ -30,16 +30,16 @@ from cute_logger.testing.drill.observations import Append, ServedRecords, Violat
 
 STREAM = "numbers"
 AT_ONCE = 50
-"""Numbers to batch before pausing, so that the nodes get CPU time."""
+"""How many numbers the batching producer sends before it pauses to leave the nodes CPU time."""
 PAUSE_S = 0.01
 GROWTH_MIB_MAX = 10
 
 
 async def failovers(trial: Trial, kills: int = 30) -> None:
-    """Each Python client batches, appends singly and consumes while leaders are killed.
+    """Run each Python client's batched sends, single appends and consumer while leaders are killed.
 
-    The consumer has to see each number once, in its sender's order. No call may fail, and the
-    client's memory may not grow by more than 10 MiB after the first quarter.
+    The consumer must see each number once, in its sender's order. No call may fail, and the
+    client's memory may not grow by more than 10 MiB after the first quarter of the run.
     """
     for client in ("AsyncClient", "Client"):
         await note_drill(trial, client, partial(numbers, client), kills * ["kill-leader"])
@@ -48,7 +48,7 @@ async def failovers(trial: Trial, kills: int = 30) -> None:
 
 
 async def numbers(client: str, urls: list[str], report: Report, is_over: asyncio.Event) -> Figures:
-    """Run the client. The drill checks the nodes against its receipts; this checks its consumer."""
+    """Run the client process, pass its receipts to the drill, and check what its consumer saw."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", __name__, client, *urls),
         stdin=PIPE,

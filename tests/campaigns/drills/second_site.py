@@ -1,4 +1,4 @@
-"""The first site is lost, the second one takes over, and the first one returns."""
+"""A drill of a site failover: the first site is lost, the second takes over, the first returns."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ async def second_site(
     steady_s: float = 10.0,
     cut_s: float = 180.0,
 ) -> None:
-    """A partition, site loss, site failover, return with old disks and failback, by the runbook.
+    """Follow the runbook through a partition, the loss of a site, the failover and the failback.
 
-    Hosts are network namespaces, the link between the sites delays each frame, and a client at the
-    first site appends throughout. The link fails a second before the site does. No acknowledged
-    record may be stored twice, and each lost one must be recovered from the old folders. There are
-    two runs: the first site keeps its data, or starts empty (with a short partition). Needs root.
+    Hosts are network namespaces, the link between the sites delays each packet, and a client at the
+    first site appends throughout. The link fails a second before the site does, so some
+    acknowledged records are lost. Each of those must be recoverable from the old data folders, and
+    none may be stored twice. In one run the first site returns with its data; in a second, with a
+    shorter partition, it returns empty. Needs root.
     """
     for row, has_disks in (("keeps its data", True), ("begins empty", False)):
         folder = trial.folder / row.replace(" ", "-")

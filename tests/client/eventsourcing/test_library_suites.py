@@ -114,7 +114,7 @@ class TestNonInterleaving(OnCluster, persistence.NonInterleavingNotificationIDsB
 
 
 class Counters(CuteTrackingRecorder, projection.EventCountersView):
-    """The view that the library's projection tests need; a counter is a stream's length."""
+    """The view that the library's projection tests need; it counts by appending to streams."""
 
     def __init__(self, client: Client, tracking_stream: str, *, create: bool) -> None:
         super().__init__(client, tracking_stream, create=create)

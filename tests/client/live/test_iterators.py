@@ -185,7 +185,7 @@ async def test_filtered_tails_report_their_position(log: AsyncClient, monkeypatc
 async def test_log_tail_that_skips_nothing_yields_no_empty_page(
     log: AsyncClient, monkeypatch, key: str | None
 ) -> None:
-    """Programs written for 0.3.0 may use `page.records[-1]`."""
+    """Programs written for 0.3.0 may use `page.records[-1]`, which fails on an empty page."""
     monkeypatch.setattr(calls, "PROGRESS_S", 0)
     monkeypatch.setattr(calls, "POLL_MS", 1)
     async with aclosing(log.tail_log_pages("s", key=key)) as pages:

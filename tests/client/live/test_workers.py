@@ -363,7 +363,7 @@ async def test_until_empty_does_due_jobs_and_retries_and_leaves_delayed_ones(
 
 
 async def test_delayed_jobs_never_come_early(log: AsyncClient) -> None:
-    """The leader offers the jobs 30 ms after the `Tick` from which apply counts their delay."""
+    """Apply counts a delay from the last `Tick`, here 30 ms before the jobs are offered."""
     async with log.producer("jobs") as producer:
         for number in range(60):
             await producer.send(b"", delay=0.3 + number / 300)

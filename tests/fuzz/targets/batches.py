@@ -1,4 +1,4 @@
-"""Fuzz batches, alone and concatenated in a store: `storage.batch`, `storage.store`."""
+"""Fuzz batch parsing and store scans: `storage.batches.batch`, `storage.segments.store`."""
 
 from __future__ import annotations
 
@@ -81,8 +81,7 @@ def forged(choices: Choices) -> bytes:
 
 
 def _check(data: bytes) -> None:
-    """Check that the bytes are rejected, or are a batch whose records match its
-    header or are refused."""
+    """Check that parsing raises CorruptBatch, or gives a batch that matches its header."""
     try:
         batch = parse_batch(data)
     except CorruptBatch:
@@ -124,7 +123,7 @@ def _check_flip(whole: bytes, bit: int) -> None:
 
 
 def _check_store(choices: Choices) -> None:
-    """Check that a scan yields the same batches as parsing them one by one, for any read size."""
+    """Check that `Store.scan` finds the same batches as parsing them one by one."""
     parts = [bytes(sound(choices, at).data) for at in range(1 + choices.below(4))]
     if choices.flag():
         parts.insert(choices.below(len(parts) + 1), forged(choices))

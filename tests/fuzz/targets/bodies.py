@@ -1,4 +1,4 @@
-"""Fuzz HTTP request bodies, through to the state machine: `node.http.bodies`."""
+"""Fuzz HTTP request bodies (`node.http.bodies`), and apply the accepted ones to a state machine."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def target(data: bytes) -> None:
 
 
 def _body(sound: dict[str, Any], choices: Choices, *, is_json: bool) -> bytes:
-    """Return a mutation of the valid body `sound`, with duplicate, odd or oddly encoded names."""
+    """Mutate and encode the valid body `sound`; keys may be duplicated, odd or oddly encoded."""
     tree = _tree(sound)
     for _ in range(choices.below(4)):
         _change(tree, choices)
@@ -95,7 +95,7 @@ def _body(sound: dict[str, Any], choices: Choices, *, is_json: bool) -> bytes:
 
 
 class _Pairs(list[tuple[str, Any]]):
-    """An object that may have duplicate names."""
+    """A JSON object or msgpack map as a list of pairs, so that keys can repeat."""
 
 
 def _tree(value: Any) -> Any:
@@ -226,7 +226,7 @@ def _transact(value: Any) -> Transact:
 
 
 def _append(value: Any) -> AppendBatch:
-    """Check that readers get the records that the client wrote."""
+    """Convert an append's body to a command, and check that its records survive the encoding."""
     records = value.to_records(0, len(value.records))
     append = build_append("s", value, records)
     assert decode_records(append.body) == records
@@ -264,7 +264,7 @@ class _Duplicate(Exception):
 
 
 def _check_no_duplicates(raw: bytes, *, is_json: bool) -> None:
-    """Check that a second parser finds no duplicate names in these bytes."""
+    """Check with an independent parser that an accepted body has no duplicate keys."""
     try:
         if is_json:
             json.loads(raw, object_pairs_hook=_unique)

@@ -1,4 +1,4 @@
-"""Fuzz the checkpoint file: `storage.checkpoint`."""
+"""Fuzz the checkpoint file: `storage.folder.checkpoint`."""
 
 from __future__ import annotations
 

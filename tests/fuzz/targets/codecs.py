@@ -1,4 +1,4 @@
-"""Fuzz compressed bodies: `storage.codec`."""
+"""Fuzz compressed batch bodies: `storage.batches.codec`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ _MAGICS = {CODEC_ZSTD: b"\x28\xb5\x2f\xfd", CODEC_LZ4: b"\x04\x22\x4d\x18"}
 
 
 def target(data: bytes) -> None:
-    """Check that any bytes decompress to a bounded size or are corrupt,
-    and that data round-trips."""
+    """Check that decompression is bounded or raises CorruptBatch, and that data round-trips."""
     choices = Choices(data)
     codec = choices.pick((CODEC_ZSTD, CODEC_LZ4))
     match choices.below(3):

@@ -1,4 +1,4 @@
-"""Fuzz decoding and applying the commands of a Raft entry: `replication.commands`, `machine`."""
+"""Fuzz decoding and applying a Raft entry's commands: `replication.state.commands`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fuzz other nodes' copies of damaged batches: `Log.mend`, `storage.repairing`."""
+"""Fuzz the repair of a damaged batch from another node's copy, which may be wrong: `Log.mend`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _damage_in(log: Log) -> DamagedBatch | None:
 
 
 def _copy(written: list[Batch], offset: int, choices: Choices) -> bytes:
-    """Return what another node might send for the batches from `offset` on."""
+    """Return the batches from `offset` on as a peer might send them: intact, damaged or wrong."""
     right = b"".join(bytes(each.data) for each in written if each.base_offset >= offset)
     match choices.below(6):
         case 0:

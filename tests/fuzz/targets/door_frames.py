@@ -1,4 +1,4 @@
-"""Fuzz the framed protocol: `common/frames.py`, and the headers of its appends."""
+"""Fuzz the framed protocol and its request headers: `common.frames`, `node.frames`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ _SIZE_MAX = 4096
 
 
 def target(data: bytes) -> None:
-    """Check that the frames are the same however the bytes are split, and that an invalid frame is
-    refused with an error for its sender."""
+    """Check that frames are parsed alike however the bytes are split.
+
+    An invalid request must raise a `Problem` that can be sent to the client.
+    """
     choices = Choices(data)
     sent = b"".join(_frame(choices) for _ in range(choices.below(4)))
     if choices.below(4) == 3:
@@ -88,7 +90,7 @@ def _check_refused(problem: Problem) -> None:
 
 
 def _skip(sent: bytes, choices: Choices) -> None:
-    """Check that the frame after a skipped one is still read."""
+    """Check that `FrameReader.skip` discards a partly received frame, and keeps the next one."""
     payload = choices.binary(200)
     passed = FRAME.pack(5 + len(payload), 77, APPEND) + payload
     reader = FrameReader(_SIZE_MAX)

@@ -1,4 +1,4 @@
-"""Fuzz Kafka batches as clients send them: `storage.batches.kafka` and `kafka_batch`."""
+"""Fuzz Kafka record batches: `storage.batches.kafka`, `storage.batches.kafka_batch`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ _RECORDS_MAX = 1_000
 
 
 def target(data: bytes) -> None:
-    """Check that any bytes are refused or accepted,
-    and that an accepted batch can always be read."""
+    """Check that parsing raises BadKafkaBatch, or gives a batch that can be stored and read."""
     choices = Choices(data)
     match choices.below(3):
         case 0:

@@ -1,5 +1,4 @@
-"""Fuzz Kafka requests, except their records: `node/kafka/protocol`,
-and reassembly in `ReceiveBuffer`."""
+"""Fuzz Kafka's message encoding (`node.kafka.protocol`) and `ReceiveBuffer`, but not records."""
 
 from __future__ import annotations
 
@@ -24,8 +23,7 @@ _MESSAGES = sorted(MESSAGES.values())
 
 
 def target(data: bytes) -> None:
-    """Check that any bytes are refused or decode to a request that round-trips. The same holds for
-    a response from another node."""
+    """Check that a request is rejected as malformed, or round-trips; likewise a response."""
     choices = Choices(data)
     message = choices.pick(_MESSAGES)
     version = message.oldest + choices.below(message.newest - message.oldest + 1)
@@ -66,7 +64,7 @@ def _check_request(request: Request) -> None:
 
 
 def _joined(sent: bytes, choices: Choices) -> bytes:
-    """Check that the same bytes are reassembled however they are split."""
+    """Feed `sent` through a `ReceiveBuffer` in pieces of random size, and return what comes out."""
     received, at, taken = ReceiveBuffer(), 0, b""
     while at < len(sent):
         size = 1 + choices.below(64) if choices.left else len(sent)
@@ -91,7 +89,7 @@ def _some(kind: Any, choices: Choices) -> Any:
 
 
 def _as_written(value: Any) -> Any:
-    """Return the value as the encoder takes it, with bytes as lists of parts."""
+    """Convert a decoded value to the encoder's input form, in which bytes are lists of parts."""
     if isinstance(value, memoryview):
         return [bytes(value)]
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Fuzz plain bodies and OTLP requests, through to the leader's batches: `node.http.ingest`."""
+"""Fuzz the conversion of log lines, plain bodies and OTLP to batches: `node.http.ingest`."""
 
 from __future__ import annotations
 

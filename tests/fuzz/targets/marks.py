@@ -1,4 +1,4 @@
-"""Fuzz a data folder's marker files, `format` and `node`: `storage.folder`, `storage.node_mark`."""
+"""Fuzz a data folder's files `format` and `node`: `storage.folder.node_mark`, `DataFolder`."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _check_flip(mark: bytes, bit: int) -> None:
 
 
 def _check(disk: Disk) -> None:
-    """Check that the folder is refused, or that its markers are stable and can be sent to peers."""
+    """Check that the folder is refused, or that its ids survive reopening and fit in a `Hello`."""
     try:
         folder = DataFolder.open(_FOLDER, "a", disk)
     except (Damaged, WrongFormat):

@@ -1,4 +1,4 @@
-"""Fuzz the list of members in a config entry: `replication.members`."""
+"""Fuzz the member list in a Raft configuration entry: `replication.raft.members`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fuzz the bodies of frames between nodes: `replication.messages`."""
+"""Fuzz the messages between nodes: `replication.raft.messages`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fuzz startup from a data folder with damage anywhere: `replication.recovery`."""
+"""Fuzz startup from a data folder with damage anywhere: `replication.engine.recovery`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _started(config: ReplicaConfig, disk: Disk) -> Recovered | None:
 
 
 def _is_sound(disk: Disk) -> bool | None:
-    """Return whether inspection finds the stopped node's files intact; None if it refuses them."""
+    """Return whether offline verification finds no damage; None if it cannot read the folder."""
     try:
         with StoppedFolder.open(_DATA, disk) as folder:
             json.dumps(list(Dump(folder, Selection()).rows()))

@@ -1,4 +1,4 @@
-"""Fuzz the offset index file: `storage.index`."""
+"""Fuzz the offset index file: `storage.segments.offset_index`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _INTERVAL = 16
 
 
 def target(data: bytes) -> None:
-    """Check that, for any file contents, the index is empty, or ascending and within the store."""
+    """Check that any file opens as an index whose entries, if any, ascend and lie in the store."""
     choices = Choices(data)
     store_size = choices.below(1 << 32)
     content = _entries(choices) if choices.flag() else choices.rest()
@@ -45,7 +45,7 @@ def target(data: bytes) -> None:
 
 
 def _check_read_entries(disk: Disk, index: OffsetIndex, store_size: int) -> None:
-    """Check that `read_entries` finds the same entries."""
+    """Check that `read_entries` agrees with the opened index."""
     try:
         entries = read_entries(disk, _PATH)
     except ValueError:
@@ -55,7 +55,7 @@ def _check_read_entries(disk: Disk, index: OffsetIndex, store_size: int) -> None
 
 
 def _entries(choices: Choices) -> bytes:
-    """Return mostly ascending entries, with a few out of order."""
+    """Return the bytes of an index file whose entries mostly ascend."""
     offset = position = 0
     entries = []
     for _ in range(choices.below(20)):

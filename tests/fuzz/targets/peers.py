@@ -110,7 +110,7 @@ class _Inbox:
 
 
 class _Peers(Peers):
-    """A stand-in for the peer connections that never dials."""
+    """`Peers` that never opens outbound connections."""
 
     def _start(self, dial: Coroutine[Any, Any, None]) -> None:
         dial.close()
@@ -125,7 +125,7 @@ def _peers() -> tuple[_Peers, _Inbox]:
 
 
 async def _hear(pieces: list[bytes]) -> Any:
-    """Return what a node decodes from the bytes of an inbound connection."""
+    """Feed the pieces to an inbound connection; return what the node received and replied."""
     peers, inbox = _peers()
     link, transport = Inbound(peers), _Transport()
     link.connection_made(cast("asyncio.Transport", transport))
@@ -143,7 +143,7 @@ async def _hear(pieces: list[bytes]) -> Any:
 
 
 async def _answered(pieces: list[bytes]) -> Any:
-    """Return what a node decodes from the response to its own hello."""
+    """Feed the pieces to an outbound connection as the reply to its hello; return the outcome."""
     peers, inbox = _peers()
     link, transport = Outbound(peers, "b"), _Transport()
     link.connection_made(cast("asyncio.Transport", transport))

@@ -1,4 +1,4 @@
-"""Fuzz the body of a batch: `storage.record`."""
+"""Fuzz the encoding of a batch's records: `storage.batches.record`."""
 
 from __future__ import annotations
 

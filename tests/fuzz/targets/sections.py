@@ -1,4 +1,4 @@
-"""Fuzz the sections of a checkpoint: `replication.snapshot`."""
+"""Fuzz the sections of a checkpoint: `replication.state.sections`."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _nearly_sound(choices: Choices) -> list[bytes]:
 
 
 def _stream(choices: Choices) -> list[Any]:
-    """Return a stream whose log state matches its segments, which are in any order."""
+    """Return a stream's checkpoint section with random segments, which may be out of order."""
     segments = [
         [choices.below(8), choices.below(8), choices.below(1 << 32), 1, 2]
         for _ in range(choices.below(4))

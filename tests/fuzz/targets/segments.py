@@ -1,4 +1,4 @@
-"""Fuzz a log folder with damaged stores or indexes: `storage.log` and its lower layers."""
+"""Fuzz a log folder with damaged segment or index files: `storage.log`, `storage.segments`."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _reading(log: Log, offset: int) -> list[Batch]:
 
 
 def _check_same(disk: Disk, written: list[Batch], vouched: LogState | None) -> None:
-    """Check that no contents of an index file change the result of a read."""
+    """Check that the log returns every written batch, whatever its index files contain."""
     with Log.open(_FOLDER, _CONFIG, files=disk, vouched=vouched) as log:
         assert log.log_end_offset == written[-1].next_offset
         for batch in reversed(written):
@@ -129,8 +129,7 @@ def _is_whole(log: Log, wanted: dict[int, bytes]) -> bool:
 
 
 def _check_readable(disk: Disk, vouched: LogState | None) -> None:
-    """Check that forged batches with valid checksums cause only typed
-    errors, and no endless loop."""
+    """Check that a log with forged batches raises only damage errors, and still accepts appends."""
     try:
         log = Log.open(_FOLDER, _CONFIG, files=disk, vouched=vouched)
     except Damaged:

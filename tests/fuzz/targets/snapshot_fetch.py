@@ -1,4 +1,4 @@
-"""Fuzz a snapshot whose pieces are damaged in transit: `replication.catchup`, `install`."""
+"""Fuzz the fetch of a snapshot that is damaged in transit: `replication.streams.snapshots`."""
 
 from __future__ import annotations
 
@@ -49,8 +49,7 @@ def target(data: bytes) -> None:
 
 
 def _check(here: Disk, fetch: _Fetch) -> None:
-    """Check that the next start finds either the leader's complete state or
-    the complete old one."""
+    """Check that a restart finds the snapshot's whole state or, if unfinished, the old one."""
     node = recover(_CONFIG, here)
     index = node.machine.applied_index
     assert index == _THERE if fetch.is_done else index in (_HERE, _THERE)
@@ -63,7 +62,7 @@ def _check(here: Disk, fetch: _Fetch) -> None:
 
 
 class _Thread:
-    """`Jobs` that run and report their results only on request."""
+    """A fake `Jobs` on which the test runs each job, and delivers its result, as separate steps."""
 
     def __init__(self) -> None:
         self.waiting: deque[tuple[Callable[[], Any], Callable[[Future[Any]], None]]] = deque()
@@ -95,7 +94,7 @@ class _Thread:
 
 
 class _Fetch:
-    """One simulated fetch, including the leader, which occasionally sends wrong responses."""
+    """Drives one snapshot fetch, and acts as a leader that occasionally sends wrong responses."""
 
     def __init__(self, disk: Disk, node: Recovered, choices: Choices) -> None:
         self.is_done = False
@@ -131,7 +130,7 @@ class _Fetch:
         self._catchup.on_offer(leader, SnapshotOffer(1, self._sequence, index, 1, size))
 
     def run(self) -> None:
-        """Run until the fetch is done or nothing is in flight, then finish the thread's jobs."""
+        """Step until the fetch is done or nothing is in flight, then run most pending jobs."""
         undisturbed = 0
         while not self.is_done and (self._thread.waiting or self._thread.ended or self._asked):
             undisturbed += not self._choices.left

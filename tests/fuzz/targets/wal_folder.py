@@ -36,8 +36,7 @@ class _History:
     """The index into `states` at the end of each flush."""
 
     def possible(self) -> list[_State]:
-        """Return the states that are possible if the last flush was torn;
-        earlier flushes are durable."""
+        """Return the states that recovery may find if the last flush was torn."""
         return self.states[self.flushed[-2] :]
 
 
@@ -111,7 +110,7 @@ def _cut(disk: Disk, choices: Choices) -> None:
 
 
 def _forge(disk: Disk, choices: Choices) -> None:
-    """Change bytes that only a checksum protects, and update the checksum to match."""
+    """Corrupt the folder in a way that checksums miss: a file name, a header or an extra frame."""
     path = choices.pick(disk.files_in(_FOLDER))
     file = disk.open(path)
     seed = read_seed(file)
@@ -144,7 +143,7 @@ def _forge(disk: Disk, choices: Choices) -> None:
 
 
 def _check_possible(disk: Disk, possible: list[_State], after: int) -> None:
-    """Check that the folder is refused, or holds a possible state and returns only written data."""
+    """Check that the WAL is refused as damaged, or recovers to one of the `possible` states."""
     newest = possible[-1].entries
     after = min(after, len(newest))
     try:

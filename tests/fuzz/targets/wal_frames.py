@@ -1,4 +1,4 @@
-"""Fuzz the frames of the write-ahead log: `storage.wal_frame`."""
+"""Fuzz the frames of the write-ahead log: `storage.wal.frame`."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def _check_any(stream: bytes) -> None:
 
 
 def _check_same_bytes(stream: bytes, position: int, frame: WalFrame) -> None:
-    """Check that re-encoding a frame gives the same bytes, except those that need no checksum."""
+    """Check that re-encoding a frame gives the same bytes, except the CRC and reserved ones."""
     encoder = WalFrameEncoder(SEED, position=position, known_durable=frame.known_durable)
     encoder.add(FrameKind(frame.kind), frame.index, frame.term, frame.payload)
     wanted = b"".join(encoder.buffers())[: FRAME_HEADER_SIZE + len(frame.payload)]

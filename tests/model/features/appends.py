@@ -35,7 +35,7 @@ async def fill_segments(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def produce_twice(run: Run) -> None:
-    """Append under an idempotency key, and repeat an append of this or an earlier step."""
+    """Append with an idempotency key, then resend one such append and expect a duplicate."""
     partition, key = await run.partition(), f"step-{len(run.steps)}"
     contents = run.some(partition)
     receipt = await run.append(partition, contents, idempotency_key=key)
@@ -49,7 +49,7 @@ async def produce_twice(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def produce_blocking(run: Run) -> None:
-    """Append with a `Client` often enough that it switches to the calling thread."""
+    """Append with the blocking `Client`, often enough that it sends from the calling thread."""
     partition = await run.partition()
     log = Client(run.cluster.urls, timeout=DEADLINE_S / 2)
     try:
@@ -76,7 +76,7 @@ async def produce_batching(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def produce_json(run: Run) -> None:
-    """Append a value with `json=` in each way, and decode it again."""
+    """Append a JSON value by `produce`, `transact` and a producer, and check that it decodes."""
     partition = await run.partition()
     key = run.random.choice(run.contents.keys)
     value = run.random.choice([None, 'é\0"', 2**70, [], [0.5, {"": None}]])
@@ -96,7 +96,7 @@ async def produce_json(run: Run) -> None:
 
 @operation(weight=3)
 async def produce_over_http(run: Run) -> None:
-    """Append JSON or msgpack at any node, and retry as the manual says."""
+    """Append JSON or msgpack over HTTP to any node, and retry while the error is retryable."""
     partition, node = await run.partition(), run.node()
     contents = run.some(partition)
     headers = {"Idempotency-Key": f"step-{len(run.steps)}"}

@@ -64,8 +64,7 @@ class Hostile:
         return done
 
     def harm(self) -> bool:
-        """Damage or remove a file; return True if the location has no trace
-        that it ever existed."""
+        """Damage, delete or block one file; return True if no command could detect the loss."""
         random = self.run.random
         kind = random.choice(["backups/*", "*/checkpoints/*", "*/segments/*/*", "archive/**/*.*"])
         files = sorted(each for each in self.path.glob(kind) if each.stat().st_size)
@@ -85,7 +84,7 @@ class Hostile:
         return harm == "lose" and is_last and kind.startswith(("backups", "archive"))
 
     async def check_restore(self, *options: str, may_fail: bool = False) -> None:
-        """Restore, and compare with the model unless `may_fail` and the restore fails or warns."""
+        """Restore, and compare with the model. With `may_fail`, an error or warning passes."""
         self._restores += 1
         folder = self.folder / f"restored-{self._restores}"
         spare, done = await restore_to_spare(folder, self.path, *options, **self._variables())
@@ -100,8 +99,7 @@ class Hostile:
 
 @operation(weight=0.5)
 async def harm_location(run: Run) -> None:
-    """Damage files. No restore may silently give a wrong result,
-    and the next backup must restore."""
+    """Damage backup files: a restore must be correct, fail or warn, and a new backup must work."""
     await fill_segments(run)
     await backup(run)
     await fill_segments(run)
@@ -139,7 +137,7 @@ async def back_up_with_a_wrong_clock(run: Run) -> None:
 
 @operation(weight=0.3)
 async def roll_back_disks(run: Run) -> None:
-    """Back up and archive records that a rollback of all disks discards; then write others."""
+    """Roll all nodes' disks back past a backup, and check that a new backup restores correctly."""
     cluster, location, saved = run.cluster, location_of(run), run.folder / f"step-{len(run.steps)}"
     await run.leave()
     for node in cluster.http:

@@ -62,15 +62,17 @@ async def _cursor_at_end(run: Run) -> str:
 
 
 async def _check_resumes(run: Run, cursor: str) -> None:
-    """Check that the previous cluster's cursor is accepted, and that nothing is read again."""
+    """Check that the previous cluster's end cursor is still valid, and returns no records."""
     expect("records after a shared cursor", await run.log.read_log("*", cursor, on_gap="skip"), [])
 
 
 @observer
 @asynccontextmanager
 async def archiver(run: Run) -> AsyncIterator[None]:
-    """Keep archiving through all faults. `restore` later verifies the
-    archive against the backups."""
+    """Run `cute backup follow` for as long as the cluster exists, through all faults.
+
+    The `restore` operation later verifies the archive against the backups.
+    """
     location, variables = Path(location_of(run)), {"CUTE_SERVER": ",".join(run.cluster.urls)}
     with following(location, run.cluster.folder / "follow.txt", variables, "--every=100ms"):
         await until_archived(location, run.log)
@@ -87,7 +89,7 @@ class Moment(NamedTuple):
 
 @operation(weight=3)
 async def remember_moment(run: Run) -> None:
-    """Keep a copy of the model for `restore_to_moment`."""
+    """Save the current time, Raft index and a copy of the model for `restore_to_moment`."""
     index = await run.applied_index()
     until_ms = time.time_ns() // 1_000_000
     await asyncio.sleep(0.002)  # the next change has a later time

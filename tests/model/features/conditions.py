@@ -1,4 +1,4 @@
-"""Conditional appends: a condition fails unless the cluster can prove that it holds."""
+"""Conditional appends, which must be refused unless the cluster can prove their condition."""
 
 from __future__ import annotations
 
@@ -47,7 +47,11 @@ def _some_offset(run: Run, partition: Partition) -> int:
 
 
 def _outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
-    """Return whether the condition may hold, may fail, or both."""
+    """Return the allowed outcomes of a condition: True for accepted, False for refused.
+
+    Both are allowed if the outcome depends on records that may have been removed, or on a match
+    that the manual does not specify.
+    """
     partition.allow_removals()
     if not partition.start <= after + 1 <= partition.end:
         return {False}
@@ -62,7 +66,7 @@ def _outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool
 
 
 def _topic_outcomes(run: Run, partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
-    """Like `_outcomes`, without a stream id: after -1, a topic's name covers all its partitions."""
+    """Like `_outcomes`, but a topic's plain name with `after=-1` covers all of its partitions."""
     covers_all = after == -1 and partition.name == partition.topic
     covered = run.model.topic(partition.topic) if covers_all else [partition]
     each = [_outcomes(one, after, conflicts) for one in covered]
@@ -150,7 +154,7 @@ async def append_if_no_match(run: Run) -> None:
 
 @operation(weight=2)
 async def decide_then_append(run: Run) -> None:
-    """Derive a condition from a query, and use it or one from an earlier step."""
+    """Run a query, then append under its condition or under that of a recent earlier query."""
     partition = await indexed_partition(run)
     query = some_query(run, partition)
     seen = await run.log.query(

@@ -23,7 +23,7 @@ Term = tuple[str, bool, list[Value]]
 
 
 def _is_text(value: Value) -> bool:
-    """Return whether a filter can express the value within its length limit."""
+    """Return whether the value can be written in a filter: text must be short, valid UTF-8."""
     return value[0] != TEXT or (len(value[1]) < 100 and _decodes(value[1]))
 
 

@@ -18,7 +18,7 @@ from .groups import ending_in_a_marker
 
 
 def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[Partition, Entry]]:
-    """Return the model's entries for records of the global order, and check the order of both."""
+    """Look up each record's entry in the model, and check the records' contents and order."""
     found = []
     for record, row in zip(records, rows_of(records), strict=True):
         named = (each for each in reversed(model.history) if each.name == record.stream)
@@ -38,7 +38,7 @@ def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[P
 
 
 def _check_gaps(what: str, partition: Partition, missed: Sequence[Entry], pages: list[Any]) -> None:
-    """Check that a gap covers each of the records that a reader did not get."""
+    """Check that each missed record is in a reported gap, or may have been compacted away."""
     gaps = [gap for page in pages for gap in page.gaps if gap.stream == partition.name]
     for entry in missed:
         index = entry.index or partition.created_after + 1
@@ -96,7 +96,7 @@ async def _between_times(view: View, whole: list[tuple[Partition, Entry]]) -> No
 
 @operation()
 async def abandon_pattern_groups(run: Run) -> None:
-    """Commit two new groups between appends, and trim records that only the first has not read."""
+    """Create two pattern groups that never advance; then trim records that only the first needs."""
     partition = await run.partition(lambda each: not (each.is_immutable or each.compacts))
     prefix = run.random.choice(["", partition.name[0]])
     for _ in range(2):
@@ -116,7 +116,7 @@ async def pattern_groups(view: View) -> None:
 
 
 async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> None:
-    """Check that the lag covers the unread records, and that a gap means that some were removed."""
+    """Check a pattern group's lag, and that it has a gap only if unread records were removed."""
     stream, what = f"@{group.prefix}*", f"{name} on {group.prefix}* after {group.after}"
     matching = [each for each in view.run.model.history if each.name.startswith(group.prefix)]
     info = await view.log.group(name)
@@ -152,9 +152,10 @@ async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> No
 async def _check_false_gap(
     view: View, what: str, group: PatternGroup, matching: list[Partition]
 ) -> None:
-    """Check that each gap of a group that has lost nothing is the documented exception.
+    """Check that a group that has lost no record has a gap only in the one documented case.
 
-    If compaction removed the last trimmed record, the trim may extend to the next retained one.
+    If compaction removed the last record below a trim, the trim's gap may extend to the next
+    retained record.
     """
     inexact = {
         each.name: each.created_after
@@ -194,8 +195,7 @@ async def consume_all_streams(run: Run) -> None:
 @observer
 @asynccontextmanager
 async def subscriber(run: Run) -> AsyncIterator[None]:
-    """Follow all streams through every fault: each record must arrive once,
-    or be reported in a gap."""
+    """Tail all streams through every fault: each record must arrive once or be in a gap."""
     after, pages = await run.applied_index(), []
     known = {partition: partition.end for partition in run.model.history}
 

@@ -10,8 +10,7 @@ from ..run import Run, operation
 
 
 async def ending_in_a_marker(run: Run) -> Partition:
-    """Choose a partition, and append a marker record that is never removed,
-    where a reader can stop."""
+    """Choose a partition without `retention.ms`, and append a marker where readers can stop."""
     partition = await run.partition(lambda each: each.retention("ms") < 0)
     await run.append(partition, [Content(b"marker %d" % len(run.steps), b"end")])
     return partition
@@ -27,7 +26,7 @@ async def commit_offset(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def consume(run: Run) -> None:
-    """Resume at the group's offset, and write results for some records up to the end."""
+    """Consume from the group's offset to the end, writing some results in the same transactions."""
     source = await ending_in_a_marker(run)
     target = await run.partition(lambda each: each is not source)
     start, found = source.offsets.get("billing", 0), []

@@ -31,7 +31,7 @@ def _words(run: Run, pattern: str) -> list[str]:
 
 @operation(weight=2)
 async def copy_history(run: Run) -> None:
-    """Start two runs, which are killed at random steps, and complete their work with a third."""
+    """Kill two concurrent copies at random steps, then finish the copy and check its files."""
     topic = (await run.partition()).topic
     partitions = run.model.topic(topic)
     for partition in partitions:
@@ -60,13 +60,16 @@ async def _killed(run: Run, step: int, words: list[str]) -> None:
 @observer
 @asynccontextmanager
 async def history_across_clusters(run: Run) -> AsyncIterator[None]:
-    """Copy everything before a cluster is replaced, and again in its successor."""
+    """Copy all streams to the history at the end of each cluster's life, always to one location."""
     yield
     await _copy(run, "*", run.model.partitions, trims=False)
 
 
 async def _copy(run: Run, pattern: str, partitions: list[Partition], *, trims: bool) -> None:
-    """Copy to the end. Only a recreated stream may need a new generation."""
+    """Copy the partitions to their end, and compare the history's files with the model.
+
+    Only a recreated stream may need `--new-generation`.
+    """
     if not partitions:
         return
     words = _words(run, pattern)
@@ -99,7 +102,7 @@ async def _copy(run: Run, pattern: str, partitions: list[Partition], *, trims: b
 
 
 def _rows_by_generation(run: Run, topic: str) -> dict[tuple[int, int], list]:
-    """Return the rows by partition and generation; none may be there twice."""
+    """Return the history's rows by partition and generation, and check that none is duplicated."""
     rows, found = rows_in(_location(run), topic), {}
     twice = [key for key, count in Counter(row[:3] for row in rows).items() if count > 1]
     require(not twice, f"history of {topic}: duplicates of {twice}")

@@ -1,4 +1,4 @@
-"""A backup's hold on the segments of its checkpoint."""
+"""A backup's hold, which keeps a checkpoint's segments on disk while they are copied."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .streams import delete_stream, trim
 
 @operation(weight=0.5)
 async def remove_during_a_copy(run: Run) -> None:
-    """Check that held segments survive a deletion, a trim, retention and compaction unchanged."""
+    """Check that held segments stay readable and unchanged after a trim and a stream deletion."""
     calls = BackupCalls(run.log)
     async with calls.held_checkpoint() as state:
         before = await _segments(calls, state)

@@ -16,7 +16,7 @@ from ..run import Run, listed, operation
 
 SOURCES = ["key", "header:h", "header:tags[]", "value:/id", "value:/tags/*"]
 SORTED_BYTES = 470
-"""Strings below this length are sorted exactly."""
+"""An index orders strings exactly only if they are shorter than this many bytes."""
 NULL, FALSE, TRUE, NUMBER, TEXT = range(5)
 Value = tuple[int, Any]
 """An indexed value: its type's rank, and a number or bytes. Values sort as the manual specifies."""
@@ -45,8 +45,7 @@ def term_of(value: Value, on: str) -> Any:
 
 
 def values_of(model: Model, on: str, row: Row) -> list[Value] | None:
-    """Return the values by which an index finds a record;
-    None if the manual does not specify them."""
+    """Return the values that an index on `on` has for a record; None if the manual does not say."""
     if on == "key":
         return [] if row.key is None else [value_of(row.key)]
     if on.startswith("value:"):

@@ -1,4 +1,4 @@
-"""Workers: each record is a job that is done once, in order within its key, and never early."""
+"""Job queues: each job must be done once, in order within its key, and never before it is due."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def delay_job(run: Run) -> None:
 
 @operation(weight=2, is_retried=True)
 async def work(run: Run) -> None:
-    """Do all due jobs; the last one writes a result, and one becomes a dead letter."""
+    """Process all due jobs; either one becomes a dead letter, or the last writes results."""
     queue = await ending_in_a_marker(run)
     target = await run.partition(
         lambda each: each.topic != queue.topic and not each.compacts and each.retention("ms") < 0
@@ -73,7 +73,7 @@ async def work(run: Run) -> None:
 
 @operation(is_retried=True)
 async def append_for_waiting_worker(run: Run) -> None:
-    """Append jobs while a worker waits, so that the entries that append them also assign them."""
+    """Append jobs while a worker is waiting, so that each is assigned in its own append's entry."""
     queue = await ending_in_a_marker(run)
     queue.allow_removals()
     last_of_key: dict = {}

@@ -22,7 +22,7 @@ from .reads import rows
 NOT_LEADER = 6
 INVALID_PARTITIONS = 37
 LARGE_BYTES = 4_400_000
-"""A size above what a transaction keeps in memory."""
+"""A transaction size that exceeds the in-memory limit, and so needs a staging stream."""
 
 
 @asynccontextmanager
@@ -87,7 +87,10 @@ async def kafka_produce(run: Run) -> None:
 
 
 async def _transact(run: Run, parts: list[tuple[Partition, Content]], **options: Any) -> None:
-    """Send records and an offset, let another writer overtake them, then commit or abort."""
+    """Send records and an offset in a transaction, then commit or abort it.
+
+    Sometimes another writer appends to the same partition while the transaction is open.
+    """
     read, commits = await run.partition(), run.random.random() < 0.8
     offset = run.random.randint(0, read.end)
     run.note("commit" if commits else "abort")

@@ -16,7 +16,7 @@ STALE_MEMBER_EPOCH = 113
 
 
 def _members(run: Run) -> list[Member]:
-    """Return this cluster's members. A restored cluster has none, so there they join again."""
+    """Return the group's two members for the current cluster; a restored cluster gets new ones."""
 
     async def ask(name: str, **fields: Any) -> dict[str, Any]:
         async with kafka(("127.0.0.1", run.cluster.http[await run.leader()])) as end:
@@ -29,7 +29,7 @@ def _members(run: Run) -> list[Member]:
 
 @operation(weight=2)
 async def kafka_consumer_protocol(run: Run) -> None:
-    """Check that the members stay in the group and share all partitions, after any other steps."""
+    """Check that the group stabilizes with one owner per partition, and that owners can commit."""
     members, partition = _members(run), await run.partition()
     first, second = members
     if first.epoch and run.random.random() < 0.3:

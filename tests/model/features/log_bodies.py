@@ -58,7 +58,7 @@ def _some(run: Run) -> list[tuple[int, dict[str, Any]]]:
 
 @operation(weight=2)
 async def produce_plain(run: Run) -> None:
-    """Append lines of text, JSON lines or an array, with keys and times from fields or without."""
+    """Append text lines, JSON lines or an array, sometimes with `key_field` and `time_field`."""
     partition = await run.partition()
     kind = run.random.choice(["text/plain", "application/x-ndjson", otlp.JSON])
     contents = [
@@ -100,7 +100,7 @@ async def export_logs(run: Run) -> None:
 
 @operation(weight=2)
 async def append_lines(run: Run) -> None:
-    """Append lines as pino writes them, some dated 1970 or broken, to the route for shippers."""
+    """Post pino-style log lines to `/v1/logs/lines`; some have a time in 1970, one is malformed."""
     partition = await run.partition(lambda each: not each.compacts)
     kind = run.random.choice(["application/x-ndjson", otlp.JSON])
     lines, contents, redated = [], [], 0

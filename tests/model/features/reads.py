@@ -123,8 +123,7 @@ async def by_key(view: View) -> None:
 
 
 def _ends_for_certain(view: View) -> list:
-    """Return the partitions whose last record cannot be removed,
-    so a subscriber knows where to stop."""
+    """Return the partitions whose last record cannot be removed, so a subscriber can stop at it."""
     return [
         (partition, kept)
         for partition, kept in view.kept.items()

@@ -1,7 +1,7 @@
 """`cute backup restore-stream` with each option, by the real command.
 
-If it exits with 0 and warns of nothing, the result equals the model, also after retention has run.
-Otherwise each restored partition must be an unbroken part of its source.
+If the command exits with 0 and prints no warning, the result must equal the model, even after
+retention has run. Otherwise each restored partition must be a contiguous part of its source.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ REFUSAL = re.compile(r"is in a gap|no backup|is damaged|is missing|are missing|c
 
 
 async def _moment() -> str:
-    """Return the option for a time after all changes so far, and before all later ones."""
+    """Return an `--until` option for a time after all changes so far, and before all later ones."""
     await asyncio.sleep(0.002)
     until_ms = time.time_ns() // 1_000_000
     await asyncio.sleep(0.002)
@@ -55,9 +55,10 @@ async def _contents(run: Run, name: str) -> list[Content]:
 async def _restore(
     run: Run, words: list[str], expected: Mapping[str, list[Partition]], location: str = ""
 ) -> bool:
-    """Run the command, check the topics in `expected`, and add them to the model.
+    """Run `restore-stream`, check the topics in `expected`, and add them to the model.
 
-    Return whether it claimed an exact result. If not, what it made is checked and then deleted.
+    Return whether it succeeded without a warning. If not, the topics that it created are checked
+    and then deleted.
     """
     run.note(" ".join(words))
     if not location:
@@ -137,7 +138,7 @@ async def _trim(run: Run, partition: Partition) -> None:
 
 @operation(weight=0.3)
 async def restore_deleted_stream(run: Run) -> None:
-    """Delete a topic and restore it; offsets, groups and jobs shift down by the trimmed count."""
+    """Delete a topic and restore it; offsets restart at 0, and groups and jobs shift to match."""
     topic, location = await _known_topic(run), str(run.folder / f"step-{len(run.steps)}")
     expected = {topic: _saved_topic(run, topic)}
     limit = (await run.log.stream(topic)).config["max.message.bytes"]
@@ -155,7 +156,7 @@ async def restore_deleted_stream(run: Run) -> None:
 
 @operation(weight=0.3)
 async def restore_earlier_state(run: Run) -> None:
-    """Copy a topic that still exists, as it was before it changed."""
+    """Restore an earlier state of an existing topic under a new name."""
     topic, target = await _known_topic(run), f"earlier-{len(run.model.history)}"
     options = run.random.choice([[], [], ["--no-archive"]])
     if options:
@@ -170,7 +171,7 @@ async def restore_earlier_state(run: Run) -> None:
 
 @operation(weight=0.3)
 async def restore_trimmed_records(run: Run) -> None:
-    """Undo several trims, and perhaps a mistaken retention setting."""
+    """Restore records that trims, and sometimes retention, have removed into a new topic."""
     topic = f"trimmed-{len(run.model.history)}"
     await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 3]))
     partitions, backup_at = run.model.topic(topic), run.random.randrange(4)
@@ -202,7 +203,7 @@ async def _empty_by_retention(run: Run, topic: str) -> None:
 
 @operation(weight=0.3)
 async def restore_by_pattern(run: Run) -> None:
-    """Undo `cute stream rm` of a pattern."""
+    """Delete several topics, and restore them all with one pattern."""
     prefix = f"many-{len(run.model.history)}"
     topics, pattern = [f"{prefix}-{number}" for number in range(2)], f"{prefix}-*"
     options = run.random.choice([[], [], ["--no-archive"]])

@@ -90,9 +90,9 @@ async def trim(run: Run) -> None:
 
 @operation()
 async def delete_when_idle(run: Run) -> None:
-    """Append while `delete.idle.ms` deletes the empty stream: the records stay, or are refused.
+    """Race an append against `delete.idle.ms`: its records must be kept, or the append refused.
 
-    A group's commit restarts the idle time.
+    Also checks that a group's commit restarts the idle timer.
     """
     topic = f"brief-{len(run.model.history)}"
     await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 2]))

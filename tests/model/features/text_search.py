@@ -16,8 +16,7 @@ from .indexes import items_of, matches, some_query
 
 
 def _some_text(view: View, rows: list[Row]) -> dict[str, Any]:
-    """Choose options for a search for part of a value, or for part of a key,
-    which must not match."""
+    """Return search options for a random substring of a value or key; keys must not be searched."""
     random = view.random
     sources = [each for row in rows[-80:] for each in (row.value, row.key) if each]
     text = readings(random.choice(sources or [b"none"]))[-1]

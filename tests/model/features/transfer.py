@@ -25,8 +25,7 @@ async def import_lines(run: Run) -> None:
 
 @reader
 async def export(view: View) -> None:
-    """Check `cute export` against the model's bounds,
-    not the view: it may read from another node."""
+    """Check `cute export` against the model, not the view: it may read from another node."""
     for topic in dict.fromkeys(partition.topic for partition in view.kept):
         done = await cute_here("export", topic, "--skip-gaps", "--server", view.url)
         require(done.code == 0, f"export of {topic}: {done.stderr}")

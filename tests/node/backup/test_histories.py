@@ -158,8 +158,7 @@ async def test_archiver_does_not_continue_a_backup_that_was_rolled_back(saved: S
 async def test_running_archiver_moves_to_a_new_history(
     saved: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without its lineage and its last entry,
-    nothing proves that a backup belongs to this cluster."""
+    """The only backup has no lineage, so nothing proves that it belongs to this cluster."""
     monkeypatch.setattr(archiver, "CHECK_S", 0.02)
     async with saved.following():
         await create.take(BackupCalls(saved.client), saved.location, NO_PROGRESS)

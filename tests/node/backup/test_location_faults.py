@@ -47,7 +47,7 @@ def name_of(site: Site, path: Path) -> str:
 
 
 def without_rotation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a backup's read-back as unlikely to check a given piece as in a very large location."""
+    """Make backups almost never read back a given old file, as in a very large location."""
     monkeypatch.setattr(reuse, "READ_BACK_BYTES", 0)
     monkeypatch.setattr(reuse, "ROTATION_MAX", 1 << 30)
 

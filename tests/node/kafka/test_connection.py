@@ -259,7 +259,7 @@ async def test_silent_client_is_disconnected(node: Any, monkeypatch: Any) -> Non
 
 
 async def test_many_small_requests_and_a_client_that_never_reads(node: Any) -> None:
-    """The node stops reading from a client that reads nothing, which costs no more than it sent."""
+    """The node stops reading from a client that reads no responses, so its memory stays bounded."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
         for _ in range(4):

@@ -46,8 +46,10 @@ class Reader:
         return told if told["error"] != 79 else await self.join(metadata, version)
 
     async def sync(self, *readers: Reader) -> bytes:
-        """Return the assignment; the group's leader assigns each of
-        `readers` its first member id."""
+        """Send SyncGroup, and return this member's assignment.
+
+        The group's leader passes `readers`, and assigns each of them its own member id as bytes.
+        """
         ids = [each.who["member"] for each in readers]
         assignments = [{"member": each, "assignment": [each.encode()]} for each in ids]
         told = await self.end.ask("SyncGroup", **self.who, assignments=assignments)

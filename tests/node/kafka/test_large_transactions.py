@@ -55,7 +55,7 @@ class Shop:
         await sent
 
     async def fill(self) -> None:
-        """Append `ALL`."""
+        """Append `ALL`: a large transaction, and plain records before, during and after it."""
         await self.add("before")
         async with self.producer.transaction():
             await self.send()
@@ -115,8 +115,7 @@ async def offsets(node: Any, path: str = "records", **query: Any) -> list[int]:
 async def test_idle_node_removes_the_files_of_a_materialized_staging_stream(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last entry is checkpointed before its segment reference is
-    materialized, and none follows."""
+    """The last checkpoint precedes the last segment's materialization, and no entry follows."""
     node, step = shop.node, RunWork.step
     await shop.fill()
     path = await shop.side_file()
@@ -405,8 +404,7 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
 async def test_incremental_backups_continue_while_a_link_is_materialized(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Backups see the transaction open, referenced,
-    materialized in the state only, and in the files."""
+    """Backups run while the transaction is open, and before and after it is materialized."""
     url, wanted = str(tmp_path / "backups"), [*VALUES]
 
     async def back_up() -> None:

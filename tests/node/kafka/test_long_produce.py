@@ -71,8 +71,7 @@ def test_malformed_long_produce_is_refused(sent: Any, reason: str) -> None:
 
 
 async def test_produce_many_times_the_body_budget_is_accepted(start_node: Any) -> None:
-    """This also holds for a connection's first request,
-    whose size does not begin with a zero byte."""
+    """This is the connection's first request, and its size does not begin with a zero byte."""
     node = await start_node(body_bytes_max=MiB, bodies_bytes_max=2 * MiB)
     await node.create("orders")
     large = batch(bytes(900 * KiB))

@@ -36,8 +36,7 @@ async def test_lost_transaction_is_aborted(old_node: Any) -> None:
 
 
 async def test_connection_notified_of_a_lost_transaction_may_begin_the_next(old_node: Any) -> None:
-    """Only the notified connection may: a response that was lost with its
-    connection notified no one."""
+    """Only a connection that got the error may; an error sent on another may never have arrived."""
     node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end, kafka(node.config.http) as other:

@@ -1,4 +1,4 @@
-"""The current state of a log, including data that is not synced."""
+"""A helper for deliberate bugs that record a log's state without syncing it first."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Deliberate bugs in the client and the three protocols,
-which `cute sim --mode whole` must detect."""
+"""Deliberate bugs in the client and protocol handlers, for `cute sim --mode whole` to detect."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ class Bug(NamedTuple):
     wrong: str
     """The source text that replaces `right`."""
     clients: str
-    """The scenario's clients that take part."""
+    """The names of the simulated clients to run, separated by spaces."""
     faults: str = ""
     """Restricts the kinds of fault, for a bug that shows too rarely with the usual ones."""
 
@@ -216,7 +215,7 @@ def with_bug(name: str) -> Any:
 
 
 def without_bug(name: str) -> Any:
-    """Return the scenario with the bug's clients."""
+    """Return the scenario, restricted to the clients of the bug `name`, without injecting it."""
     from cute_logger.testing.sim.workload import whole
 
     whole.random_subset = lambda names: [

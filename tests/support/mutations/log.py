@@ -251,5 +251,5 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[..., None])
 
 
 def _index_zero_for_votes(self: RaftCore) -> int:
-    """Report index 0 in elections; upstream code compares logs only while it is not the leader."""
+    """Report 0 as the last log index on a non-leader, so that any candidate gets its vote."""
     return self.journal.last_index if self.is_leader else 0

@@ -24,7 +24,7 @@ class Mutation:
     break_it: Break
     mode: str | Mode
     is_rare: bool
-    """Whether detection takes over about four seconds. If so, only `make mutations` runs it."""
+    """Whether detection takes over about four seconds; if so, `test_mutations.py` skips it."""
 
     @property
     def mode_name(self) -> str:
@@ -51,7 +51,7 @@ def mutation(
 
 
 def play(mutation: Mutation, seeds: int = SEEDS) -> Noticed | None:
-    """Inject the bug, and run up to `seeds` seeds until one detects it."""
+    """Inject the bug, and run seeds until one detects it; return None if none of `seeds` does."""
     with pytest.MonkeyPatch.context() as patch:
         mutation.break_it(patch)
         for number in range(seeds):

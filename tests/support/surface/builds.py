@@ -17,9 +17,10 @@ _OF_CODE = Path(__file__).with_name("code_facts.py")
 
 
 def facts_of(folder: Path, build: Path | None = None) -> dict[str, str]:
-    """Return the surface (detail by subject) of the `build` in a folder, or of the installed one.
+    """Return the public surface of the build in the folder `build`, or of the installed one.
 
-    The node keeps its data in `folder`.
+    The result maps each subject, such as a function or route, to its description. A node is started
+    with its data in `folder`.
     """
     variables = {} if build is None else {"PYTHONPATH": str(build)}
     told = subprocess.run(

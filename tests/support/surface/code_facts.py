@@ -1,6 +1,6 @@
-"""A build's public surface in its code: names, signatures, flags, settings, exit codes.
+"""List a build's public names, signatures, flags, settings and exit codes, as JSON.
 
-Runs with that build's packages, so it imports nothing else. Prints each subject with its detail.
+This script runs with that build's packages, so it must not import the test helpers.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 OPEN: Final = ("config", "facts", "headers", "settings")
-"""Fields whose keys are user-defined, or are listed separately."""
+"""Response fields whose keys are not recorded: they are user-defined, or listed separately."""
 
 JSON: Final = ("application/json", "application/problem+json")
 

@@ -59,7 +59,7 @@ def add_release(version: str, facts: Mapping[str, str]) -> None:
 
 
 def _is_refusal(detail: str) -> bool:
-    """Return whether the detail is the response to a request that the build refuses."""
+    """Return whether the detail is an HTTP error response (4xx or 5xx)."""
     return re.match(r"[45]\d\d ", detail) is not None
 
 
@@ -75,9 +75,9 @@ def _is_inherited(subject: str, facts: Mapping[str, str]) -> bool:
 
 
 def breaks(facts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield each released line that does not hold in a build with these facts, and why.
+    """Yield each line of `released.txt` that a build with these facts breaks, with the reason.
 
-    A newly required argument is yielded as a separate line.
+    A required argument that earlier callers do not pass is yielded too.
     """
     known = released()
     for fact in known:
@@ -96,6 +96,6 @@ def breaks(facts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 
 def _holds(released: str, now: str) -> bool:
-    """Return whether a fact still holds: an argument may only gain a position or a default."""
+    """Return whether `now` is compatible: it may only add a position or a default to `released`."""
     (where, _, need), (where_now, _, need_now) = (each.partition(", ") for each in (released, now))
     return where in (where_now, "by name") and need in (need_now, "needed")

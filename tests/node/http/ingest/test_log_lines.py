@@ -484,7 +484,7 @@ async def test_a_refused_request_is_charged_for_what_it_expanded_to(node, monkey
 
 
 def _large(kind: str, size: int) -> tuple[bytes, str, int]:
-    """Return a nearly incompressible body of up to `size` bytes, its path, and its lines."""
+    """Return a poorly compressible body of up to `size` bytes, its route, and its line count."""
     texts = [random.Random(number).randbytes(50_000).hex() for number in range(size // 100_100)]
     if kind == LINES:
         return "\n".join(texts).encode(), PATH, len(texts)
@@ -609,7 +609,7 @@ def test_the_path_for_usual_lines_gives_the_same_records(time_field) -> None:
 
 
 def _odd_line(rng: random.Random, *, in_array: bool) -> bytes:
-    """Return a line that is not blank; in an array, its quotes and brackets match."""
+    """Return a random odd or malformed line; with `in_array`, its quotes and brackets balance."""
     noise = rng.randbytes(rng.choice([1, 20, 3000])).translate(None, b"\n")
     harmless = noise.translate(None, b'"\\')
     values = [

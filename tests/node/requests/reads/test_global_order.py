@@ -89,7 +89,7 @@ async def compact(node: Any, log: AsyncClient) -> None:
 
 
 async def transactions(log: AsyncClient) -> list[list[str]]:
-    """Write concurrently, so that transactions share entries; return the values of each."""
+    """Run concurrent transactions, so that some share a Raft entry; return each one's values."""
 
     async def write(seed: int) -> list[list[str]]:
         rng, written = random.Random(seed), []

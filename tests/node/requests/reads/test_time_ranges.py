@@ -46,8 +46,7 @@ async def log(node: Node) -> AsyncIterator[AsyncClient]:
 
 @pytest.fixture
 def touched(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    """The offsets of the batches that requests have read;
-    reads are kept as small as a time block."""
+    """A set that collects the offsets that reads touch; each read is limited to 16 KiB."""
     offsets: set[int] = set()
     batches = BatchReads.batches
 

@@ -1,5 +1,7 @@
-"""The number of calls for a small append on three nodes, which is deterministic in a simulated
-cluster. `make counts` measures the other costs."""
+"""Count the calls for a small append on three simulated nodes, where the count is deterministic.
+
+`make load NAME=counts` measures the other costs.
+"""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ NOBODY = Config(())
 FAR_S = 5.0
 """A time longer than every election timeout."""
 SOON_S = 0.35
-"""A time below any election timeout, but above the wait when all nodes are connected."""
+"""A time below any election timeout, but above the shorter wait when all nodes are connected."""
 
 
 class Nobody:
@@ -64,7 +64,7 @@ class Nobody:
 
 
 class Applied:
-    """A `raft.Machine` that remembers what it was given."""
+    """A fake state machine that records the indexes of the entries applied to it."""
 
     def __init__(self) -> None:
         self.applied_index = 0
@@ -492,7 +492,7 @@ def a_cold_read_from_before_a_truncation_is_not_used(lone: Lone) -> bool:
 
 
 def an_answer_to_an_earlier_process_is_not_taken(lone: Lone) -> bool:
-    """The leader may have responded before entries that this process must see were acknowledged."""
+    """A ReadIndex reply from before the restart may miss entries that were acknowledged since."""
     lone.follow(1, 1)
     ReadBarrier(lone.core, lone.gate, "00a1b2c3d4e5").ask(lambda index: None)
     ((_, asked),) = lone.take(ReadIndexRequest)

@@ -18,7 +18,10 @@ SEEDS = extent(
 )
 """Number of seeds by mode; `cute sim` can run any number."""
 SHORT = 0.3
-"""Runs are kept short: sixty short ones take as long as ten long ones, and find as much."""
+"""Only seeds whose run lasts at most this share of the mode's duration are used.
+
+Sixty short runs take as long as ten long ones, and find as much.
+"""
 
 
 def sample() -> Iterator[tuple[str, int]]:

@@ -44,7 +44,7 @@ def test_a_new_stream_is_durable_also_in_a_folder_that_an_earlier_process_made(
 def test_a_segment_that_was_missing_is_durable_once_a_later_process_has_written_to_it(
     count: int,
 ) -> None:
-    """A snapshot has no file for an empty segment, and a non-empty segment's file may be lost."""
+    """A segment's file can be missing: snapshots omit empty segments, and files can be lost."""
     disk = SimDisk(Random(1))
     disk.is_usable = True
     folder = DataFolder.open("/data", "n1", files=disk)
