@@ -161,11 +161,16 @@ class GroupCalls(TermCalls):
 
     # --- groups
 
-    async def groups(self, *, timeout: float | None = None) -> list[GroupInfo]:
-        """Return all groups with their offsets, lags and leases."""
-        call = Call(
-            "GET", wire.path_of("v1", "groups"), query=self._consistency_params(), wait_s=LIST_S
-        )
+    async def groups(
+        self, *, uncommitted: bool = False, timeout: float | None = None
+    ) -> list[GroupInfo]:
+        """Return all groups with their offsets, lags and leases.
+
+        With `uncommitted`, also Kafka groups that have members but no committed offset. Nodes
+        before 0.5.0 refuse that with InvalidRequest.
+        """
+        query = self._consistency_params() | ({"uncommitted": "true"} if uncommitted else {})
+        call = Call("GET", wire.path_of("v1", "groups"), query=query, wait_s=LIST_S)
         return await self._caller.call(call, self._new_attempts(timeout), groups_from)
 
     async def group(self, name: str, *, timeout: float | None = None) -> GroupInfo:

@@ -13,7 +13,7 @@ import click
 
 from ...client import partitions
 from ...client.api.jobs import JobCalls
-from ...client.errors import LeaseLost, UnknownGroup
+from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
 from .connect import (
     connected_client,
     json_option,
@@ -44,7 +44,10 @@ def group() -> None:
 async def ls(server: str | None, as_json: bool) -> None:
     """List all groups with their position in each stream."""
     async with responding_client(JobCalls, server) as client:
-        groups = await client.groups()
+        try:
+            groups = await client.groups(uncommitted=True)
+        except InvalidRequest:  # a node before 0.5.0
+            groups = await client.groups()
     if as_json:
         print_json({"groups": [asdict(each) for each in groups]})
     else:
@@ -219,7 +222,7 @@ async def _remove(
 
 def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
     before = time.time() * 1000 - idle_ms
-    return bool(group.streams) and all(  # one without positions is listed for its consumers
+    return all(
         (each.committed_at or 0) < before and not (each.lease and each.lease.expires_in_ms)
         for each in group.streams
     )

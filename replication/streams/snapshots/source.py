@@ -24,8 +24,7 @@ from cute_logger.storage.segments.store import Store
 from ...raft.messages import NO_SNAPSHOT, SnapshotRead
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
-from ..disk.holds import SNAPSHOT
-from ..disk.holds import PinnedCheckpoint as Pinned
+from ..disk.holds import SNAPSHOT, PinnedCheckpoint
 from ..disk.stream_files import StreamFiles
 
 logger = logging.getLogger("cute_logger.replication.snapshots.source")  # the released name
@@ -116,7 +115,7 @@ class SnapshotSource:
 
         `on_damaged` requests a new checkpoint, and `on_damaged_read` the repair of a segment.
         """
-        self.pinned: Pinned | None = None
+        self.pinned: PinnedCheckpoint | None = None
         self._segments = segments
         self._holds = segments.holds
         self._jobs = jobs
@@ -134,7 +133,7 @@ class SnapshotSource:
                 WorkerThread.STREAMS, partial(self._holds.begin, SNAPSHOT), self._on_opened
             )
 
-    def _on_opened(self, done: Future[Pinned | None]) -> None:
+    def _on_opened(self, done: Future[PinnedCheckpoint | None]) -> None:
         self._opening = False
         try:
             self.pinned = done.result()

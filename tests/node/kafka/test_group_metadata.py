@@ -118,6 +118,7 @@ async def test_group_is_listed_before_its_first_commit(node: Any, connect: Any) 
     await gather(reader := await connect(node))
     assert re.search(r"^billing\s.*consumers: 1\s", await group("ls"), re.MULTILINE)
     assert reader.who["member"] in await group("info", "billing")
+    assert await node.call("GET", "/v1/groups", status=200) == {"groups": []}  # as released
     assert "0 groups deleted" in await group("rm", "*", "--idle", "1ms", "--yes")
     await reader.leave()
     await until(

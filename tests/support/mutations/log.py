@@ -218,7 +218,12 @@ def _(patch: pytest.MonkeyPatch) -> None:
     "an unknown outcome is called a refusal", "batcher.Entry.unknown", "network", is_rare=True
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ProposedEntry, "unknown", lambda self: self._fail(NoLeader("not written")))
+    def unknown(self: ProposedEntry) -> None:
+        self._on_end(self)
+        for part in self._parts:
+            part.resolve(NoLeader("not written"))
+
+    patch.setattr(ProposedEntry, "unknown", unknown)
 
 
 @mutation("ReadIndex does not ask the others", "ReadGate.add", STALE_LEADERS)
