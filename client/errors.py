@@ -77,7 +77,7 @@ class CuteError(Exception):
         # Bypass `__init__`: in subclasses its arguments differ from `args`.
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
-    def _number(self, name: str) -> int:
+    def _int_field(self, name: str) -> int:
         """Return the integer field `name` of the error response; -1 if it is missing."""
         value = self.facts.get(name)
         return value if isinstance(value, int) else -1
@@ -156,7 +156,7 @@ class UnknownIdempotencyKey(Refused):
     @property
     def window_start(self) -> int:
         """Time before which used keys are forgotten, ms since the epoch."""
-        return self._number("window_start")
+        return self._int_field("window_start")
 
 
 class StreamExists(Refused):
@@ -182,7 +182,7 @@ class OutOfOrderSequence(Refused):
     @property
     def expected(self) -> int:
         """The sequence the producer has to send next; -1 when the response lacks it."""
-        return self._number("expected")
+        return self._int_field("expected")
 
 
 class ProducerFenced(Refused):
@@ -231,11 +231,11 @@ class OffsetTrimmed(Refused):
 
     @property
     def log_start_offset(self) -> int:
-        return self._number("log_start_offset")
+        return self._int_field("log_start_offset")
 
     @property
     def high_watermark(self) -> int:
-        return self._number("high_watermark")
+        return self._int_field("high_watermark")
 
 
 class Gap(OffsetTrimmed):
@@ -262,14 +262,14 @@ class ConditionFailed(Refused):
         """The conflicting offset: the stream's next one for `if_offset`, else the matching
         record's; -1 if the condition cannot be proved.
         """
-        return self._number("actual")
+        return self._int_field("actual")
 
 
 class _TooLarge(Refused):
     @property
     def limit(self) -> int:
         """Bytes allowed; -1 when the response lacks it."""
-        return self._number("limit" if "limit" in self.facts else "limit_bytes")
+        return self._int_field("limit" if "limit" in self.facts else "limit_bytes")
 
 
 class RecordTooLarge(_TooLarge):
@@ -285,7 +285,7 @@ class BeyondHighWatermark(Refused):
 
     @property
     def high_watermark(self) -> int:
-        return self._number("high_watermark")
+        return self._int_field("high_watermark")
 
 
 class Unavailable(Refused):
@@ -326,7 +326,7 @@ class DiskFull(Refused):
 
     @property
     def free_bytes(self) -> int:
-        return self._number("free_bytes")
+        return self._int_field("free_bytes")
 
 
 class ClusterUnreachable(Refused):

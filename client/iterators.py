@@ -82,7 +82,7 @@ class ResumablePages(_Generator[T]):
             self._is_closed = True
         raise StopAsyncIteration
 
-    async def only_first(self) -> T:
+    async def fetch_first_page(self) -> T:
         """Fetch the first page in the caller's own task, and end the iteration."""
         self._is_closed = True
         async with aclosing(self._pages):
@@ -118,7 +118,7 @@ def mark_retrieved(task: asyncio.Future[Any]) -> None:
         task.exception()
 
 
-class _Records(_Generator[Record]):
+class _RecordIterator(_Generator[Record]):
     def __init__(self, pages: AsyncGenerator[Page | SearchPage | LogPage, None]) -> None:
         self._pages = pages
         self._unread: Iterator[Record] = iter(())
@@ -142,4 +142,4 @@ def each_record(
 
     Closing it closes `pages`.
     """
-    return _Records(pages)
+    return _RecordIterator(pages)

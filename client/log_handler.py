@@ -140,12 +140,12 @@ class _Outcome(SentFuture[int]):
         return self.done() or latch.wait(seconds)
 
 
-class _Opened(NamedTuple):
+class _HandlerResources(NamedTuple):
     """A handler's client and producer, from its opening until it is closed."""
 
     client: Client
     producer: SyncProducer
-    successor: dict[None, _Opened]
+    successor: dict[None, _HandlerResources]
     """Several callers may reopen the handler at once; the first one that is put here is used."""
 
 
@@ -198,17 +198,17 @@ class LogHandler(logging.Handler):
         _handlers.add(self)
         _process_end.watch()
 
-    def _open(self) -> _Opened:
+    def _open(self) -> _HandlerResources:
         client, stream, config = self._new_client(), self._stream, self._config
         settings = LOG_STREAM_CONFIG if self._creates else None
 
-        def make() -> tuple[LoopThread, BatchingProducer]:
+        def create_producer() -> tuple[LoopThread, BatchingProducer]:
             return client._thread, client._client._log_producer(stream, config, settings)
 
         # Not `client.producer`: that is closed at exit, before the last hooks have logged.
-        producer = SyncProducer(make)
+        producer = SyncProducer(create_producer)
         client._producers.add(producer)
-        return _Opened(client, producer, {})
+        return _HandlerResources(client, producer, {})
 
     @property
     def _client(self) -> Client:
@@ -355,7 +355,7 @@ class LogHandler(logging.Handler):
             self._reported_at = monotonic()
             self._report_to_stderr(f"dropping log records for stream {self._stream}: {reason}")
 
-    def _take_lost(self) -> int:
+    def _take_lost_count(self) -> int:
         count = 0
         with suppress(IndexError):
             while self._lost:
@@ -363,7 +363,7 @@ class LogHandler(logging.Handler):
         return count
 
     def _report_to_stream(self) -> None:
-        count = self._take_lost()
+        count = self._take_lost_count()
         if count:
             headers = {"level": "WARNING", "logger": __name__, "lost": str(count)}
             text = f"{count} log records are missing here"
@@ -448,7 +448,7 @@ class LogHandler(logging.Handler):
             producer._abort()
             self._is_abandoned = is_last
         client.close()
-        if count := self._take_lost():
+        if count := self._take_lost_count():
             self._report_to_stderr(f"log records dropped for stream {self._stream}: {count}")
 
 

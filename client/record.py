@@ -32,10 +32,10 @@ class _NoHeaders(dict[str, str]):
     A dict of its own for each of millions of records would keep the garbage collector busy.
     """
 
-    def _refuse(self, *args: object, **items: object) -> NoReturn:
+    def _raise_read_only(self, *args: object, **items: object) -> NoReturn:
         raise TypeError("the headers of a fetched record are read-only: copy them with dict()")
 
-    __setitem__ = __ior__ = setdefault = update = _refuse
+    __setitem__ = __ior__ = setdefault = update = _raise_read_only
 
     def __reduce__(self) -> str:
         return "NO_HEADERS"  # pickled by this name, and copied as itself
@@ -127,16 +127,18 @@ class Record(_RecordFields, frozen=True, gc=False):
         not match `kind`; its `__cause__` is the error of msgspec or pydantic.
         """
         if self.value is None:
-            raise ValueError(f"{self._name()}: expected JSON, got a tombstone (its value is None)")
+            raise ValueError(
+                f"{self._description()}: expected JSON, got a tombstone (its value is None)"
+            )
         decode = decoder_for(kind)
         try:
             return decode(self.value)
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
             name = kind.__name__ if isinstance(kind, type) else kind
             expected = "JSON" if kind is Any else f"JSON for {name}"
-            raise ValueError(f"{self._name()}: invalid {expected}: {error}") from error
+            raise ValueError(f"{self._description()}: invalid {expected}: {error}") from error
 
-    def _name(self) -> str:
+    def _description(self) -> str:
         offset = "" if self.offset is None else f" at offset {self.offset}"
         return f"record{offset}" + ("" if self.stream is None else f" of stream {self.stream}")
 

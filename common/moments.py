@@ -54,7 +54,7 @@ _DATES: Final = (
 _MONTHS: Final = "jan feb mar apr may jun jul aug sep oct nov dec"
 
 
-class Local(IntEnum):
+class LocalTimeMode(IntEnum):
     """Which time formats are interpreted in the local time zone when they specify no zone."""
 
     NONE = 0
@@ -63,14 +63,14 @@ class Local(IntEnum):
     ALL = 2
 
 
-def parse_position(text: str, local: Local = Local.NONE) -> int:
+def parse_position(text: str, local: LocalTimeMode = LocalTimeMode.NONE) -> int:
     """Return the ms since the epoch of a point in time, or of a stream's `start` or `end`."""
     ends = {"start": 0, "earliest": 0, "end": END_MS, "latest": END_MS}
     word = text.strip().lower()
     return ends[word] if word in ends else parse_moment(text, local)
 
 
-def parse_moment(text: str, local: Local = Local.NONE) -> int:
+def parse_moment(text: str, local: LocalTimeMode = LocalTimeMode.NONE) -> int:
     """Return the ms since the epoch that `text` means, at least 0. Raises ValueError."""
     short = normalize_text(text)
     if re.fullmatch("[0-9]{1,19}|@[0-9]{1,11}", short):
@@ -84,7 +84,7 @@ def parse_moment(text: str, local: Local = Local.NONE) -> int:
     if before is not None or short.lower() == "now":
         ago_ms = parse_span_ms(before[1] or before[2]) if before is not None else 0
         return max(0, to_ms(datetime.now(UTC)) - ago_ms)
-    if _is_span(short):
+    if _is_duration(short):
         raise ValueError(f"{quote_short(text)} is a duration: add a minus, as in -{short}")
     return max(0, to_ms(_parse_date_or_time(text, short, local)))
 
@@ -131,17 +131,21 @@ def is_relative(text: str) -> bool:
     """Return whether `text` is a duration, or a time whose meaning depends on when it is read."""
     short = normalize_text(text)
     is_named = short.lower() == "now" or (short and _ON_DAY.fullmatch(short))
-    return bool(is_named or _BEFORE.fullmatch(short) or (not short.isdigit() and _is_span(short)))
+    return bool(
+        is_named or _BEFORE.fullmatch(short) or (not short.isdigit() and _is_duration(short))
+    )
 
 
-def _is_span(text: str) -> bool:
+def _is_duration(text: str) -> bool:
     try:
         return parse_span_ms(text) > 0
     except ValueError:
         return False
 
 
-def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = parse_moment) -> int:
+def moment_ms(
+    name: str, value: object, parse: Callable[[str, LocalTimeMode], int] = parse_moment
+) -> int:
     """Convert `value` (ms, datetime or text) to ms since the epoch.
 
     `name` is the argument's name in error messages. Raises TypeError, ValueError.
@@ -154,7 +158,7 @@ def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = par
         return to_ms(value)
     if isinstance(value, str):
         try:
-            return parse(value, Local.WORDS)
+            return parse(value, LocalTimeMode.WORDS)
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from error
     if not isinstance(value, int) or isinstance(value, bool):
@@ -240,14 +244,14 @@ def is_ambiguous_number(ms: int) -> bool:
     return looks_like_seconds(ms) or ms >= _YEAR_10000_MS
 
 
-def _parse_date_or_time(text: str, short: str, local: Local) -> datetime:
+def _parse_date_or_time(text: str, short: str, local: LocalTimeMode) -> datetime:
     """Parse a date or a time of day into an aware datetime; `short` is `normalize_text(text)`."""
     on_day = _ON_DAY.fullmatch(short) if short else None
     try:
-        moment = _parse_iso(short, text) if on_day is None else _on_day(text, *on_day.groups())
+        moment = _parse_iso(short, text) if on_day is None else _time_on_day(text, *on_day.groups())
         if moment.tzinfo is not None:
             return moment
-        if local is Local.ALL or (local is Local.WORDS and on_day is not None):
+        if local is LocalTimeMode.ALL or (local is LocalTimeMode.WORDS and on_day is not None):
             return _in_local_zone(text, moment, is_day=on_day is not None and on_day[2] is None)
     except OverflowError as error:
         raise ValueError(f"{quote_short(text)} is outside of the years 1 to 9999") from error
@@ -259,7 +263,7 @@ def _parse_date_or_time(text: str, short: str, local: Local) -> datetime:
     raise ValueError(f"{quote_short(text)} has no time zone: {_ZONED}")
 
 
-def _on_day(text: str, day: str | None, clock: str | None) -> datetime:
+def _time_on_day(text: str, day: str | None, clock: str | None) -> datetime:
     at = _parse_iso(f"2000-01-01 {(clock or '0:00').zfill(5)}", text).timetz()
     back = timedelta(days=1 if (day or "").lower() == "yesterday" else 0)
     return datetime.combine(datetime.now(at.tzinfo).date() - back, at)

@@ -29,7 +29,7 @@ _PACKED: Final = {
 _BEGINNINGS: Final = (GZIP, codecs.BOM_UTF8, *_UTF16, *_PACKED)
 
 
-class NoPlainText(ValueError):
+class NotPlainText(ValueError):
     """The input cannot be converted to UTF-8 text; the message names its format or the error."""
 
     def __init__(self, message: str, program: str | None = None) -> None:
@@ -42,7 +42,7 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
     """Yield the text in `chunks` as UTF-8 without a byte-order mark, each piece as it arrives.
 
     Input that is neither compressed nor marked passes unchanged, whatever it holds. The names of
-    the encodings that were undone are appended to `forms`. Raises NoPlainText.
+    the encodings that were undone are appended to `forms`. Raises NotPlainText.
     """
     forms = [] if forms is None else forms
     rest = iter(chunks)
@@ -53,7 +53,7 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
         first = _first_chunks(rest)
     for beginning, (name, program) in _PACKED.items():
         if first.startswith(beginning):
-            raise NoPlainText(f"it is {name}", program)
+            raise NotPlainText(f"it is {name}", program)
     if first.startswith(_UTF16):
         forms.append("UTF-16")
         return _from_utf16(chain([first], rest))
@@ -64,13 +64,13 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
 
 
 def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = None) -> bytes:
-    """Return the text of a small file; `~` is expanded. Raises OSError, NoPlainText."""
+    """Return the text of a small file; `~` is expanded. Raises OSError, NotPlainText."""
     text = b""
     with Path(path).expanduser().open("rb") as file:
         for piece in plain(iter(lambda: file.read(PIECE_BYTES), b""), forms):
             text += piece
             if len(text) > bytes_max:
-                raise NoPlainText(f"it is longer than {bytes_max} bytes")
+                raise NotPlainText(f"it is longer than {bytes_max} bytes")
     return text
 
 
@@ -85,7 +85,7 @@ def _first_chunks(chunks: Iterator[bytes]) -> bytes:
 
 
 def unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Decompress gzip, several concatenated members too. Raises NoPlainText."""
+    """Decompress gzip, several concatenated members too. Raises NotPlainText."""
     unpacker, is_within = zlib.decompressobj(_GZIP_WINDOW), False
     try:
         for chunk in chunks:
@@ -100,9 +100,9 @@ def unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
                 elif not chunk and len(piece) < PIECE_BYTES:
                     break
     except zlib.error as error:
-        raise NoPlainText("its gzip data is damaged") from error
+        raise NotPlainText("its gzip data is damaged") from error
     if is_within:
-        raise NoPlainText("its gzip data is truncated")
+        raise NotPlainText("its gzip data is truncated")
 
 
 def _from_utf16(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -112,4 +112,4 @@ def _from_utf16(chunks: Iterable[bytes]) -> Iterator[bytes]:
             yield decoder.decode(chunk).encode()
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
-        raise NoPlainText(f"its UTF-16 is damaged: {error.reason}") from error
+        raise NotPlainText(f"its UTF-16 is damaged: {error.reason}") from error

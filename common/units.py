@@ -59,7 +59,7 @@ def normalize_text(text: str) -> str:
 
 def parse_size(text: str) -> int:
     """Return the bytes that `text` means; raises ValueError with the expected format."""
-    return _sum(text, normalize_text(text), SIZES, "a size such as 4096, 64MiB or 1.5GB")
+    return _sum_parts(text, normalize_text(text), SIZES, "a size such as 4096, 64MiB or 1.5GB")
 
 
 def parse_duration_ms(text: str) -> int:
@@ -72,7 +72,7 @@ def parse_duration_ms(text: str) -> int:
         raise ValueError(f"{quote_short(text)} may be minutes or months: write min, or days")
     if re.search("[0-9] ?(mo|mon|months?|y|yrs?|years?)$", short, re.IGNORECASE):
         raise ValueError(f"{quote_short(text)}: months and years vary in length: write days")
-    return _sum(text, short, DURATIONS, _DURATION)
+    return _sum_parts(text, short, DURATIONS, _DURATION)
 
 
 def parse_span_ms(text: str) -> int:
@@ -104,7 +104,7 @@ def parse_count(text: str) -> int:
     return int(normalize_text(text))
 
 
-def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
+def _sum_parts(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     """Return the sum of parts such as `1h` and `30m`, whose units must descend.
 
     The sum is rounded to a whole number, but never to 0. `short` is `normalize_text(text)`.
@@ -135,15 +135,15 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
 
 def size_text(count: int) -> str:
     """Format a size in bytes exactly, in the largest unit that divides it: `64MiB`."""
-    return _text(count, {"TiB": 1024 * GiB, "GiB": GiB, "MiB": MiB, "KiB": KiB}, "")
+    return _format_with_unit(count, {"TiB": 1024 * GiB, "GiB": GiB, "MiB": MiB, "KiB": KiB}, "")
 
 
 def duration_text(ms: int) -> str:
     """Format a duration in ms exactly, in the largest unit that divides it: `7d`."""
-    return _text(ms, {"d": 86_400_000, "h": 3_600_000, "s": 1000}, "ms")
+    return _format_with_unit(ms, {"d": 86_400_000, "h": 3_600_000, "s": 1000}, "ms")
 
 
-def _text(number: int, units: dict[str, int], smallest: str) -> str:
+def _format_with_unit(number: int, units: dict[str, int], smallest: str) -> str:
     for name, unit in units.items():
         if number >= unit and number % unit == 0:
             return f"{number // unit}{name}"

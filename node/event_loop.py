@@ -48,7 +48,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return _MonitoredLoop(_LimitedSelector() if sys.platform == "linux" else None)
 
 
-def stalls() -> StallStats:
+def stall_stats() -> StallStats:
     """Return the running loop's stall statistics; zeros unless `new_event_loop` created it."""
     loop = asyncio.get_running_loop()
     return loop.stalls if isinstance(loop, _MonitoredLoop) else StallStats()
@@ -75,7 +75,7 @@ class _TimedQueue(deque[Any]):
         handle = deque.popleft(self)
         now = monotonic()
         if now - self._started_at > _SLOW_CALLBACK_S and self._running is not None:
-            self._charge(now)
+            self._record_callback_time(now)
         self._running, self._started_at = handle._callback, now
         return handle
 
@@ -83,10 +83,10 @@ class _TimedQueue(deque[Any]):
         if self._running is None:
             self.cpu_s = thread_time()
         else:
-            self._charge(monotonic())
+            self._record_callback_time(monotonic())
             self._running = None
 
-    def _charge(self, now: float) -> None:
+    def _record_callback_time(self, now: float) -> None:
         before_s, self.cpu_s = self.cpu_s, thread_time()
         # The CPU time includes the fast callbacks before; the elapsed time, other processes.
         took_s = min(self.cpu_s - before_s, now - self._started_at)
@@ -112,12 +112,12 @@ class _MonitoredLoop(asyncio.SelectorEventLoop):
         ready.end_iteration()
         took_s = ready.cpu_s - before_s
         if took_s > STALL_S:
-            self._report(took_s)
+            self._report_stall(took_s)
         if took_s > self.stalls.longest_s:
             self.stalls.longest_s = took_s
         ready.slowest, ready.slowest_s = None, 0.0
 
-    def _report(self, took_s: float) -> None:
+    def _report_stall(self, took_s: float) -> None:
         self.stalls.count += 1
         if monotonic() >= self._quiet_until or took_s > self.stalls.longest_s:
             self._quiet_until = monotonic() + QUIET_S

@@ -10,7 +10,13 @@ from typing import Final
 
 import msgspec
 
-from ..common.moments import Local, is_relative, looks_like_seconds, parse_moment, timestamp_us
+from ..common.moments import (
+    LocalTimeMode,
+    is_relative,
+    looks_like_seconds,
+    parse_moment,
+    timestamp_us,
+)
 from ..common.units import quote_short
 from .suggestions import unknown_name_message
 
@@ -55,7 +61,7 @@ def field_text(fields: Mapping[str, msgspec.Raw], name: str) -> str:
     return "" if raw == b"null" else raw.decode()
 
 
-def field_ms(text: str, local: Local) -> int:
+def field_ms(text: str, local: LocalTimeMode) -> int:
     """Parse a field's time into ms; a number may count seconds, ms, µs or ns. Raises ValueError.
 
     Relative times such as `-10m` are accepted only together with local ones, as in a shell.
@@ -64,12 +70,14 @@ def field_ms(text: str, local: Local) -> int:
         return us // 1000
     if _DATE_AS_DIGITS.fullmatch(text.strip()):
         raise ValueError(f"{quote_short(text)} looks like a date without separators: {_EXPECTED}")
-    if local is Local.NONE and is_relative(text):
+    if local is LocalTimeMode.NONE and is_relative(text):
         raise ValueError(f"{quote_short(text)} is not a fixed point in time: {_EXPECTED}")
     try:
         ms = parse_moment(text, local)
     except ValueError as error:
-        if local is Local.NONE and "is not a valid time" in str(error):  # with relative examples
+        if local is LocalTimeMode.NONE and "is not a valid time" in str(
+            error
+        ):  # with relative examples
             raise ValueError(f"{quote_short(text)} is not a valid time: {_EXPECTED}") from error
         raise
     if text.strip().isdigit() and looks_like_seconds(ms):

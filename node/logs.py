@@ -133,7 +133,7 @@ def facts_of(record: logging.LogRecord) -> dict[str, Any]:
     return {name: value for name, value in vars(record).items() if name not in _STANDARD}
 
 
-def _time(record: logging.LogRecord) -> str:
+def _format_time(record: logging.LogRecord) -> str:
     seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
     return f"{seconds}.{int(record.msecs):03d}Z"
 
@@ -146,7 +146,8 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [
-            f"{_time(record)} {record.levelname} {_short_name(record.name)}: {record.getMessage()}"
+            f"{_format_time(record)} {record.levelname} {_short_name(record.name)}:"
+            f" {record.getMessage()}"
         ]
         parts += [f"{name}={value!r}" for name, value in facts_of(record).items()]
         if record.exc_info:
@@ -157,7 +158,7 @@ class TextFormatter(logging.Formatter):
 class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         line = facts_of(record) | {
-            "time": _time(record),
+            "time": _format_time(record),
             "level": record.levelname.lower(),
             "logger": _short_name(record.name),
             "event": record.getMessage(),
@@ -198,10 +199,10 @@ class RecentLogHandler(logging.Handler):
 
     def since(self, moment: int) -> list[Line]:
         """Return the lines logged after `moment`, in ms since the Unix epoch."""
-        return [_line(each) for each in list(self._records) if int(each.created * 1000) > moment]
+        return [_to_line(each) for each in list(self._records) if int(each.created * 1000) > moment]
 
 
-def _line(record: logging.LogRecord) -> Line:
+def _to_line(record: logging.LogRecord) -> Line:
     return Line(
         at=int(record.created * 1000),
         level=record.levelname.lower(),

@@ -55,7 +55,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     replica fails. Raises ConfigError.
     """
     stop, changed, log_files = asyncio.Event(), asyncio.Event(), LogFiles()
-    _on_signals(stop, changed)
+    _install_signal_handlers(stop, changed)
     asyncio.get_running_loop().set_exception_handler(LoopErrors())
     _raise_file_limit(config.connections_max)
     manager = ServiceManager(os.environ)
@@ -112,7 +112,7 @@ async def _create_context(
         try:
             return Context(config)
         except ConfigError as error:
-            if not _ran_before(config):
+            if not _has_run_before(config):
                 raise
             if str(error) != reported:
                 reported = str(error)
@@ -128,7 +128,7 @@ async def _create_context(
     return None
 
 
-def _ran_before(config: NodeConfig) -> bool:
+def _has_run_before(config: NodeConfig) -> bool:
     return os.path.exists(f"{config.data}/{NODE_NAME}")
 
 
@@ -170,7 +170,7 @@ async def _recover(config: ReplicaConfig, stop: asyncio.Event) -> Replica:
         logger.info("stopped during recovery")
         _exit(EXIT_DONE)
     replica = starting.result()
-    replica.failed.add_done_callback(_replica_failed)
+    replica.failed.add_done_callback(_on_replica_failure)
     return replica
 
 
@@ -200,7 +200,7 @@ def _raise_file_limit(connections_max: int) -> None:
         logger.warning("open file limit is too low", extra=facts | {"connections_max": connections})
 
 
-def _on_signals(stop: asyncio.Event, changed: asyncio.Event) -> None:
+def _install_signal_handlers(stop: asyncio.Event, changed: asyncio.Event) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
@@ -208,7 +208,7 @@ def _on_signals(stop: asyncio.Event, changed: asyncio.Event) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `cute node` blocks it
 
 
-def _replica_failed(failed: asyncio.Future[BaseException]) -> None:
+def _on_replica_failure(failed: asyncio.Future[BaseException]) -> None:
     if failed.cancelled():
         return
     logger.critical("the replica failed", exc_info=failed.result())

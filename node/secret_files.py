@@ -8,7 +8,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from ..common.plain_text import NoPlainText, read_plain
+from ..common.plain_text import NotPlainText, read_plain
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ def read_secrets(path: str) -> list[str]:
         lines = [line.rstrip() for line in read_plain(path).splitlines() if line.strip()]
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
-    except NoPlainText as error:
+    except NotPlainText as error:
         raise ValueError(f"{path} cannot be read: {error}") from error
     if not 1 <= len(lines) <= 2 or not all(map(_SECRET.fullmatch, lines)):
         raise ValueError(

@@ -171,7 +171,7 @@ def stream_replaced(name: str, wanted: str | None, found: str) -> StreamReplaced
     )
 
 
-def fenced(producer_id: int, epoch: int) -> ProducerFenced:
+def producer_fenced(producer_id: int, epoch: int) -> ProducerFenced:
     return ProducerFenced(f"the current epoch of producer {producer_id} is {epoch}", epoch=epoch)
 
 

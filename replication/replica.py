@@ -116,7 +116,7 @@ class Replica:
         """Check the alarms, and schedule the next check in `CHECK_S` seconds."""
         if not self._is_stopping:
             if not self._engine.stopped:
-                no_room = self._engine.background.compactor.no_room()
+                no_room = self._engine.background.compactor.describe_space_shortage()
                 self._alarms.check(self.status.cluster(), no_room)
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
@@ -139,7 +139,7 @@ class Replica:
                 on_failure=self._fail,
                 on_applied=self.reads.applied,
                 on_members=partial(self._peers.set_members, recovered.members),
-                on_outdated=self._reopen_soon,
+                on_outdated=self._schedule_reopen,
             ),
             runtime=self._runtime,
             files=self._disk,
@@ -161,7 +161,7 @@ class Replica:
         ):
             part.attach(self._engine)
 
-    def _reopen_soon(self) -> None:
+    def _schedule_reopen(self) -> None:
         self._engine.core.synced = False
         self._engine.stop()
         self._reopening = asyncio.get_running_loop().create_task(self._reopen())

@@ -80,10 +80,10 @@ class FaultyPeers(Peers):
 
     def _follow_fault_updates(self) -> None:
         for line in _orders:
-            self._loop.call_soon_threadsafe(self._change, line)
+            self._loop.call_soon_threadsafe(self._apply_update, line)
         os._exit(0)
 
-    def _change(self, line: bytes) -> None:
+    def _apply_update(self, line: bytes) -> None:
         self._reconnect(_faults.take(line))
         os.write(sys.stdout.fileno(), b"\n")
 

@@ -89,14 +89,14 @@ class LocalNode:
     def cut_off(self, others: Iterable[str]) -> None:
         """Cut the node off from exactly the nodes in `others`, replacing any earlier partition."""
         self.cut_off_from = frozenset(others)
-        self._change()
+        self._update_faults()
 
     def shift_clock(self, seconds: float) -> None:
         """Set the node's wall clock `seconds` ahead of the true time."""
         self._clock_shift_ns = int(seconds * 1e9)
-        self._change()
+        self._update_faults()
 
-    def _change(self) -> None:
+    def _update_faults(self) -> None:
         if self.is_running:
             self._send_faults()
             self._unconfirmed += 1

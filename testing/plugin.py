@@ -23,9 +23,9 @@ def _cute_clusters(
     try:
         from .cluster import CuteCluster
     except ModuleNotFoundError as error:
-        from ..node.cli import what_to_install
+        from ..node.cli import missing_dependency_message
 
-        pytest.fail(what_to_install(error), pytrace=False)
+        pytest.fail(missing_dependency_message(error), pytrace=False)
 
     last: list[CuteCluster] = []
 

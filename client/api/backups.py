@@ -35,9 +35,9 @@ class BackupCalls(Calls):
 
     async def checkpoint(self) -> bytes:
         """Return a checkpoint that covers everything acknowledged before this call."""
-        return await self._checkpoint(None, None)
+        return await self._fetch_checkpoint(None, None)
 
-    async def _checkpoint(self, hold: str | None, holder: Affinity | None) -> bytes:
+    async def _fetch_checkpoint(self, hold: str | None, holder: Affinity | None) -> bytes:
         path = wire.path_of("v1", "backup", "checkpoint")
         query = {"consistency": "linearizable", "hold": hold}
         call = Call("GET", path, query, wait_s=CHECKPOINT_S, affinity=holder)
@@ -53,10 +53,10 @@ class BackupCalls(Calls):
         """
         hold, holder, renewing = secrets.token_hex(16), Affinity(), None
         try:
-            state = await self._checkpoint(hold, holder)
+            state = await self._fetch_checkpoint(hold, holder)
             renewing = asyncio.create_task(self._renew_hold(hold, holder))
         except InvalidRequest:  # nodes before 0.5.0 refuse the parameter
-            state = await self._checkpoint(None, holder)
+            state = await self._fetch_checkpoint(None, holder)
         self._holder = holder
         try:
             yield state

@@ -87,7 +87,7 @@ class Calls:
                     break
                 self._caller.switch_node()  # another address may lead to its successor
                 info = await self._caller.call(call, attempts, cluster_from)
-        self._caller.learn(info)
+        self._caller.update_cluster_view(info)
         return info
 
     def _new_attempts(self, timeout: float | None, extra_s: float = 0.0) -> Attempts:

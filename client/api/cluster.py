@@ -66,13 +66,13 @@ class ClusterCalls(Calls):
 
     async def drain(self, node: str, *, timeout: float | None = None) -> str:
         """Keep `node` from being the leader, even after restarts; return the leader's id."""
-        return await self._drain("PUT", node, timeout)
+        return await self._send_drain_request("PUT", node, timeout)
 
     async def undrain(self, node: str, *, timeout: float | None = None) -> str:
         """Allow a drained `node` to lead again; return the current leader's id."""
-        return await self._drain("DELETE", node, timeout)
+        return await self._send_drain_request("DELETE", node, timeout)
 
-    async def _drain(self, method: str, node: str, timeout: float | None) -> str:
+    async def _send_drain_request(self, method: str, node: str, timeout: float | None) -> str:
         path = wire.path_of("v1", "cluster", "members", node, "drain")
         call = Call(method, path, writes=True, tells_timeout=True)
         return await self._caller.call(call, self._new_attempts(timeout), leader_from)

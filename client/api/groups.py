@@ -108,10 +108,10 @@ class GroupCalls(TermCalls):
     ) -> int | None:
         """Return `group`'s committed offset, or None if it has none. Raises UnknownStream."""
         checked_choice("consistency", consistency, ("local", "linearizable"))
-        position = await self._position(group, stream, consistency, timeout)
+        position = await self._fetch_position(group, stream, consistency, timeout)
         return None if position is None else position.offset
 
-    async def _position(
+    async def _fetch_position(
         self, group: str, stream: str, consistency: str, timeout: float | None = None
     ) -> GroupPosition | None:
         call = Call(

@@ -270,11 +270,11 @@ class IndexCalls(TermCalls):
             query |= _partition_params(partition)
             path = wire.path_of("v1", "streams", checked_stream(stream), "search")
 
-            def call_at(at: str | None, wanted: RecordFilter | None) -> Call:
+            def build_call(at: str | None, wanted: RecordFilter | None) -> Call:
                 fields = body | {"cursor": at} | (wanted.fields() if wanted else {})
                 return Call("POST", path, query, body=wire.json_body(fields))
 
-            return call_at
+            return build_call
 
         return self._pages_from(
             cursor, prepare, record_filter(contains, ignore_case, where, level), timeout
@@ -362,7 +362,7 @@ class IndexCalls(TermCalls):
 
 
 async def _first_page(pages: AsyncGenerator[SearchPage, None]) -> SearchPage:
-    return await cast("ResumablePages[SearchPage]", pages).only_first()
+    return await cast("ResumablePages[SearchPage]", pages).fetch_first_page()
 
 
 async def _collect_records(

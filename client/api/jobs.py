@@ -61,7 +61,7 @@ class JobCalls(GroupCalls, ReadCalls):
         deadline, backoff, rounds = self._new_attempts(timeout).deadline, Backoff(0.01, 0.5), 0
         while True:
             request_s = max(deadline - monotonic(), 1.0)
-            at = await self._position(group, stream, "linearizable", request_s)
+            at = await self._fetch_position(group, stream, "linearizable", request_s)
             bounds = at or await self.read_page(stream, -1, limit=1, timeout=request_s)
             done_to = max(bounds.log_start_offset, at.offset or 0 if at else 0)
             if done_to >= bounds.high_watermark:

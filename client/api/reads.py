@@ -304,7 +304,9 @@ class ReadCalls(Calls):
             checked_choice("partition", partition, ("all",))
             call = Call("GET", path, query=query | {"key": wanted, "partition": partition})
             with explain_partition_refusal():
-                return await self._caller.call(call, self._new_attempts(timeout), _with_stream)
+                return await self._caller.call(
+                    call, self._new_attempts(timeout), _record_with_stream
+                )
         if survives_in_path(wanted):
             call = Call("GET", f"{path}/{wire.quoted(wanted)}", query=query)
         else:
@@ -513,7 +515,7 @@ class ReadCalls(Calls):
             rest.options = replace(rest.options, stream_id=page.stream_id)
 
 
-def _with_stream(shape: Any) -> Record:
+def _record_with_stream(shape: Any) -> Record:
     return msgspec.structs.replace(wire.record_from(shape), stream=shape.get("stream"))
 
 

@@ -71,7 +71,7 @@ class TermCalls(Calls):
             return sent
         if len(mistakable) == len(sent) and await self._supports_types(timeout):
             return sent | {"type": "text"}
-        if await self._holds_json(stream, index, timeout):
+        if await self._is_json_index(stream, index, timeout):
             sent |= {name: _quoted(sent[name]) for name in mistakable}
         return sent
 
@@ -91,7 +91,7 @@ class TermCalls(Calls):
                 worded.append(each)
                 continue
             terms = [each.eq]
-            if await self._holds_json(stream, each.index, timeout):
+            if await self._is_json_index(stream, each.index, timeout):
                 takes_both = self._caller.session.feature_level >= CONDITION_LISTS_LEVEL
                 terms = [_quoted(each.eq), *(terms if takes_both else ())]
             worded += [replace(each, eq=TypedTerm(term)) for term in terms]
@@ -134,7 +134,7 @@ class TermCalls(Calls):
             await self.cluster(timeout=timeout)
         return session.feature_level >= TYPES_LEVEL
 
-    async def _holds_json(self, stream: str, index: str, timeout: float | None) -> bool:
+    async def _is_json_index(self, stream: str, index: str, timeout: float | None) -> bool:
         call = Call("GET", index_path(stream, index), query=self._consistency_params())
         found = await self._caller.call(call, self._new_attempts(timeout), index_from)
         return found.on.startswith("value:")

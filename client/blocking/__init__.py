@@ -9,6 +9,6 @@ and wait for it, between any two steps. So that code
   interrupt has cut short.
 
 Everything else runs on the loop, where Python runs no signal handlers. An append may start on the
-calling thread (`LoopThread.run_here`, `direct.py`): code that it can reach must await
-`Lifetime.on_loop` before it uses asyncio, or state that only the loop may change.
+calling thread (`LoopThread.run_inline`, `direct.py`): code that it can reach must await
+`Lifetime.switch_to_loop` before it uses asyncio, or state that only the loop may change.
 """

@@ -77,7 +77,7 @@ class ClientLoop(asyncio.SelectorEventLoop):
         done: asyncio.Future[T] = self.create_future()
 
         def run() -> None:
-            outcome = _outcome_of(func)
+            outcome = _call_capturing_error(func)
             with suppress(RuntimeError):  # the loop is closed
                 self.call_soon_threadsafe(_resolve, done, *outcome)
 
@@ -94,7 +94,7 @@ def _new_selector() -> selectors.BaseSelector:
     return selector
 
 
-def _outcome_of(func: Callable[[], T]) -> tuple[T | None, Exception | None]:
+def _call_capturing_error(func: Callable[[], T]) -> tuple[T | None, Exception | None]:
     try:
         return func(), None
     except Exception as error:

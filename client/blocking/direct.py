@@ -110,7 +110,7 @@ class DirectConnection:
         """Finish an append for which `append` returned None. Raises NoResponse."""
         try:
             async with asyncio.timeout(self._used_at + timeout_s - monotonic()):
-                return self._parse_response(await self._exchange())
+                return self._parse_response(await self._send_and_receive())
         except TimeoutError as error:
             raise NoResponse(str(error) or f"no response within {timeout_s:.1f} s") from error
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
@@ -135,12 +135,12 @@ class DirectConnection:
 
     async def _exchange_hello(self, request: bytes) -> frames.Hello:
         self._unsent = request
-        frame = await self._exchange()
+        frame = await self._send_and_receive()
         if frame.kind != frames.HELLO:
             raise MalformedFrame(f"expected a HELLO frame, got kind {frame.kind}")
         return frames.hello_in(frame.payload)
 
-    async def _exchange(self) -> Frame:
+    async def _send_and_receive(self) -> Frame:
         await self._retry_until_ready(self._send)
         return await self._retry_until_ready(self._receive)
 

@@ -68,7 +68,7 @@ class LoopThread:
 
     @property
     def is_running(self) -> bool:
-        return self._runner.started is not None and self._runner.refusal is None
+        return self._runner.loop_and_thread is not None and self._runner.refusal is None
 
     @property
     def is_current(self) -> bool:
@@ -94,8 +94,8 @@ class LoopThread:
             if call.is_refused:
                 work.close()
 
-    def run_here(self, work: Coroutine[Any, Any, T], lifetime: Lifetime) -> T:
-        """Do what `run` does, but run `work` on this thread until it awaits `lifetime.on_loop`.
+    def run_inline(self, work: Coroutine[Any, Any, T], lifetime: Lifetime) -> T:
+        """Like `run`, but run `work` on this thread until it awaits `lifetime.switch_to_loop`.
 
         That saves two thread switches if it never does. One call at a time gets to do this; the
         others start on the loop, which sends their requests together.
@@ -108,12 +108,12 @@ class LoopThread:
             # handler can come between them. The same holds for `finally`.
             if lifetime.calling_thread is None:
                 lifetime.calling_thread, is_chosen = this_thread, True
-            return self._start_here(work) if is_chosen else self.run(work)
+            return self._start_inline(work) if is_chosen else self.run(work)
         finally:
             if is_chosen:
                 lifetime.calling_thread = None
 
-    def _start_here(self, work: Coroutine[Any, Any, T]) -> T:
+    def _start_inline(self, work: Coroutine[Any, Any, T]) -> T:
         try:
             work.send(None)
             while True:
@@ -129,7 +129,7 @@ class LoopThread:
 
     def submit(self, work: Coroutine[Any, Any, object]) -> Latch:
         """Schedule `work`, unless the loop is stopped; return a latch that is set when it ends."""
-        call = _Background(work, lambda: deliver_directly)
+        call = _BackgroundCall(work, lambda: deliver_directly)
         self._runner.resume(call)
         return call.ended
 
@@ -176,7 +176,7 @@ class _Call(Generic[T]):
         return cast("T", self._result)
 
 
-class _Background(_Call[object]):
+class _BackgroundCall(_Call[object]):
     """Work whose outcome is of no interest."""
 
     @LazyAttribute
@@ -189,7 +189,7 @@ class _Background(_Call[object]):
         self.ended.set()
 
 
-class _Started(NamedTuple):
+class _LoopAndThread(NamedTuple):
     loop: ClientLoop
     thread: threading.Thread | None
     """None under gevent, whose `threading` cannot start a real thread."""
@@ -217,7 +217,7 @@ class _Runner:
         self.is_inherited = False
         self.thread_id: int | None = None
         self._cleanup = cleanup
-        self._started: dict[None, _Started] = {}
+        self._started: dict[None, _LoopAndThread] = {}
         """Several callers may start a loop at once; the first one that is put here is used."""
         self._ended = Latch()
         self._calls: dict[_Call[Any], bool] = {}
@@ -226,12 +226,12 @@ class _Runner:
         _runners.add(self)
 
     @property
-    def started(self) -> _Started | None:
+    def loop_and_thread(self) -> _LoopAndThread | None:
         return self._started.get(None)
 
     @property
     def _thread(self) -> threading.Thread | None:
-        return self.started.thread if self.started else None
+        return self.loop_and_thread.thread if self.loop_and_thread else None
 
     def is_current(self) -> bool:
         if self.thread_id != thread_id():
@@ -252,19 +252,19 @@ class _Runner:
             return None
         return (self._started.get(None) or self._start()).loop
 
-    def _start(self) -> _Started:
+    def _start(self) -> _LoopAndThread:
         """Start a loop on a thread. Raises RuntimeError or OSError; the next call tries again."""
         loop = ClientLoop()
         unclaimed = {loop: True}  # the thread that removes the loop closes it
 
         def serve() -> None:
             if unclaimed.pop(loop, False):
-                self._serve(own)
+                self._run_loop(own)
 
         thread = None
         if not threads_are_greenlets():
             thread = threading.Thread(target=serve, name="cute-client", daemon=True)
-        own = _Started(loop, thread)
+        own = _LoopAndThread(loop, thread)
         try:
             if thread is None:
                 start_thread(serve)
@@ -282,8 +282,8 @@ class _Runner:
             self.resume(call)
             return call.wait()
         except BaseException:
-            if call in self._calls and self.started:
-                _call_soon(self.started.loop, self._cancel, call)
+            if call in self._calls and self.loop_and_thread:
+                _call_soon(self.loop_and_thread.loop, self._cancel, call)
             raise
 
     def resume(self, call: _Call[Any]) -> None:
@@ -293,7 +293,7 @@ class _Runner:
         except BaseException:
             call.work.close()
             raise
-        # Added before the check: `_serve` resolves what it finds after the refusal is set.
+        # Added before the check: `_run_loop` resolves what it finds after the refusal is set.
         self._calls[call] = True
         if loop is None or self.refusal is not None:
             self._refuse(call)
@@ -327,7 +327,7 @@ class _Runner:
             call.is_refused = True
             call.resolve(None, ClientUnusable(str(self.refusal)))
 
-    def _end_calls(self, error: Callable[[], BaseException]) -> None:
+    def _fail_pending_calls(self, error: Callable[[], BaseException]) -> None:
         """Fail the calls that have begun with `error`, and refuse the others."""
         for call in [*self._calls]:
             if call.task is None:
@@ -339,18 +339,18 @@ class _Runner:
         """Take no more work, and have the thread clean up and end."""
         if self.refusal is None:
             self.refusal = "the client is closed"
-        if self.started and self._ending is None:
-            _call_soon(self.started.loop, self._begin_shutdown, self.started.loop)
+        if self.loop_and_thread and self._ending is None:
+            _call_soon(self.loop_and_thread.loop, self._begin_shutdown, self.loop_and_thread.loop)
 
     def join(self) -> None:
         # A `__del__` may get here while Python shuts down, when the thread runs no more.
-        if self.started is None or self.is_current() or sys.is_finalizing():
+        if self.loop_and_thread is None or self.is_current() or sys.is_finalizing():
             return
         self._ended.wait()
         if self._thread is not None and not threads_are_greenlets():
             run_shielded(partial(_wait_for_end, self._thread))
 
-    def _serve(self, own: _Started) -> None:
+    def _run_loop(self, own: _LoopAndThread) -> None:
         loop = own.loop
         if self._started.setdefault(None, own) is not own:
             loop.close()
@@ -368,7 +368,7 @@ class _Runner:
             loop.run_until_complete(loop.shutdown_asyncgens())
         finally:
             try:
-                self._end_calls(asyncio.CancelledError)
+                self._fail_pending_calls(asyncio.CancelledError)
                 loop.close()
             finally:
                 self.thread_id = None
@@ -378,7 +378,7 @@ class _Runner:
         """Fail waiting and later calls, then clean up, which resolves producers' futures."""
         reason = f"the client's thread has failed: {error!r}"
         self.refusal = f"{reason}; create a new client"
-        self._end_calls(partial(OutcomeUnknown, reason))
+        self._fail_pending_calls(partial(OutcomeUnknown, reason))
         _log.error("%s", reason, exc_info=error)
         loop.renew_selector()
         self._begin_shutdown(loop)
@@ -416,7 +416,7 @@ def _other_tasks() -> set[asyncio.Task[Any]]:
 
 
 _runners: Final[weakref.WeakSet[_Runner]] = weakref.WeakSet()
-_parents_loops: Final[list[_Started]] = []
+_parents_loops: Final[list[_LoopAndThread]] = []
 """The loops that a forked child has inherited, which it must never close."""
 
 

@@ -45,13 +45,13 @@ class ProcessEnd:
             self._watched = weakref.ref(
                 process, (lambda _: self.watch()) if is_provisional else None
             )
-            self._watch_worker()
+            self._hook_worker_exit()
         if "uvicorn" in sys.modules:
             server: Any = getattr(getsignal(SIGTERM), "__self__", None)
             if type(getattr(server, "_captured_signals", None)) is list:
                 server._captured_signals = _CapturedSignals(server._captured_signals, self._flush)
 
-    def _watch_worker(self) -> None:
+    def _hook_worker_exit(self) -> None:
         if shutdown := getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None):
             shutdown.connect(self._run_hooks)
         process = current_process()
@@ -86,18 +86,18 @@ class ProcessEnd:
         Finish first, so that all handlers share one timeout, and again last, because closing a
         `MemoryHandler` passes on its records. The newest handler is closed first.
         """
-        last = _AtShutdown(self._run_hooks)
+        last = _ShutdownHandler(self._run_hooks)
         with suppress(AttributeError):
             handlers = logging._handlerList  # type: ignore[attr-defined]
             handlers.insert(0, handlers.pop())
-        self._at_shutdown = [_AtShutdown(self._finish), last]
+        self._at_shutdown = [_ShutdownHandler(self._finish), last]
 
     def _run_hooks(self, **_signal_arguments: object) -> None:
         self.is_reached = True
         self._finish()
 
 
-class _AtShutdown(logging.Handler):
+class _ShutdownHandler(logging.Handler):
     """A handler of no logger, which makes `logging.shutdown` call a function."""
 
     def __init__(self, call: Callable[[], None]) -> None:

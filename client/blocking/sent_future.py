@@ -56,16 +56,18 @@ class SentFuture(concurrent.futures.Future[T]):
     def set_exception(self, exception: BaseException | None) -> None:
         self.set_result(exception)
 
-    def _listen(self, key: object, notify: Callable[[], object], is_callback: bool = False) -> None:
+    def _add_listener(
+        self, key: object, notify: Callable[[], object], is_callback: bool = False
+    ) -> None:
         """Call `notify` once there is an outcome: on this thread if there is one already."""
         if not self.done():
             listener = _Listener(deliver_to_this_thread(), notify, is_callback)
             vars(self).setdefault("_listeners", {})[key] = listener
-            if not (self.done() and self._forget(key)):
+            if not (self.done() and self._remove_listener(key)):
                 return
         notify()
 
-    def _forget(self, key: object) -> bool:
+    def _remove_listener(self, key: object) -> bool:
         """Remove a listener; return False if another thread has."""
         listener = (self._listeners or {}).pop(key, None)
         if listener is not None:
@@ -73,9 +75,9 @@ class SentFuture(concurrent.futures.Future[T]):
         return listener is not None
 
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
-        self._listen(object(), partial(self._call, fn), is_callback=True)
+        self._add_listener(object(), partial(self._run_callback, fn), is_callback=True)
 
-    def _call(self, callback: Callable[[Self], object]) -> None:
+    def _run_callback(self, callback: Callable[[Self], object]) -> None:
         try:
             callback(self)
         except Exception:
@@ -99,10 +101,10 @@ class SentFuture(concurrent.futures.Future[T]):
             waiter = threading.Lock()
             waiter.acquire()
             try:
-                self._listen(waiter, waiter.release)
+                self._add_listener(waiter, waiter.release)
                 waiter.acquire(timeout=-1 if timeout is None else max(0, timeout))
             finally:
-                self._forget(waiter)
+                self._remove_listener(waiter)
             if self._outcome is _OPEN:
                 raise TimeoutError
         self._log_traceback = False
@@ -112,9 +114,9 @@ class SentFuture(concurrent.futures.Future[T]):
         """Provide the attributes that `concurrent.futures.wait`, `as_completed` and `repr` use."""
         match name:
             case "_condition" | "_waiters":
-                return _Snapshot(self)
+                return _WaitAdapter(self)
             case "_state":
-                return FINISHED if _Snapshot(self).is_done else PENDING
+                return FINISHED if _WaitAdapter(self).is_done else PENDING
             case "_result":
                 return self._outcome
             case "_exception":
@@ -122,7 +124,7 @@ class SentFuture(concurrent.futures.Future[T]):
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
 
-class _Snapshot:
+class _WaitAdapter:
     """A future's lock and list of waiters, for `concurrent.futures`.
 
     That module locks a future so that its state stays the same until a waiter is added. Here the
@@ -147,10 +149,10 @@ class _Snapshot:
 
     def append(self, waiter: Any) -> None:
         if not self.is_done:
-            self._future._listen(waiter, partial(self._notify, waiter))
+            self._future._add_listener(waiter, partial(self._notify, waiter))
 
     def remove(self, waiter: object) -> None:
-        self._future._forget(waiter)
+        self._future._remove_listener(waiter)
 
     def _notify(self, waiter: Any) -> None:
         is_failed = self._future._exception is not None

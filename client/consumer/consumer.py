@@ -144,13 +144,13 @@ class Consumer:
         self._in_hand = None
         try:
             try:
-                await _end(committing, *([page] if page else []))
+                await _cancel_tasks(committing, *([page] if page else []))
                 await self._pages.aclose()
                 if is_idle:
                     await self._skip_unmatched()
                 await self._commit(LEAVING_S)
             finally:
-                await _end(keeping)  # last: a commit may take as long as the lease lasts
+                await _cancel_tasks(keeping)  # last: a commit may take as long as the lease lasts
             await self._log.release_lease(self._lease, timeout=LEAVING_S)
         except CuteError as failure:
             if error is None:
@@ -341,7 +341,7 @@ class Consumer:
         self._committed = done
 
 
-async def _end(*tasks: asyncio.Future[Any]) -> None:
+async def _cancel_tasks(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

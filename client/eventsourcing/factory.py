@@ -41,7 +41,7 @@ class Factory(
         self._provenance = Provenance()
 
     def aggregate_recorder(self, purpose: str = "events") -> CuteAggregateRecorder:
-        stream = self._stream(purpose)
+        stream = self._stream_name(purpose)
         return self._with_provenance(
             CuteAggregateRecorder(self.client, stream, create=self._creates_streams)
         )
@@ -49,7 +49,7 @@ class Factory(
     def application_recorder(self) -> CuteApplicationRecorder:
         kind = self._recorder_class(self.APPLICATION_RECORDER_TOPIC, CuteApplicationRecorder)
         return self._with_provenance(
-            kind(self.client, self._stream("events"), create=self._creates_streams)
+            kind(self.client, self._stream_name("events"), create=self._creates_streams)
         )
 
     def tracking_recorder(
@@ -58,15 +58,15 @@ class Factory(
         kind = self._recorder_class(
             self.TRACKING_RECORDER_TOPIC, CuteTrackingRecorder, tracking_recorder_class
         )
-        return kind(self.client, self._stream("tracking"), create=self._creates_streams)
+        return kind(self.client, self._stream_name("tracking"), create=self._creates_streams)
 
     def process_recorder(self) -> CuteProcessRecorder:
         kind = self._recorder_class(self.PROCESS_RECORDER_TOPIC, CuteProcessRecorder)
-        streams = self._stream("events"), self._stream("tracking")
+        streams = self._stream_name("events"), self._stream_name("tracking")
         return self._with_provenance(kind(self.client, *streams, create=self._creates_streams))
 
     def dcb_recorder(self) -> CuteDCBRecorder:
-        return CuteDCBRecorder(self.client, self._stream("dcb"), create=self._creates_streams)
+        return CuteDCBRecorder(self.client, self._stream_name("dcb"), create=self._creates_streams)
 
     def close(self) -> None:
         self.client.close()
@@ -86,7 +86,7 @@ class Factory(
         """Return a variable from the factory's `env`, or else from the process's environment."""
         return self.env.get(name) or os.environ.get(name) or None
 
-    def _stream(self, purpose: str) -> str:
+    def _stream_name(self, purpose: str) -> str:
         prefix = self._read_variable("CUTE_STREAM_PREFIX") or ""
         return f"{prefix}{self.env.name.lower() or 'stored'}-{purpose}"
 

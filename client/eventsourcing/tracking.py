@@ -52,7 +52,7 @@ class CuteTrackingRecorder(TrackingRecorder):
     def max_tracking_id(self, application_name: str) -> int | None:
         """Return the recorded position in an application; None if there is none."""
         with translate_errors():
-            return self._newest(application_name).notification_id
+            return self._latest_tracking(application_name).notification_id
 
     def transact(self, tracking: Tracking, *appends: TxAppend) -> TxReceipt:
         """Record a position atomically with appends, such as those of a view kept in streams.
@@ -91,9 +91,9 @@ class CuteTrackingRecorder(TrackingRecorder):
         that is conditional on the result fails.
         """
         page = self.client.read_page(self.tracking_stream, -1, limit=1, consistency=FRESH)
-        return self._newest(application_name)._replace(stream_id=page.stream_id)
+        return self._latest_tracking(application_name)._replace(stream_id=page.stream_id)
 
-    def _newest(self, application_name: str) -> _TrackingRecord:
+    def _latest_tracking(self, application_name: str) -> _TrackingRecord:
         try:
             record = self.client.get(self.tracking_stream, application_name, consistency=FRESH)
         except UnknownKey as unknown:

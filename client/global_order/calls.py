@@ -267,14 +267,14 @@ class LogCalls(GroupCalls):
         options = _tail_options(patterns, 0, key, headers, None)
         LogPages(self._log_page, options, on_gap)  # checks the arguments
 
-        def reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
+        def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
             first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
             first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
             return LogPages(self._log_page, first, on_gap)
 
         return LogConsumer(
             self,
-            reader,
+            new_reader,
             self._caller.switch_node,
             checked_group(group),
             position,

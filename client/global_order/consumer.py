@@ -57,10 +57,12 @@ class LogConsumer(Consumer):
             pages = self._reader_at(lease, waits=not until_empty)
             return pages.follow(leave_node, until_empty=until_empty)
 
-        async def end(lease: Lease) -> int:
+        async def end_index(lease: Lease) -> int:
             return lease.index
 
-        super().__init__(log, follow, group, position, member, end=end if starts_at_end else None)
+        super().__init__(
+            log, follow, group, position, member, end=end_index if starts_at_end else None
+        )
         self._reader = reader
         self._received: deque[LogPage] = deque()
         """The pages that the current record and the unread ones belong to, the newest first."""
@@ -74,7 +76,7 @@ class LogConsumer(Consumer):
         if not self._unread and self._in_hand is None:
             self._received.clear()
             if not page.records and page.within is None:
-                self._done = _after_entry(page, page.next)
+                self._done = _progress_after_entry(page, page.next)
         if page.records:
             held = sum(len(each.records) for each in self._received)
             while self._received and held - len(self._received[-1].records) > len(self._unread):
@@ -91,9 +93,9 @@ class LogConsumer(Consumer):
                 break
             rest -= len(page.records)
         if not rest and page.within is None:
-            return _after_entry(page, page.next)
+            return _progress_after_entry(page, page.next)
         if rest and page.records[-rest].index != record.index:
-            return _after_entry(page, record.index)
+            return _progress_after_entry(page, record.index)
         number, stream_id = page._batches[-rest - 1]
         cursor = record.index, number, int(stream_id.rpartition("-")[2]), record.offset + 1
         within = ".".join([f"{each:019}" for each in cursor])
@@ -113,10 +115,10 @@ class LogConsumer(Consumer):
                 async for page in pages:
                     end = (page.records[0].index or 0) - 1 if page.records else page.next
                     if end > offset:
-                        self._done = _after_entry(page, end)
+                        self._done = _progress_after_entry(page, end)
                     if page.records:
                         return
 
 
-def _after_entry(page: LogPage, index: int) -> Progress:
+def _progress_after_entry(page: LogPage, index: int) -> Progress:
     return Progress(index, f"{page.began:019}")

@@ -66,7 +66,7 @@ class LogOptions:
         query: dict[str, int | str | bytes | None] = {
             "streams": checked_patterns(self.streams),
             "after": checked_count("after", self.after),
-            "until": _until(self.until),
+            "until": _checked_until(self.until),
             "limit": checked_count("limit", self.limit, least=1),
             "key": self.key,
             "order": None if self.order == "asc" else self.order,
@@ -137,7 +137,7 @@ def time_text(ms: int) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
 
 
-def _until(until: object) -> int | str | None:
+def _checked_until(until: object) -> int | str | None:
     if until is None:
         return None
     if isinstance(until, str) and until.strip().isdigit() and len(until.strip()) <= 12:

@@ -40,13 +40,13 @@ class Decoder(Generic[T]):
         self._parts = parts
 
     def __call__(self, shape: Any) -> T:
-        answer = convert_response(self._struct, shape)
+        answer = convert_response(self._struct_type, shape)
         for name, decode in self._parts.items():
             setattr(answer, name, decode(getattr(answer, name)))
         return self._kind(*msgspec.structs.astuple(answer))
 
     @LazyAttribute  # made at first use, so that importing the client does not pay for it
-    def _struct(self) -> type[msgspec.Struct]:
+    def _struct_type(self) -> type[msgspec.Struct]:
         """A msgspec struct with the fields of the dataclass `kind`, needed because msgspec cannot
         rename the fields of a dataclass.
         """

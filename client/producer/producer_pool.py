@@ -98,7 +98,7 @@ class ProducerPool:
         try:
             losses = 0
             while True:
-                producer = self._take_free() or await self._register(attempts.deadline)
+                producer = self._take_idle_producer() or await self._register(attempts.deadline)
                 attempts.cluster = producer.cluster
                 try:
                     receipt = await send(producer.stamp(stream))
@@ -144,7 +144,7 @@ class ProducerPool:
                 return
         self._free_slots += 1
 
-    def _take_free(self) -> RegisteredProducer | None:
+    def _take_idle_producer(self) -> RegisteredProducer | None:
         try:
             return self._free.pop()  # in one step: a calling thread takes from it too
         except IndexError:

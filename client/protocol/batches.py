@@ -215,11 +215,11 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
         except struct.error as error:
             raise MalformedResponse("truncated batch data") from error
         data = view[position : position + header[4]]
-        _check(header, data)
+        _check_batch(header, data)
         if header[7] + header[6] <= cut.start:  # an earlier call has decoded it
             position += header[4]
             continue
-        body = _unpacked(header[3], data[HEADER_SIZE:], header[5])
+        body = _decompress_body(header[3], data[HEADER_SIZE:], header[5])
         if looked_at and looked_at + len(body) > cut.bytes_max:
             return records, next_offset
         looked_at += len(body)
@@ -239,7 +239,7 @@ def first_offset_of(batches: bytes) -> int | None:
     return _HEADER.unpack_from(batches)[7] if len(batches) >= HEADER_SIZE else None
 
 
-def _check(header: tuple[Any, ...], data: memoryview) -> None:
+def _check_batch(header: tuple[Any, ...], data: memoryview) -> None:
     crc, magic, version, _, size = header[:5]
     if (magic, version) != (_MAGIC, _VERSION) or not HEADER_SIZE <= size == len(data):
         raise MalformedResponse(
@@ -282,7 +282,7 @@ def _select_records(
 # --- codecs
 
 
-def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
+def _decompress_body(codec: int, body: memoryview, count: int) -> bytes | memoryview:
     """Return the decompressed body of a batch.
 
     If it exceeds `BODY_BYTES_MAX`, return placeholder records, as a node's own reads do. Version

@@ -54,7 +54,7 @@ class Tail:
         failures, reported, reported_at = 0, self._offset, monotonic()
         try:
             while True:
-                page = await self._page()
+                page = await self._next_page()
                 if page is None:
                     await asyncio.sleep(self._backoff.pause_s(failures))
                     failures += 1
@@ -72,7 +72,7 @@ class Tail:
         finally:
             self._source.close()
 
-    async def _page(self) -> Page | None:
+    async def _next_page(self) -> Page | None:
         """Return the next page, or None if the request must be retried."""
         try:
             return await self._source.page(self._offset, self._consistency)
@@ -82,7 +82,7 @@ class Tail:
             if self._consistency != "local":
                 raise
             self._consistency = "linearizable"  # the node may be lagging
-            return await self._page()
+            return await self._next_page()
         except Refused as failure:
             if not is_retryable(failure):
                 raise

@@ -51,7 +51,7 @@ async def connected(
     Raises OSError, including TimeoutError.
     """
     loop = asyncio.get_running_loop()
-    addresses = await _addresses_of(host, port)
+    addresses = await _resolve_host(host, port)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         connection = await _connect_to_one(addresses)
         name = None if trust is None else host
@@ -72,7 +72,7 @@ async def connected_socket(host: str, port: int, trust: ssl.SSLContext | None) -
 
     Raises OSError, including TimeoutError.
     """
-    addresses = await _addresses_of(host, port)
+    addresses = await _resolve_host(host, port)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         connection = await _connect_to_one(addresses)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -84,7 +84,7 @@ async def connected_socket(host: str, port: int, trust: ssl.SSLContext | None) -
     return connection
 
 
-async def _addresses_of(host: str, port: int) -> Sequence[AddrInfoType]:
+async def _resolve_host(host: str, port: int) -> Sequence[AddrInfoType]:
     """Resolve `host`, without a time limit: resolvers wait 5 s for a dead name server before they
     ask the next.
     """

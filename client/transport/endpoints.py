@@ -127,7 +127,7 @@ class Endpoints:
         """Replace this object's state with a copy of `other`'s."""
         vars(self).update(deepcopy(vars(other)))
 
-    def is_given(self, url: str) -> bool:
+    def is_configured(self, url: str) -> bool:
         """Return whether the user gave this URL; a learnt one may now belong to another server."""
         return url in self._given
 
@@ -174,9 +174,9 @@ class Endpoints:
             known = self._url_of[node] = base_url(url)
         except ValueError:
             return
-        self._discover(known)
+        self._add_endpoint(known)
 
-    def _discover(self, url: str) -> None:
+    def _add_endpoint(self, url: str) -> None:
         if url not in self._endpoints and (url.startswith("https:") or not self._is_secret):
             self._endpoints[url] = _Endpoint(url, given=False, is_aside=True)
 
@@ -322,7 +322,7 @@ class Endpoints:
             if endpoint.given or url in listed
         }
         for url in sorted(listed):
-            self._discover(url)
+            self._add_endpoint(url)
 
 
 def split_urls(text: str) -> list[str]:

@@ -70,7 +70,7 @@ class FramedResponse(msgspec.Struct, frozen=True, gc=False):
         """Return the response's failure, or None for a receipt."""
         return None if isinstance(self.answer, ReceiptResponse) else error_from_frame(self.answer)
 
-    def shape(self) -> dict[str, Any]:
+    def parse_body(self) -> dict[str, Any]:
         """Return the receipt's fields; the response must be a receipt."""
         assert isinstance(self.answer, ReceiptResponse)
         return self.answer.receipt
@@ -153,7 +153,7 @@ class FramedPool:
         opening = self._opening.get(node)
         if opening is None:
             opening = self._opening[node] = asyncio.create_task(self._open(node))
-            opening.add_done_callback(partial(self._end_opening, node))
+            opening.add_done_callback(partial(self._on_open_done, node))
         await asyncio.wait({opening}, timeout=timeout_s)
         if not opening.done() or opening.cancelled():
             raise NotSent("connection timed out")
@@ -162,7 +162,7 @@ class FramedPool:
         finally:
             del opening  # a failure's traceback holds this frame: a cycle
 
-    def _end_opening(self, node: str, opening: asyncio.Task[FramedConnection | None]) -> None:
+    def _on_open_done(self, node: str, opening: asyncio.Task[FramedConnection | None]) -> None:
         del self._opening[node]
         if not opening.cancelled():
             opening.exception()  # mark it retrieved: the caller may have stopped waiting

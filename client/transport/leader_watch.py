@@ -143,13 +143,13 @@ class LeaderWatch:
         if now - self._looked_around_at < PERIOD_S:
             return
         if not self._lifetime.is_off_loop():
-            self._probe_due(now)
+            self._probe_due_nodes(now)
         elif self._lifetime.loop is not None and now - self._looked_around_at >= WAKE_S:
             self._looked_around_at = now
             with suppress(RuntimeError):  # the loop is closed
-                self._lifetime.loop.call_soon_threadsafe(self._probe_due, now)
+                self._lifetime.loop.call_soon_threadsafe(self._probe_due_nodes, now)
 
-    def _probe_due(self, now: float) -> None:
+    def _probe_due_nodes(self, now: float) -> None:
         """Probe the nodes that are due."""
         self._looked_around_at = now
         for due in self._endpoints.urls_to_probe(now):
@@ -200,7 +200,7 @@ class LeaderWatch:
             gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= NO_CONTACT_MS]
             unheard = [_url_in(info, each) for each in gone]
             self._abandon_stalled(View(node, info.term, _url_in(info, info.leader), unheard), now)
-            self._probe_due(now)  # the view may list new nodes
+            self._probe_due_nodes(now)  # the view may list new nodes
 
     def _abandon_stalled(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):

@@ -28,7 +28,7 @@ class Lifetime:
         """Return whether the running call is still on the thread that made it."""
         return self.calling_thread is not None and self.calling_thread == thread_id()
 
-    async def on_loop(self) -> None:
+    async def switch_to_loop(self) -> None:
         """Continue on the event loop. Raises ClientUnusable if that takes no more work."""
         if self.is_off_loop():
             await _suspend()
@@ -48,7 +48,7 @@ class Lifetime:
 
     async def sleep(self, seconds: float) -> None:
         """Wait, but no longer than until the client is closed."""
-        await self.on_loop()
+        await self.switch_to_loop()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._end.wait()

@@ -19,7 +19,7 @@ _files: Final = WeakKeyDictionary[ssl.SSLContext, tuple[str, int]]()
 def load_ca_context(ca: str | os.PathLike[str]) -> ssl.SSLContext:
     """Return a context that trusts only the CA in a PEM file. Raises TypeError, ValueError."""
     with _importing:
-        from ...common.plain_text import NoPlainText  # most clients need none
+        from ...common.plain_text import NotPlainText  # most clients need none
         from ...common.tls.pem import pem_file
 
     if not isinstance(ca, str | os.PathLike):
@@ -31,7 +31,7 @@ def load_ca_context(ca: str | os.PathLike[str]) -> ssl.SSLContext:
         if os.path.isfile(named):  # a pipe cannot be read again
             _files[trust] = os.path.abspath(named), os.stat(named).st_mtime_ns
         return trust
-    except (ssl.SSLError, NoPlainText) as error:
+    except (ssl.SSLError, NotPlainText) as error:
         raise ValueError(f"ca: {os.fspath(ca)} has no certificate in PEM format") from error
     except OSError as error:
         raise ValueError(f"ca: {os.fspath(ca)} cannot be read: {error.strerror}") from error

@@ -75,10 +75,10 @@ class SuspectQueue:
         if self._wanted() == 0:
             return False
         return not self._is_last_try(job) or not any(
-            each.is_begun for each in self._held() - self._unreported()
+            each.is_begun for each in self._held() - self._unreported_jobs()
         )
 
-    def _unreported(self) -> set[Job]:
+    def _unreported_jobs(self) -> set[Job]:
         """Return the jobs that have ended, and will be reported with the next request."""
         return {job for job, _ in [*self._ended]}
 
@@ -105,14 +105,16 @@ class SuspectQueue:
             jobs = await self._report_started(jobs)
         self._hand_out(jobs)
         if jobs and self._is_last_try(jobs[0]):
-            await self._wait_until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
+            await self._wait_until(
+                lambda: self._is_reported(jobs[0]) or uptime_s() >= jobs[0].ends_at
+            )
 
-    def _is_over(self, job: Job) -> bool:
+    def _is_reported(self, job: Job) -> bool:
         """Return whether `job`'s outcome has been reported, or will be sent with the request that
         reports the next suspect job as begun.
         """
         is_next_reported = bool(self.waiting) and self.waiting[0].is_suspect
-        return job.is_noted or (is_next_reported and job in self._unreported())
+        return job.is_noted or (is_next_reported and job in self._unreported_jobs())
 
     async def _wait_until(self, holds: Callable[[], bool]) -> None:
         while not holds():

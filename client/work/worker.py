@@ -147,7 +147,7 @@ class Worker:
                 job, job.said("returned") if is_returned else job._failure_report(cause)
             )
         if error is None:
-            self._check_passed(older_than_s=0.0)
+            self._warn_if_job_skipped(older_than_s=0.0)
         self._return_jobs([job for job in self._held if not job.is_begun])
         self._has_left = True
         try:
@@ -312,7 +312,7 @@ class Worker:
         works = (
             self._fetch_jobs(),
             self._suspects.run(self._wanted.set),
-            self._report(),
+            self._report_outcomes(),
             self._renew_leases(),
             *([self._stop_when_empty()] if self._until_empty else []),
         )
@@ -391,7 +391,7 @@ class Worker:
                     self._held.pop(job, None)
             return [job for job in jobs if job.record.offset not in lost]
 
-    async def _report(self) -> None:
+    async def _report_outcomes(self) -> None:
         """Report outcomes that were not sent with a request for more jobs."""
         while True:
             await self._has_reports.wait()
@@ -415,12 +415,12 @@ class Worker:
             with suppress(IndexError):
                 if self._cancelled[0][2] < now - IDLE_S:
                     self._fail_cancelled()
-            self._check_passed(older_than_s=min(IDLE_S, self._ttl_s / 3))
+            self._warn_if_job_skipped(older_than_s=min(IDLE_S, self._ttl_s / 3))
             if now >= keep_at:
                 keep_at = now + self._ttl_s / 3
                 await self._send_pending(keeps=True)
 
-    def _check_passed(self, *, older_than_s: float) -> None:
+    def _warn_if_job_skipped(self, *, older_than_s: float) -> None:
         """Warn if a loop took a job and moved on without entering `with job`.
 
         The loop may have queued the job for a thread or task, so the warning waits until
@@ -453,13 +453,13 @@ class Worker:
                 continue
             rounds += 1
             try:
-                if await self._is_empty() and not (self._held or self._gaps):
+                if await self._is_queue_empty() and not (self._held or self._gaps):
                     self.stop()
             except CuteError as failure:
                 await self._wait_or_raise(failure, GATHER_S)
 
-    async def _is_empty(self) -> bool:
-        position = await self._log._position(self._group, self._stream, "linearizable")
+    async def _is_queue_empty(self) -> bool:
+        position = await self._log._fetch_position(self._group, self._stream, "linearizable")
         # There is no position until this worker's first request is applied.
         if position is None or position.lag or (position.jobs and position.jobs.taken):
             return False

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..plain_text import NoPlainText
+from ..plain_text import NotPlainText
 from .expiry import ca_expiry, expiry_of, issuer_expiries
 from .pem import pem_file, read_pem
 
@@ -88,7 +88,7 @@ class Certificates:
         """The reason that the files on disk are not in use; empty if they are."""
         self._remind_at = 0.0
         self._warned_at = 0.0
-        self._warn()
+        self._warn_of_expiry()
 
     def switch_files(self, other: Certificates) -> None:
         """Switch to the certificate files of `other`.
@@ -96,7 +96,7 @@ class Certificates:
         Raises BadCertificate if its certificate is expired or not yet valid while the current one
         is valid.
         """
-        if other.current.fault and not self._is_refused():
+        if other.current.fault and not self._is_outside_validity():
             raise BadCertificate(other.current.fault)
         self._files, self._seen, self.current = other._files, other._seen, other.current
 
@@ -110,10 +110,10 @@ class Certificates:
         """Load the files if they are new and valid; else log the problem every `REMIND_S`."""
         try:
             contents = self._file_contents()
-            is_new = contents != self._seen or self._is_refused()
+            is_new = contents != self._seen or self._is_outside_validity()
             if is_new:
                 found = self._load()
-                if found.fault and not self._is_refused():
+                if found.fault and not self._is_outside_validity():
                     raise BadCertificate(found.fault)
                 self._seen, self.current = contents, found
             self._log_file_error("")
@@ -122,7 +122,7 @@ class Certificates:
                 logger.info("new certificates are in use", extra={"path": self._files.cert})
         except BadCertificate as error:
             self._log_file_error(str(error))
-        self._warn()
+        self._warn_of_expiry()
 
     def _log_file_error(self, fault: str) -> None:
         """Log an error in the TLS files when it appears, changes or clears, and every REMIND_S."""
@@ -135,12 +135,12 @@ class Certificates:
             logger.info(f"over: {event}", extra=extra)
         self.files_fault = fault
 
-    def _is_refused(self) -> bool:
+    def _is_outside_validity(self) -> bool:
         """Return whether the certificates in use are expired or not yet valid."""
         current = self.current
         return bool(current.fault) or min(current.ends.values()) <= time.time()
 
-    def _warn(self) -> None:
+    def _warn_of_expiry(self) -> None:
         now, fault = time.time(), self.current.fault
         if now - self._warned_at < (REMIND_S if fault else DAY_S):
             return
@@ -164,12 +164,12 @@ class Certificates:
 
     def _load(self) -> Contexts:
         """Build contexts from the files, and test them in a handshake with each other."""
-        to_clients = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
+        to_clients = self._context_with_certificate(ssl.PROTOCOL_TLS_SERVER)
         to_clients.minimum_version = ssl.TLSVersion.TLSv1_2
-        from_nodes = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
+        from_nodes = self._context_with_certificate(ssl.PROTOCOL_TLS_SERVER)
         from_nodes.verify_mode = ssl.CERT_REQUIRED
         from_nodes.num_tickets = 0  # no session resumption: every connection shows a certificate
-        to_nodes = self._with_certificate(ssl.PROTOCOL_TLS_CLIENT)
+        to_nodes = self._context_with_certificate(ssl.PROTOCOL_TLS_CLIENT)
         to_nodes.check_hostname = False
         to_http = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in from_nodes, to_nodes, to_http:
@@ -211,7 +211,7 @@ class Certificates:
         an expired certificate, and load the new one when it arrives.
         """
 
-        def meet() -> dict[str, Any]:
+        def try_handshake() -> dict[str, Any]:
             try:
                 _handshake_in_memory(to_clients, to_http, self._host)
                 return _handshake_in_memory(from_nodes, to_nodes)
@@ -222,27 +222,27 @@ class Certificates:
         strict = from_nodes, to_nodes, to_http
         for context in strict:
             context.verify_flags |= _AT_ANY_TIME
-        own = meet()
+        own = try_handshake()
         for context in strict:
             context.verify_flags &= ~_AT_ANY_TIME
         try:
-            return meet(), ""
+            return try_handshake(), ""
         except BadCertificate as error:
             return own, str(error)
 
-    def _with_certificate(self, protocol: ssl._SSLMethod) -> ssl.SSLContext:
+    def _context_with_certificate(self, protocol: ssl._SSLMethod) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.options |= ssl.OP_NO_RENEGOTIATION
         cert, key = self._files.cert, self._files.key
 
-        def passphrase() -> str:
+        def refuse_passphrase() -> str:
             raise BadCertificate(
                 f"tls_key: {key} is protected by a passphrase, which is not supported"
             )
 
         try:
             with pem_file(cert) as cert_file, pem_file(key) as key_file:
-                context.load_cert_chain(cert_file, key_file, passphrase)
+                context.load_cert_chain(cert_file, key_file, refuse_passphrase)
         except ssl.SSLError as error:
             if (number := self._number_with_key()) > 1:
                 raise BadCertificate(
@@ -254,7 +254,7 @@ class Certificates:
             has_certificate = b"-----BEGIN CERTIFICATE-----" in _read("tls_cert", cert)
             setting, path = ("tls_key", key) if has_certificate else ("tls_cert", cert)
             raise BadCertificate(f"{setting}: {path} is not in PEM format") from error
-        except NoPlainText as error:
+        except NotPlainText as error:
             raise BadCertificate(f"tls_key: {key} cannot be read: {error}") from error
         return context
 
@@ -303,7 +303,7 @@ def _read(setting: str, path: str) -> bytes:
         return read_pem(path)
     except OSError as error:
         raise BadCertificate(f"{setting}: {path} cannot be read: {error.strerror}") from error
-    except NoPlainText as error:
+    except NotPlainText as error:
         raise BadCertificate(f"{setting}: {path} cannot be read: {error}") from error
 
 

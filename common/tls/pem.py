@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from ..plain_text import NoPlainText, read_plain
+from ..plain_text import NotPlainText, read_plain
 
 PEM_BYTES_MAX: Final = 16 << 20
 """The size limit of a certificate file: some systems keep thousands in one."""
@@ -33,7 +33,7 @@ _COMMENT: Final = re.compile(rb"[#;][ \t]*\Z")
 def read_pem(path: str, forms: list[str] | None = None) -> bytes:
     """Return a PEM file as OpenSSL expects it; `forms` gets an item for each change that this took.
 
-    Raises OSError, NoPlainText.
+    Raises OSError, NotPlainText.
     """
     text = read_plain(path, PEM_BYTES_MAX, forms)
     repaired = _BLOCK.sub(_with_line_breaks, text)
@@ -66,7 +66,7 @@ def _with_line_breaks(block: re.Match[bytes]) -> bytes:
 def pem_file(path: str) -> Iterator[str]:
     """Yield a path from which OpenSSL can read a PEM file once. A key is never copied to a disk.
 
-    Raises OSError, NoPlainText.
+    Raises OSError, NotPlainText.
     """
     forms: list[str] = []
     text, path = read_pem(path, forms), os.path.expanduser(path)
@@ -83,7 +83,7 @@ def pem_file(path: str) -> Iterator[str]:
             with open(writing, "wb", buffering=0) as pipe:
                 os.set_blocking(writing, False)
                 if pipe.write(text) != len(text):
-                    raise NoPlainText(f"it is too long to convert in memory ({', '.join(forms)})")
+                    raise NotPlainText(f"it is too long to convert in memory ({', '.join(forms)})")
             yield f"/dev/fd/{reading}"
         finally:
             os.close(reading)

@@ -134,9 +134,11 @@ class Archive:
             if match := _NAME.match(name):
                 file = PieceFile(int(match[2]), int(match[3]), int(match[4]), name, stored.size)
                 self._files[int(match[1] or 0)].append(file)
-        self._select(self._backups[-1].history if self._backups else max(self._files, default=0))
+        self._select_history(
+            self._backups[-1].history if self._backups else max(self._files, default=0)
+        )
 
-    def _select(self, history: int) -> None:
+    def _select_history(self, history: int) -> None:
         self.history = history
         self.backups = [each for each in self._backups if each.history == history]
         self.pieces = sorted(each for each in self._files[history] if is_complete(each.name))
@@ -147,7 +149,7 @@ class Archive:
         if not before:
             return None
         archive = copy.copy(self)
-        archive._select(before[-1])
+        archive._select_history(before[-1])
         return archive
 
     def histories(self) -> list[Archive]:
@@ -207,7 +209,7 @@ class Archive:
                 found.append(self.restorable_range(backup))
         return [each for each in found if each.last_index > each.first_index]
 
-    def holes(self) -> list[tuple[int, int]]:
+    def missing_ranges(self) -> list[tuple[int, int]]:
         """Return the first and last index of each run of missing entries that no backup follows.
 
         The pieces after such a run cannot be restored. The archiver never leaves one.

@@ -121,39 +121,39 @@ class Archiver:
     async def run(self) -> None:
         """Run until cancelled. Raises Diverged, Unauthenticated and Forbidden; retries the rest."""
         steps = (
-            (self._copy, "archiving", RETRY_S_MAX),
-            (self._report, "reporting to the cluster", RETRY_S_MAX),
-            (self._check, "checking the location", CHECK_RETRY_S_MAX),
+            (self._copy_entries, "archiving", RETRY_S_MAX),
+            (self._report_if_due, "reporting to the cluster", RETRY_S_MAX),
+            (self._audit_if_due, "checking the location", CHECK_RETRY_S_MAX),
         )
         with self._writer:
             try:
                 await run_concurrently(_run_forever(*step, self._say) for step in steps)
             finally:
-                await self._write()
+                await self._write_piece()
 
     # ---- copying
 
-    async def _copy(self) -> None:
+    async def _copy_entries(self) -> None:
         """Read once, and write the open piece if it is due."""
         if self._is_superseded:
             await self._start_over()
         if self._piece is None:
             await self._prefer_follower()
-            self._piece = await self._resume((await self._read(0)).cluster_id)
+            self._piece = await self._find_resume_piece((await self._read(0)).cluster_id)
             self._say(f"archiving cluster {self._piece.cluster_id} from index {self._piece.first}")
         piece, is_caught_up = self._piece, False
         if self._piece_bytes < PIECE_BYTES:
             try:
-                is_caught_up = await self._extend(piece)
+                is_caught_up = await self._fill_piece(piece)
             except CuteError:
-                await self._write()  # the cluster may be lost
+                await self._write_piece()  # the cluster may be lost
                 raise
         if self._piece_bytes >= PIECE_BYTES or time.monotonic() >= self._write_at:
-            await self._write()
+            await self._write_piece()
         if is_caught_up:
             await asyncio.sleep(min(POLL_S, self._every_s))
 
-    async def _extend(self, piece: ArchivePiece) -> bool:
+    async def _fill_piece(self, piece: ArchivePiece) -> bool:
         """Add entries to the piece until it is full or has all of them; return True if it has."""
         start = piece.last + 1
         while self._piece_bytes < PIECE_BYTES:
@@ -213,7 +213,7 @@ class Archiver:
         if info.node == info.leader:
             self._reads.switch_node()
 
-    async def _write(self) -> None:
+    async def _write_piece(self) -> None:
         """Write the open piece, if it has entries, and begin the next."""
         piece = self._piece
         if piece is None:
@@ -232,7 +232,7 @@ class Archiver:
 
     async def _start_over(self) -> None:
         """Write the open piece, and have the next step look for where to continue."""
-        await self._write()
+        await self._write_piece()
         self._piece = self._target = self._last_written = None
         self._report_at, self._read_at, self._durable_at = 0.0, float("-inf"), float("-inf")
         self._is_superseded, self._expire_at = False, 0.0
@@ -251,7 +251,7 @@ class Archiver:
             " begin a new history there; a copy of the cluster needs a location of its own"
         )
 
-    async def _resume(self, cluster_id: str) -> ArchivePiece:
+    async def _find_resume_piece(self, cluster_id: str) -> ArchivePiece:
         """Return an empty piece at the archive's end; a later backup would leave a silent gap."""
         archive = await asyncio.to_thread(Archive, self._location, cluster_id)
         found = await compare(self._reads, archive)
@@ -284,7 +284,7 @@ class Archiver:
 
     async def _skip_gap(self, piece: ArchivePiece, oldest: int) -> None:
         """Continue from a backup that reaches `oldest`, the first index that any node has."""
-        await self._write()
+        await self._write_piece()
         missing = f"no node has entries {piece.last + 1} to {oldest - 1} any more"
         if piece.entries or piece.digest_before is not None:
             reason = (
@@ -326,7 +326,7 @@ class Archiver:
 
     # ---- reports, and checks of the location
 
-    async def _report(self) -> None:
+    async def _report_if_due(self) -> None:
         """Record a gap at once, and each minute that the archive is up to date, if it is."""
         await asyncio.sleep(POLL_S)
         if (gap := self._gap) is not None:
@@ -339,7 +339,7 @@ class Archiver:
             self._report_at = now + REPORT_S
             await self._prefer_follower()
 
-    async def _check(self) -> None:
+    async def _audit_if_due(self) -> None:
         """Audit the location when that is due, or when a quick look finds it changed."""
         while (piece := self._piece) is None or self._is_superseded:
             await asyncio.sleep(POLL_S)

@@ -25,11 +25,11 @@ def check(
 
     Raises BadBackup.
     """
-    for _ in contents(location, backup, load_state(location, backup), progress, known):
+    for _ in read_segments(location, backup, load_state(location, backup), progress, known):
         pass
 
 
-def contents(
+def read_segments(
     location: BackupLocation,
     backup: Backup,
     state: BackupState,

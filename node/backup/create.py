@@ -180,14 +180,16 @@ class _BackupRun:
         """Wait for the writes in flight."""
         self._threads.shutdown(cancel_futures=True)
 
-    async def _run(self, function: Callable[..., T], *arguments: object) -> T:
+    async def _run_in_thread(self, function: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
 
     async def attempt(self) -> BackupResult:
         began = time.monotonic()
         async with AsyncExitStack() as holding:
-            state = await self._checkpoint(holding)
-            _, machine, logs = await self._run(parse_state, state, "the node's checkpoint")
+            state = await self._fetch_checkpoint(holding)
+            _, machine, logs = await self._run_in_thread(
+                parse_state, state, "the node's checkpoint"
+            )
             assert machine.cluster_id is not None, "nobody acknowledges anything before it has one"
             self._cluster_id, index = machine.cluster_id, machine.applied_index
             log = await log_after(self._calls, index)
@@ -201,15 +203,15 @@ class _BackupRun:
             self._cluster_id,
             index,
             max(now_ms, last_append_ms(machine)),
-            await self._run(self._store, label, state),
+            await self._run_in_thread(self._store, label, state),
             sorted(pieces),
             {name: extent.records for name, extent in extents(machine).items()},
             len(state) + sum(size for log in logs.values() for _, size in log.segments),
         )
-        name = await self._run(self._save_manifest, backup)
+        name = await self._run_in_thread(self._save_manifest, backup)
         return BackupResult(name, backup, self._sent_bytes + len(state), now_ms, [*self._warnings])
 
-    async def _checkpoint(self, holding: AsyncExitStack) -> bytes:
+    async def _fetch_checkpoint(self, holding: AsyncExitStack) -> bytes:
         """Return a node's checkpoint. Raises NoLeader after `LEADERLESS_S` without a leader."""
         # The call's own limit is minutes, since a large checkpoint takes them to write.
         asking = asyncio.create_task(holding.enter_async_context(self._calls.held_checkpoint()))
@@ -237,7 +239,7 @@ class _BackupRun:
         """List the location, and decide which history the backup belongs to."""
         url = self._location.url
         label = await last_recorded(self._calls, self._cluster_id, url)
-        archive = await self._run(Archive, self._location, self._cluster_id)
+        archive = await self._run_in_thread(Archive, self._location, self._cluster_id)
         backups = [file for each in archive.histories() for file in each.backups]
         if label is not None and not any(each.name.startswith(f"{label}.") for each in backups):
             self._warnings[
@@ -257,7 +259,7 @@ class _BackupRun:
             history, max((each.number for each in backups), default=0) + 1, entry
         )
         previous = backups[-1] if backups else None
-        self._stored = await self._run(
+        self._stored = await self._run_in_thread(
             StoredPieces, self._location, self._cluster_id, previous and previous.name, now_ms
         )
         if (damage := self._stored.previous_damage) is not None:
@@ -268,10 +270,12 @@ class _BackupRun:
 
     async def _copy_segments(self, logs: Mapping[int, LogState]) -> list[str]:
         """Store all segments, and return the names of their pieces. Raises SegmentGone."""
-        jobs = [_SegmentJob(each, self._stored.plan(each)) for each in _segments(logs)]
+        jobs = [_SegmentJob(each, self._stored.plan(each)) for each in _whole_segments(logs)]
         reused = {name for job in jobs for _, name in job.kept}
         find = partial(self._stored.find_damaged, is_suspect=self._is_suspect)
-        self._damaged = await self._run(find, reused - self._checked, self._lineage.number)
+        self._damaged = await self._run_in_thread(
+            find, reused - self._checked, self._lineage.number
+        )
         self._checked |= reused - self._damaged
         if self._damaged:
             self._warnings[
@@ -286,7 +290,7 @@ class _BackupRun:
         self._progress.begin(self._sent_bytes + sum(map(self._bytes_to_fetch, jobs)))
         names, gone = list[str](), list[_SegmentJob]()
 
-        async def work(queue: deque[_SegmentJob]) -> None:
+        async def copy_queued(queue: deque[_SegmentJob]) -> None:
             while queue:
                 job = queue.popleft()
                 try:
@@ -294,7 +298,9 @@ class _BackupRun:
                 except SegmentGone:
                     gone.append(job)
 
-        await run_concurrently(work(queue) for queue in [large] * COPIERS + [small] * IN_FLIGHT_MAX)
+        await run_concurrently(
+            copy_queued(queue) for queue in [large] * COPIERS + [small] * IN_FLIGHT_MAX
+        )
         if gone:
             raise SegmentGone
         for name, piece in self._stored.marked_damaged().items():
@@ -305,10 +311,10 @@ class _BackupRun:
     async def _repair_for_earlier_backups(self, piece: SegmentPiece, name: str) -> None:
         """Write a damaged piece again, if the node still has its bytes and the location lets us."""
         with suppress(SegmentGone, StorageError, OSError):
-            if not await self._run(is_intact, self._location, name):
+            if not await self._run_in_thread(is_intact, self._location, name):
                 data = await self._fetch(piece)
                 if has_digest(name, data):
-                    await self._run(self._location.write, name, data)
+                    await self._run_in_thread(self._location.write, name, data)
 
     def _is_reusable(self, name: str) -> bool:
         return name in self._proven and name not in self._damaged
@@ -329,7 +335,7 @@ class _BackupRun:
             ChainLink(None, None) if rest.start else ChainLink(rest.segment.base_offset, None)
         )
         while rest.size:
-            name, size = await self._run(
+            name, size = await self._run_in_thread(
                 self._store_batches, rest, await self._fetch(rest), batches
             )
             names.append(name)
@@ -342,12 +348,12 @@ class _BackupRun:
         Return its name from now on; None if the node has other bytes.
         """
         data = await self._fetch(piece)
-        if not await self._run(has_digest, name, data):
+        if not await self._run_in_thread(has_digest, name, data):
             return None
         self._proven.add(name)
         if name in self._damaged:
             self._sent_bytes += len(data)
-            return await self._run(self._store, name.rpartition(".")[0], data)
+            return await self._run_in_thread(self._store, name.rpartition(".")[0], data)
         return name
 
     async def _fetch(self, rest: SegmentPiece) -> bytes:
@@ -419,7 +425,7 @@ async def run_concurrently(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _segments(logs: Mapping[int, LogState]) -> Iterator[SegmentPiece]:
+def _whole_segments(logs: Mapping[int, LogState]) -> Iterator[SegmentPiece]:
     """Yield all segments that a state names, each as one piece."""
     for stream, log in logs.items():
         for name, (_, size) in zip(log.names(), log.segments, strict=True):

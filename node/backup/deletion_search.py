@@ -29,7 +29,7 @@ def is_pattern(text: str) -> bool:
     return "*" in text or "," in text
 
 
-def matcher(text: str) -> Callable[[str], bool]:
+def name_matcher(text: str) -> Callable[[str], bool]:
     """Return the test for the names that `cute stream rm` deletes when it is given `text`."""
     if not is_pattern(text):
         return text.__eq__
@@ -94,9 +94,9 @@ def _search(
     since_ms: int,
 ) -> Iterator[LastState]:
     limit, has_found = last_index, False
-    later: _Contents | None = None
+    later: _BackupStreams | None = None
     for base, machine in readable_states(archive, warnings, last_index):
-        contents = _Contents.of(machine, is_wanted)
+        contents = _BackupStreams.of(machine, is_wanted)
         if later is None or later.may_follow_deletion(contents, is_certain=has_found):
             end = archive.restorable_range(base).last_index
             end = end if limit is None else min(end, limit)
@@ -117,7 +117,7 @@ def _search(
         later, limit = contents, base.raft_index
 
 
-class _Contents(NamedTuple):
+class _BackupStreams(NamedTuple):
     """The streams of a backup, by id."""
 
     wanted: set[int]
@@ -127,7 +127,7 @@ class _Contents(NamedTuple):
     next_stream_id: int
 
     @classmethod
-    def of(cls, machine: StateMachine, is_wanted: Callable[[str], bool]) -> _Contents:
+    def of(cls, machine: StateMachine, is_wanted: Callable[[str], bool]) -> _BackupStreams:
         deletions = machine.removals.deletions_after(0)
         return cls(
             {stream.id for name, stream in machine.streams.items() if is_wanted(name)},
@@ -136,7 +136,7 @@ class _Contents(NamedTuple):
             machine.next_stream_id,
         )
 
-    def may_follow_deletion(self, earlier: _Contents, *, is_certain: bool) -> bool:
+    def may_follow_deletion(self, earlier: _BackupStreams, *, is_certain: bool) -> bool:
         """Return whether a wanted stream may have been deleted since `earlier`.
 
         With `is_certain`, only a deletion that either backup shows counts.
@@ -162,7 +162,7 @@ def _last_states_after(
     trimmed = list[str]()
     size, sized_ms = 0, -PAUSE_MS
 
-    def note(stream: Stream, deletion: DeleteStream | None) -> None:
+    def record_state(stream: Stream, deletion: DeleteStream | None) -> None:
         nonlocal size, sized_ms
         at_ms = deletion.timestamp if deletion else timestamp
         if abs(at_ms - sized_ms) >= PAUSE_MS:  # not for each of thousands of deletions
@@ -191,7 +191,7 @@ def _last_states_after(
     def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
         if isinstance(command, DeleteStream):
             for name in filter(is_wanted, partitions_of(machine.streams, stream.name)):
-                note(machine.streams[name], command)
+                record_state(machine.streams[name], command)
         else:
             names = filter(is_wanted, (stream.name, base_stream_name(stream.name)))
             trimmed.extend(name for name in names if name not in trimmed_ms)
@@ -206,11 +206,11 @@ def _last_states_after(
     timestamp, sized_ms = max(timestamp, base.timestamp), -PAUSE_MS
     for name, stream in machine.streams.items():
         if is_wanted(name):
-            note(stream, None)
+            record_state(stream, None)
     return found
 
 
-def deletion_runs(moments: Iterable[LastState]) -> Iterator[list[LastState]]:
+def group_deletions(moments: Iterable[LastState]) -> Iterator[list[LastState]]:
     """Group deletions, newest first, by the command that probably made them.
 
     A command deletes without a long pause, and only streams that existed when it began.

@@ -24,7 +24,7 @@ def names_text(names: Collection[str]) -> str:
     return ", ".join(sorted(names)[:_NAMES_MAX]) + more
 
 
-def imminent_removals(machine: StateMachine) -> list[str]:
+def removal_warnings(machine: StateMachine) -> list[str]:
     """Return warnings about the streams that a cluster with this state soon empties or deletes."""
     then_ms = machine.log_time + SOON_MS
 

@@ -25,7 +25,7 @@ def substitute_backup(
     archive: Archive, damaged: BackupFile, damage: BadBackup, warnings: list[str]
 ) -> tuple[BackupFile, Backup]:
     """Return the earlier backup that replaces `damaged`, and add a warning. Raises BadBackup."""
-    found = _earlier_without(archive, damaged, damage)
+    found = _earlier_intact_backup(archive, damaged, damage)
     if found is None:
         raise damage
     reached = archive.restorable_range(found[0])
@@ -42,7 +42,7 @@ def suggest_alternative(archive: Archive, damaged: BackupFile) -> Iterator[None]
     try:
         yield
     except BadBackup as damage:
-        found = _earlier_without(archive, damaged, damage)
+        found = _earlier_intact_backup(archive, damaged, damage)
         if found is None:
             raise
         advice = f"--no-archive --until {time_text(found[0].timestamp)} restores an earlier backup"
@@ -51,7 +51,7 @@ def suggest_alternative(archive: Archive, damaged: BackupFile) -> Iterator[None]
         raise BadBackup(f"{damage}. {advice}") from None
 
 
-def locate(location: BackupLocation, backup: Backup) -> tuple[Archive, BackupFile] | None:
+def locate_backup(location: BackupLocation, backup: Backup) -> tuple[Archive, BackupFile] | None:
     """Return the history that has `backup`, and its file; None if it was removed."""
     for archive in Archive(location, backup.cluster_id).histories():
         for file in archive.backups:
@@ -60,7 +60,7 @@ def locate(location: BackupLocation, backup: Backup) -> tuple[Archive, BackupFil
     return None
 
 
-def _earlier_without(
+def _earlier_intact_backup(
     archive: Archive, damaged: BackupFile, damage: BadBackup
 ) -> tuple[BackupFile, Backup] | None:
     """Return the newest earlier backup that does not list the file which `damage` names."""
@@ -93,6 +93,6 @@ def readable_states(
             yield file, machine
 
 
-def newest_first(archive: Archive) -> list[Archive]:
+def histories_newest_first(archive: Archive) -> list[Archive]:
     """Return this history, and the earlier ones."""
     return archive.histories()[::-1]

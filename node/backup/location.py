@@ -177,12 +177,12 @@ class Folder:
         self._root = Path(path)
 
     def files(self, folder: str = "") -> dict[str, StoredFile]:
-        def unless_gone(error: OSError) -> None:
+        def raise_unless_missing(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
                 raise error  # an unreadable folder must not pass for an empty one
 
         found = {}
-        for parent, _, names in os.walk(self._root / folder, onerror=unless_gone):
+        for parent, _, names in os.walk(self._root / folder, onerror=raise_unless_missing):
             prefix = "".join(f"{part}/" for part in Path(parent).relative_to(self._root).parts)
             for name in names:
                 with suppress(FileNotFoundError):  # removed meanwhile

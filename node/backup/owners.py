@@ -61,7 +61,9 @@ def select_owner(location: BackupLocation, beginning: str | None, own: str | Non
         return own
     if len(names) == 1:
         return next(iter(names))
-    choices = "\n".join(f"  {owner}  {_summary(location, found)}" for owner, found in names.items())
+    choices = "\n".join(
+        f"  {owner}  {_describe_cluster(location, found)}" for owner, found in names.items()
+    )
     raise SeveralOwners(f"{location.url} has backups of {len(names)} clusters:\n{choices}")
 
 
@@ -77,7 +79,7 @@ def owners_with(location: BackupLocation, stream: str, *, besides: str) -> list[
     return found
 
 
-def _summary(location: BackupLocation, names: list[str]) -> str:
+def _describe_cluster(location: BackupLocation, names: list[str]) -> str:
     """Describe a cluster by its newest readable backup: time, nodes, streams."""
     for name in reversed(names):
         with suppress(BadBackup):

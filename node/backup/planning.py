@@ -11,9 +11,14 @@ from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
 from .catalog import BackupFile, BadBackup, load, time_text
-from .deletion_search import LastState, deletion_runs, is_pattern, last_states, matcher
+from .deletion_search import LastState, group_deletions, is_pattern, last_states, name_matcher
 from .expiry import names_text
-from .fallback import DISCARDED_HISTORY, newest_first, readable_states, suggest_alternative
+from .fallback import (
+    DISCARDED_HISTORY,
+    histories_newest_first,
+    readable_states,
+    suggest_alternative,
+)
 from .location import BackupLocation
 from .point_in_time import BackupRollForward, RestorePoint, backups_around
 from .progress import NO_PROGRESS, Progress
@@ -117,15 +122,15 @@ def plan_replay_to_index(archive: Archive, index: int, progress: Progress) -> Ar
 def plan_replay_to_deletion(archive: Archive, streams: str, progress: Progress) -> ArchiveReplay:
     """Plan a restore that ends just before the last deletion of a stream. Raises BadBackup.
 
-    For a pattern, it ends before the first deletion of the last of the `deletion_runs`.
+    For a pattern, it ends before the first deletion of the last group (`group_deletions`).
     """
-    histories = [each for each in newest_first(archive) if each.pieces and each.backups]
+    histories = [each for each in histories_newest_first(archive) if each.pieces and each.backups]
     if not histories:
         raise BadBackup(f"{archive.location.url} has no archive, which --until-deleted requires")
     for history in histories:
         warnings = [] if history.history == archive.history else [DISCARDED_HISTORY]
-        deletions = _deletions(history, streams, progress, warnings)
-        runs = deletion_runs(deletions) if is_pattern(streams) else ([each] for each in deletions)
+        deletions = _find_deletions(history, streams, progress, warnings)
+        runs = group_deletions(deletions) if is_pattern(streams) else ([each] for each in deletions)
         if (run := next(runs, None)) is None:
             continue
         first = run[-1]
@@ -149,12 +154,12 @@ def plan_replay_to_deletion(archive: Archive, streams: str, progress: Progress) 
     raise BadBackup(f"the archive has no deletion of {streams} up to its end at {end}")
 
 
-def _deletions(
+def _find_deletions(
     archive: Archive, streams: str, progress: Progress, warnings: list[str]
 ) -> Iterator[LastState]:
     """Yield the deletions, also those in a gap, newest first."""
     end = archive.restorable_range(archive.backups[-1]).last_index
-    moments = last_states(archive, matcher(streams), progress, warnings)
+    moments = last_states(archive, name_matcher(streams), progress, warnings)
     return (each for each in moments if each.raft_index < end)
 
 
@@ -162,9 +167,9 @@ def _earlier_deletion_hint(archive: Archive, run: list[LastState], progress: Pro
     """Return a warning if the command that made `run` seems to have deleted others before."""
     first = run[-1]
     moments = last_states(
-        archive, matcher("*"), progress, [], first.raft_index, first.timestamp - _RUN_MS_MAX
+        archive, name_matcher("*"), progress, [], first.raft_index, first.timestamp - _RUN_MS_MAX
     )
-    whole = next(deletion_runs(chain(run, (each for each in moments if each.deletion))), [])
+    whole = next(group_deletions(chain(run, (each for each in moments if each.deletion))), [])
     earlier = [each for each in whole if each.raft_index < first.raft_index]
     return [_describe_omitted(earlier)] if earlier and first in whole else []
 
@@ -218,7 +223,7 @@ def _plan_to_offset(
                 (each.index, _stream_id_past(machine, stream, point.offset)) for each in entries
             )
             if wanted is None:
-                written_at = _last_change(holders, holder)
+                written_at = _last_holder_change(holders, holder)
             else:
                 written_at = next((index for index, each in holders if each == wanted), None)
             if written_at is not None:
@@ -241,7 +246,9 @@ def _stream_id_past(machine: StateMachine, name: str, offset: int) -> int | None
     return stream.id if stream is not None and stream.next_offset > offset else None
 
 
-def _last_change(holders: Iterable[tuple[int, int | None]], holder: int | None) -> int | None:
+def _last_holder_change(
+    holders: Iterable[tuple[int, int | None]], holder: int | None
+) -> int | None:
     """Return the last index at which a stream other than `holder` got the record, if any."""
     changed_at = None
     try:

@@ -34,7 +34,7 @@ from .catalog import (
     time_text,
     with_links_resolved,
 )
-from .fallback import newest_first, suggest_alternative
+from .fallback import histories_newest_first, suggest_alternative
 from .location import BackupLocation
 from .restore_plan import RestorePlan
 
@@ -60,7 +60,7 @@ class RestorePoint(NamedTuple):
 
     def history_in(self, archive: Archive) -> Archive:
         """Return the newest history that had begun by this time; for an offset, the newest."""
-        for each in newest_first(archive) if self.stream is None else ():
+        for each in histories_newest_first(archive) if self.stream is None else ():
             if each.backups and each.backups[0].timestamp <= self.timestamp:
                 return each
         return archive
@@ -129,7 +129,7 @@ class Differences(NamedTuple):
     def warnings(self) -> list[str]:
         """Return the lines that describe them; none if the result is known to be consistent."""
 
-        def listed(*rows: tuple[str, list[str]]) -> list[str]:
+        def format_rows(*rows: tuple[str, list[str]]) -> list[str]:
             return [f"  {what}: {', '.join(names)}" for what, names in rows if names]
 
         lines = []
@@ -137,12 +137,12 @@ class Differences(NamedTuple):
             lines += [
                 "warning: transactions may be torn, since only some of their parts are restored"
             ]
-            lines += listed(
+            lines += format_rows(
                 ("streams with records from after the backup", self.extended_streams),
                 ("streams that may lack records", self.incomplete_streams),
                 ("groups that are back at the backup, and may repeat work", self.groups),
             )
-        if changes := listed(
+        if changes := format_rows(
             ("streams left out, which had no records yet", self.missing_streams),
             ("indexes left out", self.missing_indexes),
             ("streams whose settings may be those of another time", self.altered_streams),
@@ -195,7 +195,7 @@ class BackupRollForward(RestorePlan):
         is_dense = row is not None and row.count == row.end_offset - base_offset
         return not generation or (is_dense and row is not None and row.name == piece.segment)
 
-    def _batches(self) -> Iterator[tuple[int, Batch, bool]]:
+    def _later_batches(self) -> Iterator[tuple[int, Batch, bool]]:
         """Yield the later backup's batches from after the earlier one, stream by stream.
 
         With each comes whether it may have come through a link, and so has another chain.
@@ -216,7 +216,7 @@ class BackupRollForward(RestorePlan):
         return min(
             (
                 batch.index
-                for stream, batch, _ in self._batches()
+                for stream, batch, _ in self._later_batches()
                 if self._point.is_before(self._names[stream], batch)
             ),
             default=None,
@@ -235,7 +235,7 @@ class BackupRollForward(RestorePlan):
         rolling = RollForward(machine, self._then)
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
-        for number, batch, is_linked in self._batches():
+        for number, batch, is_linked in self._later_batches():
             if end is not None and batch.index >= end:
                 unwanted.setdefault(number, batch.base_offset)
                 continue

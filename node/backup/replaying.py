@@ -68,7 +68,7 @@ class ArchiveReplay(RestorePlan):
         is_later = until_ms is None or until_ms > self.range.last_timestamp
         self.is_at_end = last_index is None and is_later
         """True if the archive may end before the moment that was asked for."""
-        holes = archive.holes() if self.is_at_end else []
+        holes = archive.missing_ranges() if self.is_at_end else []
         self.holes = [archive.describe_hole(*at) for at in holes if at[0] > self.range.last_index]
         """Descriptions of missing pieces that hide later ones."""
         self.warnings += self.holes
@@ -87,8 +87,8 @@ class ArchiveReplay(RestorePlan):
     def apply(self, recovered: Recovered) -> None:
         """Apply the entries. Blocks; raises BadBackup, StorageError, OSError."""
         machine = recovered.machine
-        self._progress.restart("replaying", self._bytes())
-        for entry in self._entries(machine.applied_term):
+        self._progress.restart("replaying", self._total_bytes())
+        for entry in self._entries_to_apply(machine.applied_term):
             _apply(machine, entry)
             if machine.backlog.compactions or machine.backlog.unwritten_bytes >= WRITE_BYTES:
                 _update_files(recovered)
@@ -101,9 +101,11 @@ class ArchiveReplay(RestorePlan):
         except BadBackup as damage:
             self.replace_backup(damage)
             return self.end_index()
-        return max((entry.index for entry in self._entries(term)), default=self.backup.index)
+        return max(
+            (entry.index for entry in self._entries_to_apply(term)), default=self.backup.index
+        )
 
-    def _bytes(self) -> int:
+    def _total_bytes(self) -> int:
         total = 0
         for file in self._archive.chain(self.backup.index):
             total += file.size
@@ -112,7 +114,7 @@ class ArchiveReplay(RestorePlan):
                 break
         return total
 
-    def _entries(self, term: int) -> Iterator[Entry]:
+    def _entries_to_apply(self, term: int) -> Iterator[Entry]:
         """Yield the entries to apply.
 
         Retention and compaction carry no wall time. Their entries are included only if a later one

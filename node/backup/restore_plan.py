@@ -10,7 +10,7 @@ from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.state.machine import StateMachine
 
 from .catalog import Backup, BadBackup
-from .fallback import locate, suggest_alternative
+from .fallback import locate_backup, suggest_alternative
 from .location import BackupLocation
 
 
@@ -37,7 +37,7 @@ class RestorePlan:
         try:
             yield
         except BadBackup:
-            if (found := locate(self.location, backup)) is None:
+            if (found := locate_backup(self.location, backup)) is None:
                 raise
             with suggest_alternative(*found):
                 raise

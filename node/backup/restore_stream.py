@@ -153,7 +153,7 @@ class StreamRestorer:
             for target, saved in self._partitions.items():
                 count, moved = counts[target], list[GroupProgress]()
                 if count is None or left[target]:
-                    count, moved = await self._copy(target, left[target])
+                    count, moved = await self._copy_records(target, left[target])
                 for progress in moved:
                     async with self._renewing:
                         await self._commit_progress(leases.pop((progress.group, target)), progress)
@@ -227,7 +227,7 @@ class StreamRestorer:
         """Hold the leases of these (group, stream) pairs; the caller releases any that it pops."""
         leases: dict[tuple[str, str], Lease] = {}
 
-        async def take(group: str, stream: str) -> Lease:
+        async def acquire(group: str, stream: str) -> Lease:
             ttl_ms = int(LEASE_S * 1000)
             return await self._client.lease(group, stream, member=HOLDER, ttl_ms=ttl_ms)
 
@@ -238,12 +238,12 @@ class StreamRestorer:
                     async with self._renewing:
                         if names in leases:
                             with suppress(CuteError):  # there is time for more attempts
-                                await take(*names)
+                                await acquire(*names)
 
         renewing = asyncio.create_task(renew())
         try:
             for names in wanted:
-                leases[names] = await take(*names)
+                leases[names] = await acquire(*names)
             yield leases
         finally:
             renewing.cancel()
@@ -251,7 +251,7 @@ class StreamRestorer:
                 with suppress(Exception):  # it expires
                     await self._client.release_lease(lease)
 
-    async def _copy(
+    async def _copy_records(
         self, target: str, groups: Sequence[GroupProgress]
     ) -> tuple[int, list[GroupProgress]]:
         """Append the records; return how many, and where the groups are among them."""

@@ -26,8 +26,8 @@ from cute_logger.storage.segments.store import Store
 from cute_logger.storage.wal.wal import Wal
 
 from .catalog import Backup, BadBackup, load_state
-from .contents import contents
-from .expiry import imminent_removals
+from .contents import read_segments
+from .expiry import removal_warnings
 from .location import BackupLocation
 from .progress import Progress
 from .restore_plan import BackupOnly, RestorePlan
@@ -67,13 +67,13 @@ def build(
     files.make_folder(path)
     files.sync_folder(posixpath.dirname(posixpath.normpath(path)) or ".")
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
-        _clear(files, path)
+        _clear_folder(files, path)
         _check_space(files, path, backup.bytes, "choose a folder on a larger disk")
         with closing(
             _unpack_base(plan, building, node, cluster[node], progress, files)
         ) as recovered:
             plan.apply(recovered)
-            plan.warnings += imminent_removals(recovered.machine)
+            plan.warnings += removal_warnings(recovered.machine)
             state_ms, shared = plan.state_time_ms(recovered.machine), plan.shared_index()
             kept_in = f"{location.url}/{plan.backup.label}"
             done = rebootstrap(
@@ -87,7 +87,9 @@ def build(
 
 
 @contextmanager
-def unpacked(plan: RestorePlan, size_bytes: int, progress: Progress) -> Iterator[Recovered]:
+def unpack_to_temporary(
+    plan: RestorePlan, size_bytes: int, progress: Progress
+) -> Iterator[Recovered]:
     """Open the plan's backup in a temporary folder, which will grow to `size_bytes`.
 
     Raises as `build` does.
@@ -141,14 +143,14 @@ def _unpack(
     """Write the backup as a data folder, and open that."""
     with DataFolder.open(path, node, files) as folder:
         state = load_state(location, backup)
-        for stream, segment, data in contents(location, backup, state, progress, {}):
+        for stream, segment, data in read_segments(location, backup, state, progress, {}):
             _append(files, folder.stream_folder(stream), segment, data)
         Wal.open(folder.wal_folder, files=files).close()
         checkpoint.save(files, path, state.sections)
     return open_folder(ReplicaConfig(id=node, data=path, raft_address=address, peers={}), files)
 
 
-def _clear(files: FileSystem, path: str) -> None:
+def _clear_folder(files: FileSystem, path: str) -> None:
     """Remove the leftovers of an earlier attempt; refuse a folder that contains anything else."""
     names = set(files.listdir(path)) - {LOCK_NAME, "lost+found"}
     is_ours = BUILDING in names and FORMAT_NAME not in names

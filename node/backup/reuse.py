@@ -62,10 +62,10 @@ class StoredPieces:
         )
         self._by_start: dict[tuple[int, SegmentName, int], tuple[SegmentPiece, str]] = {}
         self.pieces = {n: p for n in {*self.of_previous, *recent} if (p := SegmentPiece.parse(n))}
-        for name in sorted(self.pieces, key=self._preference):
+        for name in sorted(self.pieces, key=self._preference_key):
             self._by_start[self.pieces[name][:3]] = self.pieces[name], name
 
-    def _preference(self, name: str) -> tuple[bool, int, str]:
+    def _preference_key(self, name: str) -> tuple[bool, int, str]:
         return name in self.of_previous, self.pieces[name].end, name
 
     def plan(self, segment: SegmentPiece) -> list[tuple[SegmentPiece, str]]:

@@ -24,14 +24,14 @@ from .catalog import Backup, BackupFile, BackupState, BadBackup, load, load_stat
 from .deletion_search import (
     ExistingStream,
     LastState,
-    deletion_runs,
     find_trims,
+    group_deletions,
     is_pattern,
     last_states,
-    matcher,
+    name_matcher,
 )
 from .expiry import names_text
-from .fallback import DISCARDED_HISTORY, newest_first, suggest_alternative
+from .fallback import DISCARDED_HISTORY, histories_newest_first, suggest_alternative
 from .location import BackupLocation
 from .owners import InvalidChoice, owners_with
 from .planning import plan_replay
@@ -78,7 +78,7 @@ async def plan_stream_restore(
     """
     if is_pattern(streams) and "*" not in (new_name or "*"):
         raise InvalidChoice("--as: with a pattern, expected * for each name, as in '*.restored'")
-    is_wanted = matcher(streams)
+    is_wanted = name_matcher(streams)
     await _commit_index(client)  # so that the list has all that was acknowledged
     found = [
         each
@@ -89,7 +89,7 @@ async def plan_stream_restore(
     planner = _Planner(client, streams, until, found, plan, progress)
     newest = Archive(location, cluster_id)
     plan.warnings += filter(None, [newest.describe_lost_history()])
-    for archive in newest_first(newest) if until is None else [until.history_in(newest)]:
+    for archive in histories_newest_first(newest) if until is None else [until.history_in(newest)]:
         is_current = archive.history == newest.history
         await planner.search(archive, use_archive=use_archive, is_current=is_current)
         if plan.sources:
@@ -119,7 +119,7 @@ class _Planner:
     ) -> None:
         self._client = client
         self._streams = streams
-        self._is_wanted = matcher(streams)
+        self._is_wanted = name_matcher(streams)
         self._until = until
         self._names = {each.name for each in found}
         self._plan = plan
@@ -221,13 +221,13 @@ class _Planner:
         moments = last_states(archive, self._is_wanted, self._progress, plan.warnings)
         lost = (each for each in moments if each.identity not in plan.existing)
         return (
-            self._last_run(lost)
+            self._last_deletion_group(lost)
             if is_pattern(self._streams)
             else self._single_deletion(archive, lost)
         )
 
-    def _last_run(self, lost: Iterator[LastState]) -> list[LastState]:
-        runs = deletion_runs(lost)
+    def _last_deletion_group(self, lost: Iterator[LastState]) -> list[LastState]:
+        runs = group_deletions(lost)
         run = next(runs, [])
         with suppress(BadBackup):  # the restore does not need older files
             if earlier := next(runs, None):
@@ -287,7 +287,7 @@ class _Planner:
                 continue
             below = self._trimmed.starts if self._is_trimmed(state) and self._trimmed else {}
             if is_pattern(self._streams):
-                self._check_previous(archive, at, backup)
+                self._check_previous_backup(archive, at, backup)
             else:
                 self._check_name(state.machine.streams[self._streams].identity)
                 if until is None:
@@ -337,7 +337,7 @@ class _Planner:
             " restores the stream as of the previous backup"
         )
 
-    def _check_previous(self, archive: Archive, at: int, backup: Backup) -> None:
+    def _check_previous_backup(self, archive: Archive, at: int, backup: Backup) -> None:
         """Warn if the previous backup has matching streams that are gone, and not in `backup`."""
         if at and self._until is None:
             file = archive.backups[at - 1]
@@ -398,9 +398,11 @@ def _check_only_one(
     archive: Archive, file: BackupFile, backup: Backup, state: BackupState, name: str
 ) -> None:
     """Raise InvalidChoice if older backups have records of another stream of that name."""
-    older = _of_older_streams(archive, file, name, state.machine.streams[name].id)
-    choices = [backup, *(each for each in older if _count_in(each, name))]
-    _refuse_several(name, [(_time_of(archive, each), _count_in(each, name)) for each in choices])
+    older = _older_stream_backups(archive, file, name, state.machine.streams[name].id)
+    choices = [backup, *(each for each in older if _record_count_in(each, name))]
+    _refuse_several(
+        name, [(_time_of(archive, each), _record_count_in(each, name)) for each in choices]
+    )
 
 
 def _time_of(archive: Archive, backup: Backup) -> int:
@@ -418,11 +420,11 @@ def _refuse_several(name: str, choices: Sequence[tuple[int, int]]) -> None:
         )
 
 
-def _count_in(backup: Backup, name: str) -> int:
+def _record_count_in(backup: Backup, name: str) -> int:
     return sum(backup.streams[each] for each in partitions_of(backup.streams, name))
 
 
-def _of_older_streams(
+def _older_stream_backups(
     archive: Archive, newest: BackupFile, name: str, number: int
 ) -> Iterator[Backup]:
     """Yield the last readable backup of each stream that had the name before stream `number`."""

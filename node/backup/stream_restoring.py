@@ -70,7 +70,9 @@ async def _restore(
 ) -> RestoredStream:
     name, when = saved.stream.name, time_text(saved.timestamp)
     target = plan.target_of(name)
-    config, lifted = _settings(saved, target, warn, exists=saved.stream.identity in plan.existing)
+    config, lifted = _restored_settings(
+        saved, target, warn, exists=saved.stream.identity in plan.existing
+    )
     restorer = StreamRestorer(client, saved, target, config)
     for each in saved.partitions:
         if each.below is not None and each.below > each.stream.next_offset:
@@ -101,7 +103,7 @@ async def _restore(
         raise RestoreError(f"{target} is incomplete, so delete it: {error}") from error
 
 
-def _settings(
+def _restored_settings(
     saved: SavedStream, target: str, warn: Callable[[str], None], *, exists: bool
 ) -> tuple[StreamConfig, list[str]]:
     """Return the restored stream's settings, and the names of those that differ from the saved.

@@ -24,12 +24,12 @@ from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
 from .catalog import Backup, BackupFile, BackupState, BadBackup, SegmentPiece, with_links_resolved
-from .contents import contents
+from .contents import read_segments
 from .deletion_search import ExistingStream, LastState, Trims
 from .fallback import suggest_alternative
 from .progress import Progress
 from .replaying import ArchiveReplay
-from .restoring import unpacked
+from .restoring import unpack_to_temporary
 
 _READ_BYTES = 1 << 20
 
@@ -86,12 +86,12 @@ def _saved_partitions(
     for each in partitions_of(machine.streams, name):
         stream, end = machine.streams[each], below.get(each)
         offsets = stream.log_start_offset, min(stream.next_offset, below.get(each, 1 << 63))
-        groups = _progress(machine, each)
+        groups = _group_progress(machine, each)
         found.append(SavedPartition(stream, *offsets, end, groups, partial(batches, stream)))
     return found
 
 
-def _progress(machine: StateMachine, name: str) -> list[GroupProgress]:
+def _group_progress(machine: StateMachine, name: str) -> list[GroupProgress]:
     """Return the progress of the groups that have an offset in the partition `name`."""
     found = []
     for group in machine.groups.position_table.groups_in(name):
@@ -124,7 +124,7 @@ def from_backup(
     def batches(stream: Stream) -> Iterator[Batch]:
         own = replace(backup, pieces=pieces[stream.id])
         with suggest_alternative(archive, file):
-            for _, _, data in contents(archive.location, own, state, progress, {}, stream):
+            for _, _, data in read_segments(archive.location, own, state, progress, {}, stream):
                 kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
                 yield from with_links_resolved(archive.location, backup, kept)
 
@@ -197,7 +197,7 @@ def from_moments(
     base = min(each.base for each in moments)
     replay = ArchiveReplay(archive, base, progress, last_index=last_index)
     size, found = max(each.cluster_bytes for each in moments), list[SavedStream]()
-    with unpacked(replay, size, progress) as recovered, TemporaryFile() as file:
+    with unpack_to_temporary(replay, size, progress) as recovered, TemporaryFile() as file:
         machine, spool = recovered.machine, _Spool(file, recovered, progress)
 
         def add(moment: LastState, batches: Callable[[Stream], Iterable[Batch]]) -> None:
@@ -240,7 +240,10 @@ def from_trims(
     """Provide the records that the trims removed, with each group where they overtook it."""
     replay = ArchiveReplay(archive, trims.base, progress, last_index=trims.last_index)
     starts, overtaken = dict[str, int](), defaultdict[str, dict[str, GroupProgress]](dict)
-    with unpacked(replay, trims.cluster_bytes, progress) as recovered, TemporaryFile() as file:
+    with (
+        unpack_to_temporary(replay, trims.cluster_bytes, progress) as recovered,
+        TemporaryFile() as file,
+    ):
         machine, spool = recovered.machine, _Spool(file, recovered, progress)
 
         def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
@@ -249,7 +252,7 @@ def from_trims(
                 update_files(recovered)
                 starts.setdefault(stream.name, stream.log_start_offset)
                 spool.save(stream, command.before)
-                for each in _progress(machine, stream.name):
+                for each in _group_progress(machine, stream.name):
                     if min((each.offset, *each.open)) < command.before:
                         overtaken[stream.name].setdefault(each.group, each)
 

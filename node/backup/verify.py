@@ -58,7 +58,7 @@ def verify(
     backups, known = backups_in(location, *cluster_ids), dict[str, tuple[ChainLink, ChainLink]]()
     archives, damages = list[ArchiveCheck](), list[Damage]()
 
-    def note(damage: Damage) -> None:
+    def record_damage(damage: Damage) -> None:
         # Else it was pruned meanwhile. Only a listing tells that from a refusal to read it.
         if damage.backup in location.files("backups"):
             damages.append(damage)
@@ -70,11 +70,11 @@ def verify(
             check(location, load(location, file.name), progress, known)
             sound += 1
         except BadBackup as error:
-            note(Damage(file.name, str(error)))
+            record_damage(Damage(file.name, str(error)))
     failed = len(damages)
     for owner, file in {owner_of(each.name): each for each in backups}.items():
         if owner and (lost := Archive(location, owner).describe_lost_history()):
-            note(Damage(file.name, lost))
+            record_damage(Damage(file.name, lost))
     for archive in archives_in(location, [each.name for each in backups]):
         before = len(damages)
         count, found = check_archive(archive, progress)
@@ -83,7 +83,7 @@ def verify(
                 if again.history == archive.history and set(archive.pieces) - set(again.pieces):
                     count, found = check_archive(again, progress)
         for damage in found:
-            note(damage)
+            record_damage(damage)
         archives.append(ArchiveCheck(archive.cluster_id, count, len(damages) == before))
     return Verification(backups, sound, failed, archives, damages)
 
@@ -134,7 +134,7 @@ def check_archive(archive: Archive, progress: Progress) -> tuple[int, list[Damag
             count += _check_replay(archive, base, later, progress)
         except BadBackup as error:
             damages.append(_archive_damage(archive, base, str(error)))
-    for first, last in archive.holes():
+    for first, last in archive.missing_ranges():
         base = max(each for each in archive.backups if each.raft_index < first)
         damages.append(_archive_damage(archive, base, archive.describe_hole(first, last)))
     return count, damages
@@ -164,12 +164,12 @@ def _check_replay(
     pending = expected.machine.backlog.compactions
     count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, progress, pending))
     match_background_work(machine, expected.machine)
-    if (difference := _difference(machine, expected)) is not None:
+    if (difference := _describe_difference(machine, expected)) is not None:
         raise BadBackup(f"replaying the archive does not reproduce {later.name}: {difference}")
     return count
 
 
-def _difference(machine: StateMachine, expected: BackupState) -> str | None:
+def _describe_difference(machine: StateMachine, expected: BackupState) -> str | None:
     """Return what differs. A stream's chain digest covers every batch that it ever had."""
     ours, theirs = (
         {

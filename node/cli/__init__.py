@@ -15,10 +15,10 @@ def command() -> NoReturn:
 
         main()
     except ModuleNotFoundError as error:
-        sys.exit(f"cute: {what_to_install(error)}")
+        sys.exit(f"cute: {missing_dependency_message(error)}")
 
 
-def what_to_install(error: ModuleNotFoundError) -> str:
+def missing_dependency_message(error: ModuleNotFoundError) -> str:
     """Return a message that names the missing dependency; raise `error` if the module is ours."""
     if error.name is None or error.name.startswith("cute_logger"):
         raise error

@@ -12,7 +12,7 @@ from .bench.case import BATCH_BYTES, Case, Kind
 from .bench.results import Outcome
 from .bench.runner import WorkerFailed, measure
 from .bench.target import CuteTarget
-from .connect import connected_client, json_option, on_loop, server_option, urls_of
+from .connect import async_command, connected_client, json_option, server_option, urls_of
 from .option_types import Amount, seconds_type, size_type
 from .output import print_json, print_table
 
@@ -92,7 +92,7 @@ COLUMNS = (
 )
 @server_option
 @json_option
-@on_loop
+@async_command
 async def bench(
     kinds: Sequence[str],
     sizes: Sequence[int],
@@ -114,7 +114,7 @@ async def bench(
     the nodes. Client µs is the load generator's CPU time per record. Exit status 1 if anything
     failed.
     """
-    cases = [_case(Kind(kind), size, settings) for kind in kinds or Kind for size in sizes]
+    cases = [_build_case(Kind(kind), size, settings) for kind in kinds or Kind for size in sizes]
     async with connected_client(server) as client:
         nodes = (await client.cluster()).nodes
     # Members first, to spread the load; their advertised URLs may be unreachable from here.
@@ -130,11 +130,11 @@ async def bench(
             raise click.ClickException(f"{case.name}: {failure}") from failure
         finally:
             await admin.close()
-    _print(outcomes, as_json=as_json)
+    _print_outcomes(outcomes, as_json=as_json)
     return 1 if any(outcome.errors for outcome in outcomes) else 0
 
 
-def _case(kind: Kind, value_bytes: int, settings: dict[str, float]) -> Case:
+def _build_case(kind: Kind, value_bytes: int, settings: dict[str, float]) -> Case:
     streams = settings["streams"]
     wanted = {
         **settings,
@@ -148,7 +148,7 @@ def _case(kind: Kind, value_bytes: int, settings: dict[str, float]) -> Case:
         raise click.UsageError(str(error)) from error
 
 
-def _print(outcomes: Sequence[Outcome], *, as_json: bool) -> None:
+def _print_outcomes(outcomes: Sequence[Outcome], *, as_json: bool) -> None:
     if as_json:
         print_json({"cases": [outcome.to_dict() for outcome in outcomes]})
     else:

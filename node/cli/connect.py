@@ -46,7 +46,7 @@ def server_option(command: Callable[P, T]) -> Callable[P, T]:
 def token_option(command: Callable[P, T]) -> Callable[P, T]:
     """Add `--token-file`, whose content replaces the variable CUTE_TOKEN."""
 
-    def remember(_: click.Context, __: click.Parameter, path: str | None) -> None:
+    def export_token(_: click.Context, __: click.Parameter, path: str | None) -> None:
         if path is not None:
             from ..secret_files import read_secret
 
@@ -59,7 +59,7 @@ def token_option(command: Callable[P, T]) -> Callable[P, T]:
         "--token-file",
         metavar="FILE",
         expose_value=False,
-        callback=remember,
+        callback=export_token,
         help="File containing the access token. Default: the token in CUTE_TOKEN.",
     )(command)
 
@@ -67,7 +67,7 @@ def token_option(command: Callable[P, T]) -> Callable[P, T]:
 def ca_option(command: Callable[P, T]) -> Callable[P, T]:
     """Add `--ca`, which sets the variable CUTE_CA, so worker processes get it too."""
 
-    def remember(_: click.Context, __: click.Parameter, path: str | None) -> None:
+    def export_ca(_: click.Context, __: click.Parameter, path: str | None) -> None:
         if path is not None:
             os.environ["CUTE_CA"] = path
         elif not os.environ.get("CUTE_CA"):  # empty means unset, as for CUTE_SERVER
@@ -77,29 +77,29 @@ def ca_option(command: Callable[P, T]) -> Callable[P, T]:
         "--ca",
         metavar="FILE",
         expose_value=False,
-        callback=remember,
+        callback=export_ca,
         help="CA certificate (PEM) for verifying TLS nodes. Default: CUTE_CA.",
     )(command)
 
 
-def stream_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+def complete_stream_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     """Return the stream names with this prefix, for shell completion; none without a cluster."""
     from ...client.api.streams import StreamCalls
     from ...client.errors import CuteError
 
-    async def ask() -> list[str]:
+    async def fetch_streams() -> list[str]:
         async with client_of(StreamCalls, ctx.params.get("server")) as client:
             return [info.name for info in await client.streams(timeout=COMPLETION_S)]
 
     try:
         with ctx.scope():
-            names = asyncio.run(ask())
+            names = asyncio.run(fetch_streams())
     except (CuteError, click.UsageError):
         return []
     return [name for name in names if name.startswith(incomplete)]
 
 
-stream_argument = click.argument("stream", shell_complete=stream_names)
+stream_argument = click.argument("stream", shell_complete=complete_stream_names)
 
 
 def json_option(command: Callable[P, T]) -> Callable[P, T]:
@@ -107,7 +107,7 @@ def json_option(command: Callable[P, T]) -> Callable[P, T]:
     return click.option("as_json", "--json", is_flag=True, help="Print JSON.")(command)
 
 
-def on_loop(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+def async_command(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Run an async command on an event loop of its own."""
 
     @wraps(command)

@@ -20,10 +20,10 @@ from ...common.moments import moment_text
 from ...common.units import parse_span_ms
 from ...common.where import parse_literal
 from .connect import (
+    async_command,
     connected_client,
     is_pattern,
     json_option,
-    on_loop,
     server_option,
     stream_argument,
 )
@@ -52,7 +52,7 @@ _EMPTY_ROWS_MAX: Final = 10
 _COLORS: Final = ("34", "36", "35", "33", "32", "31")
 
 
-def _step_ms(_: click.Context, __: click.Parameter, text: str | None) -> int | None:
+def _parse_step_ms(_: click.Context, __: click.Parameter, text: str | None) -> int | None:
     try:
         return None if text is None else parse_span_ms(text)
     except ValueError as error:
@@ -86,14 +86,14 @@ def _step_ms(_: click.Context, __: click.Parameter, text: str | None) -> int | N
     "step_ms",
     "--step",
     metavar="DURATION",
-    callback=_step_ms,
+    callback=_parse_step_ms,
     help="Count in buckets of time: 30s, 1m, 1h.",
 )
 @click.option("--by", metavar="NAME", help="Count each value of this field.")
 @consistency_option
 @json_option
 @server_option
-@on_loop
+@async_command
 async def count(
     stream: str,
     terms: tuple[str, ...],
@@ -145,7 +145,7 @@ async def count(
     else:
         for each in counts.entries:
             time = [] if each.time is None else [_time_argument(each.time)]
-            print(*time, *([] if by is None else [_label(each)]), each.records, sep="\t")
+            print(*time, *([] if by is None else [_entry_label(each)]), each.records, sep="\t")
     if not counts.entries:
         warn_of_unmatched_types(groups)
     elif by is not None and all(each.is_missing for each in counts.entries):
@@ -161,7 +161,7 @@ def _entry_json(entry: Count, *, has_value: bool) -> dict[str, object]:
     return fields | {"count": entry.records}
 
 
-def _label(entry: Count) -> str:
+def _entry_label(entry: Count) -> str:
     """Return an entry's value, with quotes only where a text could be mistaken."""
     value = entry.value
     if entry.is_missing:
@@ -195,7 +195,7 @@ def _level_color(label: str, by: str | None) -> str | None:
 
 
 def _table_by_value(entries: list[Count], by: str | None) -> Table:
-    labels = [*map(_label, entries)]
+    labels = [*map(_entry_label, entries)]
     rows = [
         Row(label, [each.records], [(each.records, _level_color(label, by))])
         for label, each in zip(labels, entries, strict=True)
@@ -205,7 +205,7 @@ def _table_by_value(entries: list[Count], by: str | None) -> Table:
 
 def _table_over_time(entries: list[Count], step_ms: int, by: str | None) -> Table:
     """Return a row for each bucket, with a column for each of the most frequent values."""
-    colors = _columns(entries, by) if by is not None else {}
+    colors = _column_colors(entries, by) if by is not None else {}
     rows, expected = [], entries[0].time or 0
     for bucket, some in groupby(entries, attrgetter("time")):
         if len(empty := range(expected, bucket, step_ms)) > _EMPTY_ROWS_MAX:
@@ -214,7 +214,7 @@ def _table_over_time(entries: list[Count], step_ms: int, by: str | None) -> Tabl
             rows += [Row(_time_text(each), [0] * (1 + len(colors)), []) for each in empty]
         numbers: Counter[str] = Counter()
         for each in some:
-            numbers[label if (label := _label(each)) in colors else _OTHER] += each.records
+            numbers[label if (label := _entry_label(each)) in colors else _OTHER] += each.records
         parts = [(numbers[label], color) for label, color in colors.items()]
         shown = [numbers.total(), *[number for number, _ in parts]]
         rows.append(Row(_time_text(bucket), shown, parts or [(shown[0], None)]))
@@ -222,11 +222,11 @@ def _table_over_time(entries: list[Count], step_ms: int, by: str | None) -> Tabl
     return Table("time", [("count", None), *colors.items()], rows)
 
 
-def _columns(entries: list[Count], by: str) -> dict[str, str | None]:
+def _column_colors(entries: list[Count], by: str) -> dict[str, str | None]:
     """Return the color of each value that gets a column; levels are ordered by severity."""
     totals: Counter[str] = Counter()
     for each in entries:
-        totals[_label(each)] += each.records
+        totals[_entry_label(each)] += each.records
     labels = [label for label, _ in totals.most_common()]
     if by == "level":
         severity = {level: -number for number, level in enumerate(LEVELS)}

@@ -30,7 +30,7 @@ async def delete_all(
     """Call `delete` for each name; print to stderr why a name was kept. Other errors propagate."""
     left, outcome = iter(names), Outcome([], [], [])
 
-    async def work() -> None:
+    async def delete_remaining() -> None:
         for name in left:
             try:
                 await delete(name)
@@ -42,5 +42,5 @@ async def delete_all(
             else:
                 outcome.deleted.append(name)
 
-    await asyncio.gather(*(work() for _ in range(AT_A_TIME)))
+    await asyncio.gather(*(delete_remaining() for _ in range(AT_A_TIME)))
     return outcome

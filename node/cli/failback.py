@@ -24,7 +24,7 @@ async def fail_back(
     No node is promoted before all have caught up: from the first promotion to the last demotion,
     appends wait for both sites.
     """
-    info = await _leaders_view(client, timeout_s)
+    info = await _fetch_leader_status(client, timeout_s)
     members = {node.id: node for node in info.nodes}
     if not info.replaces and {each.id for each in info.nodes if each.role == "voter"} == {*nodes}:
         raise click.ClickException(
@@ -43,7 +43,7 @@ async def fail_back(
     await _wait_caught_up(client, nodes, timeout_s)
     for node, (host, port) in nodes.items():
         await client.add_member(node, _address_text(host, port), "voter", timeout=timeout_s)
-    info = await _leaders_view(client, timeout_s)
+    info = await _fetch_leader_status(client, timeout_s)
     if info.leader not in nodes:
         await client.transfer_leadership(successor, timeout=timeout_s)
     for other in info.nodes:
@@ -52,14 +52,14 @@ async def fail_back(
             await client.add_member(
                 other.id, _address_text(host, number), "learner", timeout=timeout_s
             )
-    return await _leaders_view(client, timeout_s)
+    return await _fetch_leader_status(client, timeout_s)
 
 
 def _address_text(host: str, port: int | str) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-async def _leaders_view(client: ClusterCalls, timeout_s: float) -> ClusterInfo:
+async def _fetch_leader_status(client: ClusterCalls, timeout_s: float) -> ClusterInfo:
     """Wait until a leader is known, and return the cluster status, from the leader itself if the
     client can reach it.
     """
@@ -76,7 +76,7 @@ async def _wait_caught_up(client: ClusterCalls, nodes: Collection[str], timeout_
 
     `timeout_s` limits how long a node may be disconnected, not how long it takes to catch up.
     """
-    info = await _leaders_view(client, timeout_s)
+    info = await _fetch_leader_status(client, timeout_s)
     wanted, heard_at = info.commit_index, dict.fromkeys(nodes, monotonic())
     while True:
         waiting = set(nodes)
@@ -95,4 +95,4 @@ async def _wait_caught_up(client: ClusterCalls, nodes: Collection[str], timeout_
                 "run this command again"
             )
         await asyncio.sleep(POLL_S)
-        info = await _leaders_view(client, timeout_s)
+        info = await _fetch_leader_status(client, timeout_s)

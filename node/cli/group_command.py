@@ -15,16 +15,16 @@ from ...client import partitions
 from ...client.api.jobs import JobCalls
 from ...client.errors import InvalidRequest, LeaseLost, UnknownGroup
 from .connect import (
+    async_command,
     connected_client,
     json_option,
-    on_loop,
     responding_client,
     server_option,
     stream_argument,
 )
 from .deletions import delete_all
 from .global_order.log import index_at
-from .health.findings import group_gaps
+from .health.findings import group_gap_findings
 from .option_types import Position, PositionType, span_ms
 from .output import can_prompt, human_readable, print_json, print_result, print_table
 
@@ -40,7 +40,7 @@ def group() -> None:
 @group.command(epilog="Example: cute group ls --json")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def ls(server: str | None, as_json: bool) -> None:
     """List all groups with their position in each stream."""
     async with responding_client(JobCalls, server) as client:
@@ -58,7 +58,7 @@ async def ls(server: str | None, as_json: bool) -> None:
 @click.argument("name")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def info(name: str, server: str | None, as_json: bool) -> None:
     """Show the group NAME: offset, lag and lease in each of its streams."""
     async with responding_client(JobCalls, server) as client:
@@ -75,7 +75,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 @click.option("--max", "count", type=click.IntRange(min=1), help="Maximum jobs per stream.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
     """Show the group NAME: its unfinished jobs, and on stderr its positions and members."""
     async with responding_client(JobCalls, server) as client:
@@ -105,7 +105,7 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
 @click.argument("offsets", type=click.IntRange(min=0), nargs=-1)
 @server_option
 @json_option
-@on_loop
+@async_command
 async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_json: bool) -> None:
     """Resend the dead letters at OFFSETS of STREAM, or all of its dead letters.
 
@@ -151,7 +151,7 @@ class NegativeArgumentCommand(click.Command):
 @click.option("--lease", type=click.IntRange(min=0), help="Number of the currently held lease.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def commit(
     name: str,
     stream: str,
@@ -188,7 +188,7 @@ async def commit(
 @click.option("is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def rm(
     name: str, idle_ms: int | None, is_sure: bool, server: str | None, as_json: bool
 ) -> int:
@@ -198,13 +198,13 @@ async def rm(
     """
     async with responding_client(JobCalls, server) as client:
         if idle_ms is not None or any(each in name for each in "*?["):
-            return await _remove(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
+            return await _remove_matching(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
         await client.delete_group(name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
 
 
-async def _remove(
+async def _remove_matching(
     client: JobCalls, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
 ) -> int:
     """Remove the matching groups and print the count; groups with consumers are kept."""
@@ -268,7 +268,7 @@ def _print_members(group: GroupInfo) -> None:
 
 
 def _print_gaps(groups: list[GroupInfo]) -> None:
-    for finding in group_gaps(groups):
+    for finding in group_gap_findings(groups):
         print(finding.reason, file=sys.stderr)
 
 

@@ -16,7 +16,7 @@ from cute_logger.common.units import approx_size, count_text
 from ..backup.location import location_at
 from ..history.catalog import COMMITS, HistoryError, catalogs_in
 from .backup.options import report_errors
-from .connect import connected_client, json_option, on_loop, server_option
+from .connect import async_command, connected_client, json_option, server_option
 from .option_types import span_ms
 from .output import Counter, Size, Timestamp, print_json, print_table, progress
 
@@ -65,7 +65,7 @@ def history() -> None:
 )
 @server_option
 @json_option
-@on_loop
+@async_command
 async def copy(
     pattern: str,
     location: str,
@@ -82,19 +82,19 @@ async def copy(
     copied all the same.
     """
     require_extra()
-    from ..history.copying import group_of, sources_of
+    from ..history.copying import group_of, prepare_sources
 
     results = []
     with report_errors():
         target = location_at(location)
         group = group or group_of(target)
         async with connected_client(server) as client:
-            sources = await sources_of(client, pattern, target, group)
+            sources = await prepare_sources(client, pattern, target, group)
             with progress("copied") as count_more:
                 for source in sources:
-                    results.append(await _copy_one(source, age_ms, may_diverge, count_more))
+                    results.append(await _copy_partition(source, age_ms, may_diverge, count_more))
                     if not as_json:
-                        print(_copy_text(results[-1]), flush=True)
+                        print(_format_copy_result(results[-1]), flush=True)
     if as_json:
         print_json({"location": target.url, "group": group, "streams": results})
     errors = [f"{each['stream']}: {error}" for each in results for error in each["errors"]]
@@ -105,7 +105,7 @@ async def copy(
         raise click.ClickException("\n".join(errors))
 
 
-async def _copy_one(
+async def _copy_partition(
     source: Source, age_ms: int | None, may_diverge: bool, count_more: Counter
 ) -> dict[str, Any]:
     """Copy and trim one partition; return the result as `--json` shows it."""
@@ -135,7 +135,7 @@ def _gap_text(gap: tuple[int, int]) -> str:
     return f"gap: offsets {gap[0]} to {gap[1] - 1} were removed before they were copied"
 
 
-def _copy_text(result: dict[str, Any]) -> str:
+def _format_copy_result(result: dict[str, Any]) -> str:
     parts = [f"copied {count_text(result['records'], 'record')}"]
     if result["files"]:
         parts[0] += f" to {count_text(result['files'], 'file')} of {approx_size(result['bytes'])}"
@@ -149,7 +149,7 @@ def _copy_text(result: dict[str, Any]) -> str:
     return f"{result['stream']}: {'; '.join(parts)}"
 
 
-def _survey_options(command: Callable[..., None]) -> Callable[..., None]:
+def _inventory_options(command: Callable[..., None]) -> Callable[..., None]:
     command = click.option(
         "expiry_ms",
         "--expire-after",
@@ -162,35 +162,35 @@ def _survey_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @history.command(epilog="Example: cute history ls /mnt/history")
-@_survey_options
+@_inventory_options
 def ls(location: str, pattern: str, expiry_ms: int | None, as_json: bool) -> None:
     """List the ranges at LOCATION, with their gaps and missing files. Needs no cluster.
 
     Each generation of a partition has one row; `end` is exclusive.
     """
-    for problem in _survey(location, pattern, expiry_ms, as_json, None):
+    for problem in _print_generations(location, pattern, expiry_ms, as_json, None):
         click.echo(f"cute: {problem}", err=True)
 
 
 @history.command(epilog="Example: cute history verify s3://bucket/history --expire-after 365d")
-@_survey_options
+@_inventory_options
 def verify(location: str, pattern: str, expiry_ms: int | None, as_json: bool) -> None:
     """Read every file at LOCATION, and compare it with its checksum. Needs no cluster.
 
     The exit code is 1 if a file is damaged, missing or unknown. Gaps are listed, and do not fail.
     """
     with progress("verified") as count_more:
-        problems = _survey(location, pattern, expiry_ms, as_json, count_more)
+        problems = _print_generations(location, pattern, expiry_ms, as_json, count_more)
     if problems:
         raise click.ClickException("\n".join(problems))
 
 
-def _survey(
+def _print_generations(
     url: str, pattern: str, expiry_ms: int | None, as_json: bool, count_more: Counter | None
 ) -> list[str]:
     """Print the generations at a location, and return its problems."""
     require_extra()
-    from ..history.inventory import survey
+    from ..history.inventory import describe_generations
 
     expired_before = 0 if expiry_ms is None else int(time.time() * 1000) - expiry_ms
     found, problems, patterns = [], [], Patterns(pattern)
@@ -201,7 +201,7 @@ def _survey(
             raise HistoryError(f"{location.url} has no history of streams that match {pattern}")
         for catalog in catalogs:
             try:
-                found += survey(catalog, expired_before, count_more)
+                found += describe_generations(catalog, expired_before, count_more)
             except HistoryError as error:
                 problems.append(str(error))
     problems += [problem for each in found for problem in each.problems]

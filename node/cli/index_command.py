@@ -13,7 +13,7 @@ from ...client.api.indexes import IndexCalls
 from ...client.api.streams import StreamCalls
 from ...client.errors import UnknownIndex
 from ...client.partitions import told
-from .connect import json_option, on_loop, responding_client, server_option, stream_argument
+from .connect import async_command, json_option, responding_client, server_option, stream_argument
 from .output import print_json, print_result, print_table
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def index() -> None:
 @_all_partitions_option
 @server_option
 @json_option
-@on_loop
+@async_command
 async def create(
     stream: str,
     name: str,
@@ -65,16 +65,16 @@ async def create(
     async with responding_client(_Calls, server) as client:
         made = [
             await client.create_index(each, name, on, kind=kind, replace=replace)
-            for each in await _streams(client, stream, all_partitions=all_partitions)
+            for each in await _partition_names(client, stream, all_partitions=all_partitions)
         ]
-    _show(made[:1], as_json=as_json)
+    _print_indexes(made[:1], as_json=as_json)
 
 
 @index.command(epilog="Example: cute index ls orders --json")
 @stream_argument
 @server_option
 @json_option
-@on_loop
+@async_command
 async def ls(stream: str, server: str | None, as_json: bool) -> None:
     """List the indexes of STREAM and their coverage on the node that is queried."""
     async with responding_client(IndexCalls, server) as client:
@@ -82,7 +82,7 @@ async def ls(stream: str, server: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"indexes": [asdict(each) for each in found]})
     else:
-        _show(found, as_json=False)
+        _print_indexes(found, as_json=False)
 
 
 @index.command(epilog="Example: cute index rm orders by-user")
@@ -91,13 +91,13 @@ async def ls(stream: str, server: str | None, as_json: bool) -> None:
 @_all_partitions_option
 @server_option
 @json_option
-@on_loop
+@async_command
 async def rm(
     stream: str, name: str, all_partitions: bool, server: str | None, as_json: bool
 ) -> None:
     """Remove the index NAME of STREAM."""
     async with responding_client(_Calls, server) as client:
-        first, *others = await _streams(client, stream, all_partitions=all_partitions)
+        first, *others = await _partition_names(client, stream, all_partitions=all_partitions)
         for each in others:
             with suppress(UnknownIndex):
                 await client.drop_index(each, name)
@@ -111,14 +111,14 @@ class _Calls(IndexCalls, StreamCalls):
     """The parts of the client that these commands need."""
 
 
-async def _streams(client: _Calls, stream: str, *, all_partitions: bool) -> Sequence[str]:
+async def _partition_names(client: _Calls, stream: str, *, all_partitions: bool) -> Sequence[str]:
     if not all_partitions:
         return [stream]
     told.add(stream)  # no warning that only the first partition is used
     return (await client.stream(stream)).partitions or [stream]
 
 
-def _show(indexes: list[IndexInfo], *, as_json: bool) -> None:
+def _print_indexes(indexes: list[IndexInfo], *, as_json: bool) -> None:
     if as_json:
         print_json(asdict(indexes[0]))
         return

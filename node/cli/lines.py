@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 import click
 
 from ...client.transport.endpoints import mask_passwords
-from ...common.plain_text import NoPlainText, plain
+from ...common.plain_text import NotPlainText, plain
 
 CHUNK_BYTES = 256 * 1024
 CHUNKS_AHEAD = 4
@@ -33,7 +33,7 @@ def open_input(file: str) -> Iterator[int]:
     descriptor = sys.stdin.fileno() if file == "-" else os.open(file, os.O_RDONLY)
     try:
         yield descriptor
-    except NoPlainText as error:
+    except NotPlainText as error:
         instead = (
             f". To read it:\n  {suggested_command(file, [error.program])}" if error.program else ""
         )
@@ -56,7 +56,8 @@ async def lines_of(
 
     Only b"\\n" ends a line; an unterminated last line also counts. Unless `is_raw`, the input is
     decoded by `plain`, which fills `forms`. With `has_pauses`, an empty list signals a pause in the
-    input. Raises OSError, NoPlainText, and click.ClickException for a line longer than `bytes_max`.
+    input. Raises OSError, NotPlainText, and click.ClickException for a line longer than
+    `bytes_max`.
     """
     rest: list[bytes] = []
     rest_bytes = 0
@@ -88,16 +89,16 @@ async def _chunks_of(
     loop = asyncio.get_running_loop()
     chunks: asyncio.Queue[bytes | Exception | None] = asyncio.Queue(CHUNKS_AHEAD)
 
-    def found() -> Iterator[bytes | Exception | None]:
+    def read_chunks() -> Iterator[bytes | Exception | None]:
         read = iter(lambda: os.read(file, CHUNK_BYTES), b"")
         try:
             yield from filter(None, read if is_raw else plain(read, forms))
             yield None
-        except (OSError, NoPlainText) as error:
+        except (OSError, NotPlainText) as error:
             yield error
 
-    def read_on() -> None:
-        for chunk in found():
+    def fill_queue() -> None:
+        for chunk in read_chunks():
             put = chunks.put(chunk)
             try:
                 asyncio.run_coroutine_threadsafe(put, loop).result()
@@ -105,7 +106,7 @@ async def _chunks_of(
                 put.close()
                 return  # the loop has ended before the input
 
-    threading.Thread(target=read_on, name="input", daemon=True).start()
+    threading.Thread(target=fill_queue, name="input", daemon=True).start()
     while True:
         try:
             async with asyncio.timeout(PAUSE_S):

@@ -159,11 +159,11 @@ def _open_folder(path: str) -> Iterator[StoppedFolder]:
 def _format_row(row: Row) -> str:
     """Format a row as one line: file, position and kind, then the other fields."""
     rest = {name: value for name, value in row.items() if name not in ("file", "position", "kind")}
-    words = [f"{name}={_compact(value)}" for name, value in rest.items() if value is not None]
+    words = [f"{name}={_compact_json(value)}" for name, value in rest.items() if value is not None]
     return "\t".join((row["file"], str(row["position"]), row["kind"], " ".join(words)))
 
 
-def _compact(value: object) -> str:
+def _compact_json(value: object) -> str:
     if isinstance(value, str):
         is_word = value.isprintable() and " " not in value
         return value if value and is_word else json.dumps(value, ensure_ascii=False)
@@ -185,8 +185,8 @@ def _print_summary(
             {
                 "damaged": bool(damages),
                 "damage_count": len(damages),
-                "damages": [_fields(each) for each in damages[:FINDINGS_LISTED]],
-                "remarks": [_fields(each) for each in remarks[:FINDINGS_LISTED]],
+                "damages": [_finding_fields(each) for each in damages[:FINDINGS_LISTED]],
+                "remarks": [_finding_fields(each) for each in remarks[:FINDINGS_LISTED]],
                 "bytes": tally.bytes,
                 "frames": tally.frames,
                 "streams": tally.streams,
@@ -207,7 +207,7 @@ def _print_summary(
         print("sound")
 
 
-def _fields(finding: Finding) -> dict[str, object]:
+def _finding_fields(finding: Finding) -> dict[str, object]:
     return {
         "file": finding.path,
         "position": finding.position,

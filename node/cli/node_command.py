@@ -37,14 +37,14 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _option(setting: Setting) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    about = f"{setting.help} [{setting.variable}{_shown_default(setting)}]"
+    about = f"{setting.help} [{setting.variable}{_default_help(setting)}]"
     if not setting.metavar:
         flags = f"{setting.flag}/--no-{setting.flag[2:]}"
         return click.option(flags, setting.name, default=None, help=about)
     return click.option(setting.flag, setting.name, metavar=setting.metavar, help=about)
 
 
-def _shown_default(setting: Setting) -> str:
+def _default_help(setting: Setting) -> str:
     default = default_text(setting)
     return f"; default {default}" if default and setting.metavar else ""
 

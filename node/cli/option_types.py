@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...common.moments import Local, looks_like_seconds, moment_text, parse_position
+from ...common.moments import LocalTimeMode, looks_like_seconds, moment_text, parse_position
 from ...common.units import DURATIONS, parse_period_ms, parse_size, parse_span_ms
 from ..setting_values import parse_path
 
@@ -55,7 +55,7 @@ class PositionType(ParamType[Position]):
                 click.echo(f"{value} is read as an offset; for a time, use @{value}", err=True)
             return Position(offset=int(value))
         try:
-            timestamp = parse_position(value, Local.ALL)
+            timestamp = parse_position(value, LocalTimeMode.ALL)
         except ValueError as error:
             self.fail(f"{error}; not an offset either", param, ctx)
         if not has_zone(value):

@@ -138,7 +138,9 @@ def print_result(value: object, text: str, *, as_json: bool) -> None:
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table, or to a pipe one line per row with tabs and no heading."""
     is_read = sys.stdout.isatty()
-    texts = [[human_readable(cell) if is_read else _text(cell) for cell in row] for row in rows]
+    texts = [
+        [human_readable(cell) if is_read else _format_cell(cell) for cell in row] for row in rows
+    ]
     if not is_read:
         for row in texts:
             print("\t".join(row))
@@ -160,7 +162,7 @@ def print_fields(facts: Mapping[str, object]) -> None:
         print_table(("", ""), list(facts.items()))
         return
     for name, value in facts.items():
-        print(f"{name}\t{_text(value)}")
+        print(f"{name}\t{_format_cell(value)}")
 
 
 def human_readable(value: object) -> str:
@@ -171,10 +173,10 @@ def human_readable(value: object) -> str:
         return approx_duration(value)
     if isinstance(value, Timestamp):
         return moment_text(value)
-    return _text(value)
+    return _format_cell(value)
 
 
-def _text(value: object) -> str:
+def _format_cell(value: object) -> str:
     if value is None:
         return "-"
     return json.dumps(value) if isinstance(value, bool) else escaped(str(value))
@@ -197,12 +199,12 @@ def progress(title: str, *, is_wanted: bool = True) -> Iterator[Counter]:
         task = shown.add_task(title, total=None, records=0, megabytes=0.0)
         totals = [0, 0]
 
-        def count_more(count: int, size: int) -> None:
+        def advance(count: int, size: int) -> None:
             totals[0] += count
             totals[1] += size
             shown.update(task, records=totals[0], megabytes=totals[1] / 1e6)
 
-        yield count_more
+        yield advance
 
 
 _BAR_STEP_BYTES = 1 << 20

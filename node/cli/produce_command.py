@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown
-from .connect import connected_client, json_option, on_loop, server_option, stream_argument
+from .connect import async_command, connected_client, json_option, server_option, stream_argument
 from .lines import lines_of, open_input
 from .option_types import LocalPath
 from .output import Counter, print_json, progress
@@ -161,7 +161,7 @@ class ProduceTotals:
 @click.option("--create", is_flag=True, help="Create STREAM if it is missing.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def produce(
     stream: str,
     file: str,

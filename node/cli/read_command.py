@@ -24,7 +24,7 @@ from ...client.protocol.wire import json_shape
 from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
-from .connect import connected_client, is_pattern, on_loop, server_option, stream_argument
+from .connect import async_command, connected_client, is_pattern, server_option, stream_argument
 from .filters import (
     Filters,
     filter_options,
@@ -131,7 +131,7 @@ _key_option = click.option(
 @format_option
 @json_option
 @server_option
-@on_loop
+@async_command
 async def read(
     stream: str,
     terms: tuple[str, ...],
@@ -382,7 +382,7 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
 @format_option
 @json_option
 @server_option
-@on_loop
+@async_command
 async def tail(
     stream: str,
     terms: tuple[str, ...],

@@ -266,15 +266,15 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
 
 
 def _until_text(stream: StreamExtent) -> str:
-    return "" if stream.last_timestamp is None else f", until {_utc(stream.last_timestamp)}"
+    return "" if stream.last_timestamp is None else f", until {_format_utc(stream.last_timestamp)}"
 
 
 def _newest_text(found: Survey) -> str | None:
     if found.newest_record_at is None:
         return None
     age_ms = max(0, time.time_ns() // 1_000_000 - found.newest_record_at)
-    return f"{_utc(found.newest_record_at)}, {approx_duration(age_ms)} ago"
+    return f"{_format_utc(found.newest_record_at)}, {approx_duration(age_ms)} ago"
 
 
-def _utc(timestamp: int) -> str:
+def _format_utc(timestamp: int) -> str:
     return f"{datetime.fromtimestamp(timestamp / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -14,7 +14,13 @@ from ...client.errors import Forbidden, UnknownStream
 from ...common.units import approx_duration, count_text
 from ...replication.model.partitions import base_stream_name
 from ...replication.model.patterns import Patterns
-from .connect import json_option, on_loop, responding_client, server_option, stream_names
+from .connect import (
+    async_command,
+    complete_stream_names,
+    json_option,
+    responding_client,
+    server_option,
+)
 from .deletions import delete_all
 from .output import (
     Size,
@@ -46,7 +52,7 @@ def stream() -> None:
 )
 @server_option
 @json_option
-@on_loop
+@async_command
 async def create(
     name: str,
     settings: tuple[str, ...],
@@ -60,14 +66,16 @@ async def create(
     """
     config = dict(_parse_setting(text) for text in settings)
     async with responding_client(StreamCalls, server) as client:
-        _show(await client.create_stream(name, config, partitions=partitions), as_json=as_json)
+        _print_stream(
+            await client.create_stream(name, config, partitions=partitions), as_json=as_json
+        )
 
 
 @stream.command(epilog="Example: cute stream ls 'orders-*' --json")
 @click.argument("pattern", required=False)
 @server_option
 @json_option
-@on_loop
+@async_command
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
     """List all streams, or those that match PATTERN, such as 'orders-*,stock'."""
     async with responding_client(StreamCalls, server) as client:
@@ -85,10 +93,10 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 
 
 @stream.command(epilog="Example: cute stream info orders")
-@click.argument("name", shell_complete=stream_names)
+@click.argument("name", shell_complete=complete_stream_names)
 @server_option
 @json_option
-@on_loop
+@async_command
 async def info(name: str, server: str | None, as_json: bool) -> None:
     """Show the offsets, size and settings of the stream NAME.
 
@@ -98,11 +106,11 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
         found = await client.stream(name)
         has_totals = found.partitions and not as_json
         totals = _totals(await _partitions(client, found)) if has_totals else None
-        _show(found, totals, as_json=as_json)
+        _print_stream(found, totals, as_json=as_json)
 
 
 @stream.command(epilog="Example: cute stream alter orders --config retention.ms=7d")
-@click.argument("name", shell_complete=stream_names)
+@click.argument("name", shell_complete=complete_stream_names)
 @click.option(
     "settings",
     "--config",
@@ -113,16 +121,16 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 )
 @server_option
 @json_option
-@on_loop
+@async_command
 async def alter(name: str, settings: tuple[str, ...], server: str | None, as_json: bool) -> None:
     """Change settings of the stream NAME; other settings keep their values."""
     config = dict(_parse_setting(text) for text in settings)
     async with responding_client(StreamCalls, server) as client:
-        _show(await client.alter_stream(name, config), as_json=as_json)
+        _print_stream(await client.alter_stream(name, config), as_json=as_json)
 
 
 @stream.command(epilog="Example: cute stream trim orders --before 1000")
-@click.argument("name", shell_complete=stream_names)
+@click.argument("name", shell_complete=complete_stream_names)
 @click.option(
     "--before",
     metavar="OFFSET",
@@ -132,7 +140,7 @@ async def alter(name: str, settings: tuple[str, ...], server: str | None, as_jso
 )
 @server_option
 @json_option
-@on_loop
+@async_command
 async def trim(name: str, before: int, server: str | None, as_json: bool) -> None:
     """Permanently remove the records of the stream NAME below an offset.
 
@@ -155,12 +163,12 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
 
 
 @stream.command(epilog="Example: cute stream rm 'chat-2025-*' --dry-run")
-@click.argument("name", shell_complete=stream_names)
+@click.argument("name", shell_complete=complete_stream_names)
 @click.option("is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 @click.option("is_dry", "--dry-run", is_flag=True, help="Only list what would be deleted.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def rm(name: str, is_sure: bool, is_dry: bool, server: str | None, as_json: bool) -> int:
     """Delete the stream NAME with all its records.
 
@@ -253,7 +261,9 @@ def _totals(partitions: list[StreamInfo]) -> dict[str, object]:
     }
 
 
-def _show(stream: StreamInfo, totals: dict[str, object] | None = None, *, as_json: bool) -> None:
+def _print_stream(
+    stream: StreamInfo, totals: dict[str, object] | None = None, *, as_json: bool
+) -> None:
     facts = asdict(stream)
     if not stream.partitions:
         del facts["partitions"]

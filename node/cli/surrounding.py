@@ -95,10 +95,10 @@ class ContextReader:
             while count != count_max and (part := await anext(found, None)):
                 for match in part[1][: None if count_max is None else count_max - count]:
                     count += 1
-                    group = await self._group(part[0], match)
+                    group = await self._build_group(part[0], match)
                     yield group._replace(records=group.records[::-1]) if is_reverse else group
 
-    async def _group(self, label: str | None, match: Record) -> Group:
+    async def _build_group(self, label: str | None, match: Record) -> Group:
         stream, (before, after, _) = label or match.stream or self._stream, self._around
         where = await self._same_field_filter(stream, match)
         # One more on each side shows whether the group touches the previous one.

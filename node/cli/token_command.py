@@ -15,16 +15,16 @@ from ...common.moments import moment_text
 from ...common.units import parse_period_ms, parse_size
 from .connect import (
     FIRST_CONTACT_S,
+    async_command,
     client_of,
     json_option,
-    on_loop,
     responding_client,
     server_option,
 )
 from .output import print_json, print_result, print_table
 
 
-def _names(text: str) -> list[str]:
+def _split_names(text: str) -> list[str]:
     return [name.strip() for name in text.split(",") if name.strip()]
 
 
@@ -59,7 +59,7 @@ def token() -> None:
 @click.option("--requests-per-s", type=click.IntRange(min=1), help="Request rate limit, per node.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def create(
     name: str,
     role: str,
@@ -81,8 +81,8 @@ async def create(
         secret = await client.create_token(
             name,
             role,
-            streams=_names(streams),
-            groups=_names(groups),
+            streams=_split_names(streams),
+            groups=_split_names(groups),
             expires_in_ms=expires_in_ms,
             bytes_per_s=bytes_max,
             requests_per_s=requests_per_s,
@@ -94,7 +94,7 @@ async def create(
         print_json({"name": name, "token": secret})
     else:
         print(secret)
-    if await _is_open(server):
+    if await _allows_anonymous(server):
         print(
             "warning: this cluster does not check tokens, so anyone has full access. Nodes check"
             " them"
@@ -103,7 +103,7 @@ async def create(
         )
 
 
-async def _is_open(server: str | None) -> bool:
+async def _allows_anonymous(server: str | None) -> bool:
     """Return whether a node accepts requests without a token. Unsets CUTE_TOKEN."""
     if not os.environ.pop("CUTE_TOKEN", None):
         return True  # the token was just created without one
@@ -118,7 +118,7 @@ async def _is_open(server: str | None) -> bool:
 @token.command(epilog="Example: cute token ls --json")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def ls(server: str | None, as_json: bool) -> None:
     """List all tokens, without their secrets."""
     async with responding_client(TokenCalls, server) as client:
@@ -143,7 +143,7 @@ async def ls(server: str | None, as_json: bool) -> None:
 @click.argument("name")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def revoke(name: str, server: str | None, as_json: bool) -> None:
     """Revoke the token NAME. Takes effect on all nodes within a second."""
     async with responding_client(TokenCalls, server) as client:

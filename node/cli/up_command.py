@@ -14,7 +14,7 @@ from time import monotonic
 
 import click
 
-from .connect import on_loop
+from .connect import async_command
 from .local_cluster import (
     POLL_S,
     NodeLayout,
@@ -67,7 +67,7 @@ gives up on a cluster that cannot start.
     help=f"Node i, from 1, serves Raft on this port + i.  [default: {RAFT_PORT}, or a free one]",
 )
 @click.option("as_json", "--json", is_flag=True, help="Print the JSON line only.")
-@on_loop
+@async_command
 async def up(
     node_count: int, data: str, http_port: int | None, raft_port: int | None, as_json: bool
 ) -> int:
@@ -83,7 +83,7 @@ async def up(
     places, claim = _find_layouts(node_count, data, http_port, raft_port)
     stopping = asyncio.Event()
     nodes: list[NodeProcess] = []
-    _on_signals(stopping, nodes)
+    _install_signal_handlers(stopping, nodes)
     try:
         for place in places:
             node = await start_node(place, places)
@@ -91,7 +91,7 @@ async def up(
         if not as_json:
             for place in places:
                 print(f"{place.id} {place.http}", flush=True)
-        return await _watch(nodes, stopping, as_json=as_json)
+        return await _supervise(nodes, stopping, as_json=as_json)
     finally:
         for node in nodes:
             node.signal(signal.SIGTERM)
@@ -144,7 +144,7 @@ def _layouts(node_count: int, data: str, http_port: int, raft_port: int) -> list
     ]
 
 
-def _on_signals(stopping: asyncio.Event, nodes: Sequence[NodeProcess]) -> None:
+def _install_signal_handlers(stopping: asyncio.Event, nodes: Sequence[NodeProcess]) -> None:
     """Stop the nodes gracefully on the first signal, and kill them on the second.
 
     Closing the terminal sends SIGHUP; under `nohup` the nodes keep running.
@@ -162,7 +162,9 @@ def _on_signals(stopping: asyncio.Event, nodes: Sequence[NodeProcess]) -> None:
             loop.add_signal_handler(number, stop)
 
 
-async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_json: bool) -> int:
+async def _supervise(
+    nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_json: bool
+) -> int:
     """Report readiness and node exits; return the exit code once all nodes have exited.
 
     The code is 0 if all nodes exited cleanly after a stop request.

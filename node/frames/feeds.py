@@ -28,7 +28,7 @@ from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX, ReadQuery
-from ..requests.reads.freshness import wait_for_index, wait_started, with_stream
+from ..requests.reads.freshness import stream_or_catch_up, wait_for_index, wait_started
 from ..requests.reads.pages import Page, first_offset, read_page
 from . import codec
 from .responses import page_payload, problem_frame
@@ -157,9 +157,9 @@ class Subscriber:
 
     def add_credit(self, credit: int) -> None:
         self._credit = min(self._credit + credit, frames.CREDIT_MAX)
-        self.check_room()
+        self.wake_if_has_room()
 
-    def check_room(self) -> None:
+    def wake_if_has_room(self) -> None:
         if not self._outlet.is_congested:
             self._drained.set()
         if self.has_room:
@@ -171,7 +171,7 @@ class Subscriber:
         self.offset = end
         self._outlet.push(frames.raw_frame(frames.PAGE, self._request_id, payload))
 
-    def fall_behind(self) -> None:
+    def start_catch_up(self) -> None:
         """Catch up in a separate task, after the shared feed has dropped this subscriber."""
         self._task = asyncio.get_running_loop().create_task(self._catch_up_or_fail())
 
@@ -202,7 +202,7 @@ class Subscriber:
                 await wait_started(context)
             if head.after is not UNSET:
                 await wait_for_index(context, head.after)
-            self.stream = await with_stream(context, head.stream, head.stream_id)
+            self.stream = await stream_or_catch_up(context, head.stream, head.stream_id)
             self.stream_id = self.stream.id
             self.offset = await first_offset(context, ReadQuery(offset=head.offset), self.stream)
             await self._send_first_page()
@@ -342,7 +342,7 @@ class _Feed:
                     continue
             if is_large or not subscriber.has_room:
                 self._subscribers.discard(subscriber)
-                subscriber.fall_behind()
+                subscriber.start_catch_up()
             elif subscriber.offset == page.start:
                 subscriber.send(shared, page.next_offset)
             elif subscriber.offset < page.next_offset:

@@ -13,7 +13,9 @@ from ..requests.reads.pages import Page
 from . import codec
 
 
-def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_token: bool) -> bytes:
+def hello_frame(
+    context: Context, frame_bytes_max: int, requests_max: int, *, needs_token: bool
+) -> bytes:
     replica = None if needs_token else context.replica
     status = replica.status if replica is not None else None
     greeting = frames.Hello(
@@ -35,7 +37,7 @@ def receipt_frames(context: Context, receipts: Iterable[tuple[int, Receipt]]) ->
     stream, partitions, made = None, 1, []
     for request_id, receipt in receipts:
         if receipt.stream != stream:
-            stream, partitions = receipt.stream, _partitions(context, receipt.stream)
+            stream, partitions = receipt.stream, _partition_count(context, receipt.stream)
         fields: Any = receipt  # a struct is encoded as a map
         response = frames.ReceiptResponse(fields, node, leader, term, index, partitions)
         made.append(frames.frame(frames.RECEIPT, request_id, response))
@@ -71,7 +73,7 @@ def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes
         result.lag_ms,
         *_node_progress(context),
         result.id,
-        _partitions(context, stream),
+        _partition_count(context, stream),
     )
     return codec.page_of(head, (batch.data for batch in page.batches))
 
@@ -89,5 +91,5 @@ def _node_progress(context: Context) -> tuple[str, str | None, int, int]:
     )
 
 
-def _partitions(context: Context, stream: str) -> int:
+def _partition_count(context: Context, stream: str) -> int:
     return 1 if context.replica is None else context.replica.reads.partition_count(stream)

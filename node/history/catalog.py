@@ -101,7 +101,7 @@ class Catalog:
     def staged_path(self, commit: Commit, position: int) -> str:
         return self._path(STAGED, f"{commit.number}-{commit.token}-{position}")
 
-    def _read(self, path: str) -> Commit | None:
+    def _read_commit(self, path: str) -> Commit | None:
         try:
             commit = msgspec.json.decode(self.location.read(path), type=Commit)
         except FileNotFoundError:
@@ -113,25 +113,25 @@ class Catalog:
         return commit
 
     def commit(self, number: int) -> Commit | None:
-        return self._read(self._commit_path(number))
+        return self._read_commit(self._commit_path(number))
 
     def head(self) -> Commit | None:
         """Return the newest commit, usually with two requests."""
         head = None
         with suppress(HistoryError):  # it is only a shortcut
-            head = self._read(self._path(COMMITS, "head.json"))
-        if head is None and (numbers := self.numbers()):
+            head = self._read_commit(self._path(COMMITS, "head.json"))
+        if head is None and (numbers := self.commit_numbers()):
             head = self.commit(numbers[-1])
         while head and (newer := self.commit(head.number + 1)):
             head = newer
         return head
 
-    def numbers(self) -> list[int]:
+    def commit_numbers(self) -> list[int]:
         """List the numbers of all commits, ascending."""
         names = (path.rpartition("/")[2] for path in self.location.files(self._path(COMMITS)))
         return sorted(int(stem) for name in names if (stem := name.removesuffix(".json")).isdigit())
 
-    def lineage(self, head: Commit, start: int) -> list[Commit]:
+    def generation_commits(self, head: Commit, start: int) -> list[Commit]:
         """Return the commits with the current generation's offsets from `start` on, ascending.
 
         Those of earlier generations are cut off where the next generation starts.
@@ -155,7 +155,7 @@ class Catalog:
         """Raise HistoryError if the commits end before the files do, or before number `noted`."""
         files, head = self.data_files(), self.head()  # a file is committed before it is published
         end = (self.partition, head.generation, head.end) if head else (self.partition, 1, 0)
-        if stray := [path for path in files if _place_of(path) >= end]:
+        if stray := [path for path in files if _parse_data_path(path) >= end]:
             raise HistoryError(
                 "the location has its files but not its commits: restore _history/,"
                 f" which lacks {min(stray)}"
@@ -214,7 +214,7 @@ class Catalog:
         return copy
 
 
-def _place_of(path: str) -> tuple[int, ...]:
+def _parse_data_path(path: str) -> tuple[int, ...]:
     """Return the partition, generation and offset in a file's name; zeros for a foreign name."""
     named = _FILE_NAME.search(path)
     return tuple(map(int, named.groups())) if named else (0, 0, 0)
@@ -222,7 +222,7 @@ def _place_of(path: str) -> tuple[int, ...]:
 
 def _partition_of(path: str) -> int | None:
     """Return None for a file that engines do not read."""
-    return _place_of(path)[0] if path.endswith(".parquet") else None
+    return _parse_data_path(path)[0] if path.endswith(".parquet") else None
 
 
 def checksum_of(file: IO[bytes]) -> str:

@@ -56,7 +56,7 @@ def group_of(location: BackupLocation) -> str:
     return f"history-{xxhash.xxh32_hexdigest(location.url.encode())}"
 
 
-async def sources_of(
+async def prepare_sources(
     client: AsyncClient, pattern: str, location: BackupLocation, group: str
 ) -> list[Source]:
     """Publish what killed runs have committed, and return the partitions that match."""
@@ -98,10 +98,10 @@ async def copy(
         if await _is_idle(source, head, bounds):
             done.generation, done.end = generation, bounds.high_watermark
             break
-        draft, reason = await _resume(source, head, bounds)
+        draft, reason = await _next_draft(source, head, bounds)
         is_changed = head is not None and (draft.generation, draft.last) != (generation, head.last)
         if (draft.start < stop or is_changed) and (reason is None or may_diverge):
-            commit = await _commit(source, head, draft, stop, progress)
+            commit = await _fill_and_commit(source, head, draft, stop, progress)
             if commit is not None:
                 done.records += sum(file.records for file in commit.files)
                 done.bytes += sum(file.size for file in commit.files)
@@ -116,7 +116,7 @@ async def copy(
             raise Diverged(f"not the stream that was copied to this location: {reason}")
         done.generation, done.end = generation, draft.start
         end = max(stop, done.end)  # the stream may end in compacted offsets
-        await source.note(bounds.stream_id, end, draft.number - 1, head)
+        await source.record_progress(bounds.stream_id, end, draft.number - 1, head)
         break
     if (newest := source.generations.get(catalog.stream, 1)) is not None:
         source.generations[catalog.stream] = max(newest, done.generation)
@@ -134,7 +134,9 @@ async def _is_idle(source: Source, head: Commit | None, bounds: Page) -> bool:
     return await source.client.committed_offset(source.group, source.name) == end
 
 
-async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Commit, str | None]:
+async def _next_draft(
+    source: Source, head: Commit | None, bounds: Page
+) -> tuple[Commit, str | None]:
     """Return the next commit, still empty, and the reason if it starts a new generation."""
     newest = source.generations.get(source.catalog.stream, 1)
     draft = Commit(FORMAT, 1, secrets.token_hex(8), newest or 1, bounds.stream_id, 0, 0)
@@ -155,11 +157,13 @@ async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Co
         is_same_id = head.stream_id == bounds.stream_id
         is_fixed = is_same_id and source.is_system  # it has no group, and is never recreated
         if found is None and (
-            is_fixed or head.token in await source.note(bounds.stream_id, 0, head.number)
+            is_fixed or head.token in await source.record_progress(bounds.stream_id, 0, head.number)
         ):
             # Under another id the records may have other Raft indexes.
             return replace(same, last=head.last if is_same_id else None), None
-    commits = await asyncio.to_thread(source.catalog.lineage, head, bounds.log_start_offset)
+    commits = await asyncio.to_thread(
+        source.catalog.generation_commits, head, bounds.log_start_offset
+    )
     equal_until, reason = await source.compare(commits, bounds, head.end, skips_missing=True)
     if not is_long_enough:
         reason = f"it ends at offset {bounds.high_watermark}, and its copy at {head.end}"
@@ -171,7 +175,7 @@ async def _resume(source: Source, head: Commit | None, bounds: Page) -> tuple[Co
     return replace(draft, generation=generation, start=start, end=start), reason
 
 
-async def _commit(
+async def _fill_and_commit(
     source: Source,
     head: Commit | None,
     draft: Commit,
@@ -184,20 +188,20 @@ async def _commit(
     """
     catalog, end, last = source.catalog, draft.start, draft.last
     await asyncio.to_thread(check_exclusive_writes, catalog.location)
-    if source.is_system:  # for other streams, `note` decides when this is needed
+    if source.is_system:  # for other streams, `record_progress` decides when this is needed
         await asyncio.to_thread(catalog.check_head, 0, source.group)
     gaps: list[tuple[int, int]] = []
     with Writer(catalog, draft.generation) as writer:
         async for records in source.pages(last.index - 1 if last else 0, end):
             if records[-1].offset - end >= len(records):
                 offsets = [each.offset for each in records]
-                gaps += await _gaps(source, last.index if last else 1, end, offsets)
+                gaps += await _removed_ranges(source, last.index if last else 1, end, offsets)
             progress(len(records), await asyncio.to_thread(writer.add, records))
             end, last = records[-1].offset + 1, last_record(records[-1])
             if end >= stop or writer.is_full:
                 break
         else:
-            gaps += (rest := await _gaps(source, last.index if last else 1, end, [stop]))
+            gaps += (rest := await _removed_ranges(source, last.index if last else 1, end, [stop]))
             end = rest[-1][1] if rest else end
         is_continued = head is not None and head.generation == draft.generation
         if end == draft.start and (head is None or (is_continued and last == head.last)):
@@ -207,11 +211,11 @@ async def _commit(
         commit = replace(draft, end=end, last=last, copied_at=now_ms, files=files, gaps=gaps)
         # This also proves that all pages, which are read by name, are of the same stream.
         proven = (commit, head if is_continued else None)
-        await source.note(draft.stream_id, draft.start, draft.number - 1, *proven)
+        await source.record_progress(draft.stream_id, draft.start, draft.number - 1, *proven)
         return commit if await asyncio.to_thread(catalog.append, commit, contents) else None
 
 
-async def _gaps(
+async def _removed_ranges(
     source: Source, after: int, start: int, offsets: list[int]
 ) -> list[tuple[int, int]]:
     """Return the ranges from `start` on between `offsets` that a trim or retention has removed.

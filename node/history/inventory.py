@@ -9,7 +9,7 @@ from cute_logger.client import Record
 
 from ..backup.location import read_ahead
 from .catalog import STAGED, Catalog, Commit, DataFile, HistoryError, MissingFile
-from .parquet import read_back
+from .parquet import read_published
 
 
 @dataclass
@@ -42,7 +42,7 @@ class Generation:
 
 def commits_of(catalog: Catalog) -> list[Commit]:
     """Return a partition's commits, ascending. Raises HistoryError if one between is missing."""
-    head, numbers = catalog.head(), catalog.numbers()
+    head, numbers = catalog.head(), catalog.commit_numbers()
     if head is None:
         return []
     older = range(min([*numbers, head.number]), head.number)
@@ -52,7 +52,7 @@ def commits_of(catalog: Catalog) -> list[Commit]:
     return commits
 
 
-def survey(
+def describe_generations(
     catalog: Catalog, expired_before: int = 0, progress: Callable[[int, int], None] | None = None
 ) -> list[Generation]:
     """Describe a partition. With `progress`, also read every file and compare its checksum."""
@@ -70,7 +70,7 @@ def survey(
             unknown.discard(file.name)
             if file.name in sizes:
                 generation.count(file)
-                generation.problems += _damage(catalog, file, sizes[file.name], progress)
+                generation.problems += _verify_file(catalog, file, sizes[file.name], progress)
             elif catalog.staged_path(commit, position) in staged:
                 generation.problems.append(f"{file.name} is not published yet: run the copy again")
             elif min(commit.copied_at, file.max_timestamp) < expired_before:
@@ -82,7 +82,7 @@ def survey(
     return [*found.values()] or [last]
 
 
-def _damage(
+def _verify_file(
     catalog: Catalog, file: DataFile, size: int, progress: Callable[[int, int], None] | None
 ) -> list[str]:
     if size != file.size:
@@ -105,10 +105,10 @@ class Selection:
     files: list[DataFile]
 
     def records(self) -> Iterator[list[Record]]:
-        return read_back(self.catalog, self.files)
+        return read_published(self.catalog, self.files)
 
 
-def select(
+def select_files(
     catalog: Catalog, times: range, generations: Collection[int], *, skips_missing: bool
 ) -> list[Selection]:
     """Return the files that may have records with a timestamp in `times`, by ascending offset.
@@ -116,7 +116,7 @@ def select(
     Raises HistoryError if they are of several generations and `generations` names none. Unless
     `skips_missing`, raises MissingFile, and HistoryError for a file whose commit is missing.
     """
-    unknown = set(catalog.data_files())  # see `survey`
+    unknown = set(catalog.data_files())  # see `describe_generations`
     found, commits, present = [], commits_of(catalog), catalog.data_files()
     unknown -= {file.name for commit in commits for file in commit.files}
     if unknown and not skips_missing:

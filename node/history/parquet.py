@@ -52,7 +52,7 @@ BUFFER_BYTES = 16 << 20
 ROW_GROUPS_MAX = 2000
 """Row groups in a commit; their metadata is in memory until the files are closed."""
 DAYS_FREE, DAYS_MAX, DAY_RECORDS = 16, 400, 1000
-"""See `Writer._file_for`."""
+"""See `Writer._open_file_for`."""
 _DAY_MS = 86_400_000
 _LAST_MS = 253_402_300_799_999
 """The end of the year 9999. Engines fail a whole query on a timestamp far beyond it."""
@@ -165,7 +165,7 @@ class Writer(ExitStack):
         days = pc.divide(table["timestamp"].cast(pa.int64()), _DAY_MS).fill_null(0)
         by_file: dict[int, list[int]] = {}
         for each in pc.value_counts(days).tolist():  # in the order of their first records
-            day = self._file_for(each["values"], each["counts"], table["offset"][0].as_py())
+            day = self._open_file_for(each["values"], each["counts"], table["offset"][0].as_py())
             by_file.setdefault(day, []).append(each["values"])
         for day, some in by_file.items():
             rows = table if len(by_file) == 1 else table.filter(pc.is_in(days, pa.array(some)))
@@ -176,7 +176,7 @@ class Writer(ExitStack):
             file.records += len(rows)
             self._row_groups += 1
 
-    def _file_for(self, day: int, count: int, offset: int) -> int:
+    def _open_file_for(self, day: int, count: int, offset: int) -> int:
         """Open the file for `count` records of a day, and return its day: that one, or else 0.
 
         The first few days get their own files, and so do busy days, and past days that ascend as in
@@ -236,7 +236,7 @@ def records_in(contents: Sequence[IO[bytes]], start: int = 0) -> Iterator[list[R
         raise HistoryError(f"invalid Parquet file: {error}") from error
 
 
-def read_back(
+def read_published(
     catalog: Catalog, files: Sequence[DataFile], start: int = 0
 ) -> Iterator[list[Record]]:
     """Download and check files of one commit; yield their records as `records_in` does."""

@@ -15,7 +15,7 @@ import xxhash
 from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record
 
 from .catalog import Catalog, Commit, LastRecord, MissingFile
-from .parquet import read_back
+from .parquet import read_published
 
 PAGE: dict[str, Any] = {"limit": 10_000, "max_bytes": 4 << 20}
 _LEASE_ATTEMPTS = 50
@@ -77,7 +77,7 @@ class Source:
                 return
             after, within = page.next, page.within
 
-    async def note(
+    async def record_progress(
         self, stream_id: str | None, offset: int, head_number: int, *commits: Commit | None
     ) -> list[str]:
         """Advance the group to `offset`, add the commits' tokens to its metadata, and return all.
@@ -127,10 +127,10 @@ class Source:
             raise MissingFile(f"the commit before offset {first} is missing")
         for commit in commits:
             first = max(start, commit.start)
-            copies = _ascending(self.catalog, commit, first)
+            copies = _copied_records(self.catalog, commit, first)
             try:
-                async for records in self._by_offset(bounds, first, min(end, commit.end)):
-                    count = await asyncio.to_thread(_count_equal, records, copies)
+                async for records in self._read_by_offset(bounds, first, min(end, commit.end)):
+                    count = await asyncio.to_thread(_count_leading_matches, records, copies)
                     equal_until = records[count - 1].offset + 1 if count else equal_until
                     if count < len(records):
                         difference = f"the record at offset {records[count].offset} differs"
@@ -140,7 +140,9 @@ class Source:
                     raise
         return Comparison(equal_until, None)
 
-    async def _by_offset(self, bounds: Page, start: int, end: int) -> AsyncIterator[list[Record]]:
+    async def _read_by_offset(
+        self, bounds: Page, start: int, end: int
+    ) -> AsyncIterator[list[Record]]:
         while start < min(end, bounds.high_watermark):
             try:
                 page = await self.client.read_page(
@@ -153,11 +155,11 @@ class Source:
             start = page.next_offset
 
 
-def _ascending(catalog: Catalog, commit: Commit, start: int) -> Iterator[Record]:
-    return chain.from_iterable(read_back(catalog, commit.files, start))
+def _copied_records(catalog: Catalog, commit: Commit, start: int) -> Iterator[Record]:
+    return chain.from_iterable(read_published(catalog, commit.files, start))
 
 
-def _count_equal(records: Sequence[Record], copies: Iterator[Record]) -> int:
+def _count_leading_matches(records: Sequence[Record], copies: Iterator[Record]) -> int:
     """Return how many leading records are among `copies`, which may have more: compaction."""
     for count, record in enumerate(records):
         copy = next(copies, None)

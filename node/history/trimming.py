@@ -15,7 +15,7 @@ from .copying import is_compacted
 from .source import Source
 
 
-class Limit(NamedTuple):
+class TrimLimit(NamedTuple):
     """The first offset that must stay."""
 
     offset: int
@@ -24,7 +24,7 @@ class Limit(NamedTuple):
 
 class TrimResult(NamedTuple):
     records: int
-    kept: Limit | None
+    kept: TrimLimit | None
     """None if the partition is empty now."""
 
 
@@ -35,16 +35,18 @@ async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
     """
     bounds = await source.bounds()
     start = bounds.log_start_offset
-    limit = Limit(head.end if head else 0, "not copied yet")
+    limit = TrimLimit(head.end if head else 0, "not copied yet")
     if head is not None and limit.offset > start:
-        limit = min(limit, await _first_young(source, head, bounds, age_ms), key=_offset)
+        limit = min(limit, await _age_limit(source, head, bounds, age_ms), key=_limit_offset)
     if limit.offset > start:
-        limit = min([limit, *await _needs(source)], key=_offset)
+        limit = min([limit, *await _required_limits(source)], key=_limit_offset)
     if head is not None and limit.offset > start:
-        commits = await asyncio.to_thread(source.catalog.lineage, head, start)
+        commits = await asyncio.to_thread(source.catalog.generation_commits, head, start)
         if difference := (await source.compare(commits, bounds, limit.offset)).difference:
             raise HistoryError(difference)
-        limit = min([limit, *await _needs(source)], key=_offset)  # comparing takes a while
+        limit = min(
+            [limit, *await _required_limits(source)], key=_limit_offset
+        )  # comparing takes a while
     if limit.offset > start:
         try:
             await source.client.trim(source.name, limit.offset, stream_id=bounds.stream_id)
@@ -52,51 +54,51 @@ async def trim(source: Source, head: Commit | None, age_ms: int) -> TrimResult:
             raise HistoryError(f"trimming requires nodes of 0.5.0 or later ({error})") from error
     end = max(start, limit.offset)
     return TrimResult(
-        end - start, Limit(end, limit.reason) if end < bounds.high_watermark else None
+        end - start, TrimLimit(end, limit.reason) if end < bounds.high_watermark else None
     )
 
 
-def _offset(limit: Limit) -> int:
+def _limit_offset(limit: TrimLimit) -> int:
     return limit.offset
 
 
-async def _first_young(source: Source, head: Commit, bounds: Page, age_ms: int) -> Limit:
+async def _age_limit(source: Source, head: Commit, bounds: Page, age_ms: int) -> TrimLimit:
     now_ms = int(time.time() * 1000)
     since, reason = now_ms - age_ms, "not old enough"
     if since <= 0 or looks_like_seconds(since):
-        return Limit(0, reason)
+        return TrimLimit(0, reason)
     page = await source.client.read_page(source.name, timestamp=since, limit=1)
     offset = page.records[0].offset if page.records else page.high_watermark
     if page.records and page.records[0].timestamp > now_ms:
         # A record that is dated in the future would stay for good, so its age counts from its copy.
-        commits = await asyncio.to_thread(source.catalog.lineage, head, offset)
+        commits = await asyncio.to_thread(source.catalog.generation_commits, head, offset)
         offset = max([offset, *(each.end for each in commits if each.copied_at < since)])
-    return Limit(offset, reason)
+    return TrimLimit(offset, reason)
 
 
-async def _needs(source: Source) -> list[Limit]:
+async def _required_limits(source: Source) -> list[TrimLimit]:
     """Return what the stream's settings and its other groups require to stay."""
     await source.bounds()  # the reads below are at least as new
     info = await source.client.stream(source.name)
     if source.is_system:
-        return [Limit(0, "it is a system stream")]
+        return [TrimLimit(0, "it is a system stream")]
     if info.config.get("immutable") or is_compacted(info):
-        return [Limit(0, f"the stream is {'compacted' if is_compacted(info) else 'immutable'}")]
+        return [TrimLimit(0, f"the stream is {'compacted' if is_compacted(info) else 'immutable'}")]
     limits = []
     for group in await source.client.groups():
         if group.name == source.group:
             continue
         unread, names = f"group {group.name} has not read them", [p.stream for p in group.streams]
         if source.name not in names and source.catalog.stream in (n.split("@")[0] for n in names):
-            limits.append(Limit(0, unread))  # it reads the stream, and has yet to commit here
+            limits.append(TrimLimit(0, unread))  # it reads the stream, and has yet to commit here
         for position in group.streams:
-            if (offset := await _first_needed(source, position)) is not None:
+            if (offset := await _first_needed_offset(source, position)) is not None:
                 reason = f"group {group.name} has open jobs" if position.jobs else unread
-                limits.append(Limit(offset, reason))
+                limits.append(TrimLimit(offset, reason))
     return limits
 
 
-async def _first_needed(source: Source, position: GroupPosition) -> int | None:
+async def _first_needed_offset(source: Source, position: GroupPosition) -> int | None:
     if position.stream == source.name:
         return position.offset or 0  # the offset of workers is that of their first open job
     if position.stream.startswith("@") and Patterns(position.stream[1:]).match(source.name):

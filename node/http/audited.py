@@ -97,7 +97,7 @@ async def refuse_and_audit(request: Request, problem: Problem) -> web.StreamResp
     elif (
         status.leader_http is not None
         and FORWARDED not in request.headers
-        and context.audit.is_unrecorded(request.caller.name, _rate_limit_key(request, problem.code))
+        and context.audit.should_record(request.caller.name, _rate_limit_key(request, problem.code))
     ):
         with contextlib.suppress(NotConnected, ResponseLost):
             return await request.forwarder.send(
@@ -111,7 +111,7 @@ async def _record_event(
 ) -> None:
     context, who = request.context, request.caller.name
     is_refusal = outcome not in (BEGUN, DONE, "outcome_unknown")
-    if is_refusal and not context.audit.is_unrecorded(who, _rate_limit_key(request, outcome)):
+    if is_refusal and not context.audit.should_record(who, _rate_limit_key(request, outcome)):
         return
     event = AuditEvent(
         time.time_ns() // 1_000_000,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from ...common.plain_text import PIECE_BYTES, NoPlainText, unzipped
+from ...common.plain_text import PIECE_BYTES, NotPlainText, unzipped
 from ...storage.batches.codec import ZSTD_WINDOW_LOG_MAX
 from ...storage.batches.compression import zstd
 from ..requests.problems import invalid
@@ -18,7 +18,7 @@ PIECES_MAX: Final = 20_000
 """Limit on the steps of decompressing a body: each member takes one, even if it is empty."""
 
 
-def _inflated(slices: Iterable[bytes]) -> Iterator[bytes]:
+def _inflate(slices: Iterable[bytes]) -> Iterator[bytes]:
     """Decompress deflate. It should have zlib's header, which some senders leave out."""
     rest = iter(slices)
     first = next(rest, b"")
@@ -30,14 +30,14 @@ def _inflated(slices: Iterable[bytes]) -> Iterator[bytes]:
             while len(piece) == PIECE_BYTES and not unpacker.eof:
                 yield (piece := unpacker.decompress(unpacker.unconsumed_tail, PIECE_BYTES))
             if unpacker.unused_data:
-                raise NoPlainText("its deflate data has trailing bytes")
+                raise NotPlainText("its deflate data has trailing bytes")
     except zlib.error as error:
-        raise NoPlainText("its deflate data is damaged") from error
+        raise NotPlainText("its deflate data is damaged") from error
     if first and not unpacker.eof:
-        raise NoPlainText("its deflate data is truncated")
+        raise NotPlainText("its deflate data is truncated")
 
 
-def _from_zstd(slices: Iterable[bytes]) -> Iterator[bytes]:
+def _decompress_zstd(slices: Iterable[bytes]) -> Iterator[bytes]:
     """Decompress zstd, several concatenated frames too."""
     library, unpacker = zstd(), None
     options = {library.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
@@ -48,16 +48,16 @@ def _from_zstd(slices: Iterable[bytes]) -> Iterator[bytes]:
                 yield unpacker.decompress(data, PIECE_BYTES)
                 data, unpacker = (unpacker.unused_data, None) if unpacker.eof else (b"", unpacker)
     except library.ZstdError as error:
-        raise NoPlainText(f"its zstd data is damaged, or needs over 8 MiB: {error}") from error
+        raise NotPlainText(f"its zstd data is damaged, or needs over 8 MiB: {error}") from error
     if unpacker:
-        raise NoPlainText("its zstd data is truncated")
+        raise NotPlainText("its zstd data is truncated")
 
 
 DECODERS: Final[dict[str, Callable[[Iterable[bytes]], Iterator[bytes]]]] = {
     "gzip": unzipped,
     "x-gzip": unzipped,
-    "deflate": _inflated,
-    "zstd": _from_zstd,
+    "deflate": _inflate,
+    "zstd": _decompress_zstd,
 }
 
 
@@ -68,5 +68,5 @@ def decompressed(encoding: str, slices: Iterable[bytes]) -> Iterator[bytes]:
             if count == PIECES_MAX:
                 raise invalid("Content-Encoding", f"the body has too many {encoding} members")
             yield piece
-    except NoPlainText as error:
+    except NotPlainText as error:
         raise invalid("Content-Encoding", f"cannot decompress the body: {error}") from error

@@ -21,7 +21,7 @@ from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
-from ..requests.admission.time_slices import PAGE_US, Share, bytes_us
+from ..requests.admission.time_slices import PAGE_US, Share, bytes_cost_us
 from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 
@@ -125,13 +125,13 @@ class _Feed:
                 while True:
                     await self._source.wait(self.position, max(0, beat_at - loop.time()))
                     await self._context.time_slices.take(self._share, PAGE_US)
-                    events = await self._next()
+                    events = await self._read_next_events()
                     if events is None:
                         return
                     if not events and loop.time() >= beat_at:
                         events = self._source.heartbeat(self.position)
                     if events:
-                        self._context.time_slices.spend(bytes_us(len(events)))
+                        self._context.time_slices.spend(bytes_cost_us(len(events)))
                         await self._send(events)
                         beat_at = loop.time() + self._heartbeat_s
                     await asyncio.sleep(0)
@@ -139,7 +139,7 @@ class _Feed:
             for seat in self._seats:
                 seat.leave()
 
-    async def _next(self) -> bytes | None:
+    async def _read_next_events(self) -> bytes | None:
         """Read the next events, and start serving the readers whose position the feed reaches.
 
         Returns empty bytes at the end of the log, and None if the feed has to end.

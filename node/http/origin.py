@@ -19,7 +19,7 @@ CONTINUED: Final = "Cute-Continued"
 def origin_of(request: Request) -> str:
     """Return the address of the client, or of the proxy between it and the nodes."""
     address, _, signature = request.headers.get(ORIGIN, "").partition(" ")
-    if is_address(address) and request.context.access.has_signed(
+    if is_address(address) and request.context.access.is_valid_signature(
         _signed_text(request, address), signature
     ):
         return address
@@ -32,7 +32,7 @@ def signed_origin(request: Request) -> str:
     return f"{address} {request.context.access.sign(_signed_text(request, address))}"
 
 
-def continuation(request: Request) -> dict[str, str]:
+def continuation_header(request: Request) -> dict[str, str]:
     """Return the header for forwarding a later batch of this request."""
     return {CONTINUED: request.context.access.sign(_signed_text(request, CONTINUED))}
 
@@ -40,7 +40,7 @@ def continuation(request: Request) -> dict[str, str]:
 def is_continuation(request: Request) -> bool:
     """Return whether the request's header `Cute-Continued` is from a node."""
     signature = request.headers[CONTINUED]
-    return request.context.access.has_signed(_signed_text(request, CONTINUED), signature)
+    return request.context.access.is_valid_signature(_signed_text(request, CONTINUED), signature)
 
 
 def _signed_text(request: Request, claim: str) -> str:

@@ -61,7 +61,7 @@ def respond(request: Request, body: object, status: int = 200) -> web.Response:
     return web.Response(body=_to_json(body), status=status, content_type=JSON)
 
 
-def encoded(request: Request, part: object) -> msgspec.Raw:
+def encode_part(request: Request, part: object) -> msgspec.Raw:
     """Encode one part of a later response, in the format that the client prefers."""
     return msgspec.Raw((_to_msgpack if prefers_msgpack(request) else _to_json)(part))
 
@@ -147,7 +147,7 @@ def send(request: Request, response: web.Response) -> None:
     body = response.body or b""
     assert isinstance(body, bytes)
     _add_headers(request, response.headers)
-    _write(request, _head(request, response.status, response.headers, len(body)), body)
+    _write(request, _encode_head(request, response.status, response.headers, len(body)), body)
     request.response = response
 
 
@@ -171,7 +171,7 @@ def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
             if like != previous:
                 headers = CIMultiDict({hdrs.CONTENT_TYPE: kind})
                 _add_headers(request, headers)
-                before, _, after = _head(request, 200, headers, len(body)).partition(id_line)
+                before, _, after = _encode_head(request, 200, headers, len(body)).partition(id_line)
                 previous = like
             _write(request, before + id_line + after, body)
         except Exception as error:
@@ -181,7 +181,9 @@ def send_receipts(calls: list[AppendCall], outcomes: Sequence[Outcome]) -> None:
             sent.set_result(_SENT)
 
 
-def _head(request: Request, status: int, headers: CIMultiDict[str], body_bytes: int) -> bytes:
+def _encode_head(
+    request: Request, status: int, headers: CIMultiDict[str], body_bytes: int
+) -> bytes:
     if status not in _WITHOUT_BODY:
         headers[hdrs.CONTENT_LENGTH] = str(body_bytes)
     is_old = request.version == HttpVersion10

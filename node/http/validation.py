@@ -57,10 +57,12 @@ def validation_problem(
     assert message is not None
     text, steps = message["text"], list(_path_steps(message["path"] or ""))
     if found := _UNKNOWN.fullmatch(text):
-        known = _fields(wanted, steps)
+        known = _field_names(wanted, steps)
         if home := _parent_field(wanted, steps, found["name"]):
-            return invalid(_name([*steps, found["name"]]), f"belongs in {home}", nearest=home)
-        name, near = _name([*steps, found["name"]]), closest_name(found["name"], known)
+            return invalid(
+                _format_path([*steps, found["name"]]), f"belongs in {home}", nearest=home
+            )
+        name, near = _format_path([*steps, found["name"]]), closest_name(found["name"], known)
         detail = unknown_name_message(what, found["name"], known)
         if not steps and (instead := getattr(wanted, "INSTEAD", None)):  # where it may belong
             if not (near and is_similar(found["name"], near)):
@@ -68,7 +70,7 @@ def validation_problem(
             detail += f". {instead}"
         return invalid(name, detail, nearest=near)
     if found := _MISSING.fullmatch(text):
-        return invalid(_name([*steps, found["name"]]), f"missing required {what}")
+        return invalid(_format_path([*steps, found["name"]]), f"missing required {what}")
     steps = _with_dict_key(came, steps, text)
     value = _value_at(came, steps)
     detail = text.replace("`", "")
@@ -76,23 +78,25 @@ def validation_problem(
         detail = f"expected one of {', '.join(_choices(wanted, steps))}"
     elif "datetime" in text:
         detail = "Expected int (ms) or a time with a zone, such as 2026-01-31T12:00:00Z"
-    elif what == "parameter" and isinstance(value, str) and _name(steps) in OFFSET_HINTS:
-        detail = OFFSET_HINTS[_name(steps)]
+    elif what == "parameter" and isinstance(value, str) and _format_path(steps) in OFFSET_HINTS:
+        detail = OFFSET_HINTS[_format_path(steps)]
     elif what == "field":
-        detail = _describe(detail, wanted, steps, value)
+        detail = _describe_type_error(detail, wanted, steps, value)
     if value is not NOTHING:
         detail += f"; got {_excerpt(value)}"
-    return invalid(_name(steps) or "body", detail)
+    return invalid(_format_path(steps) or "body", detail)
 
 
-def _describe(detail: str, wanted: type, steps: list[str | int | None], value: object) -> str:
+def _describe_type_error(
+    detail: str, wanted: type, steps: list[str | int | None], value: object
+) -> str:
     """Reword msgspec's type error with JSON type names, and add a hint on how to fix it."""
     expected, _, got = detail.partition(", got ")
     expected = re.sub(r"\bstr\b", "text", expected).replace(" | ", " or ")
     if value is NOTHING:
         return f"{expected}, got {got}" if got else expected
     if not steps:
-        needed = _fields(wanted, steps, only_needed=True)
+        needed = _field_names(wanted, steps, only_needed=True)
         return f'{expected} such as {{"{needed[0]}": …}}' if needed else expected
     if "text" in expected and type(value) in (int, float, bool):
         return f"{expected}: put it in quotes"
@@ -143,7 +147,7 @@ def _path_steps(path: str) -> Iterator[str | int | None]:
         yield name or (int(position) if position else None)
 
 
-def _name(steps: list[str | int | None]) -> str:
+def _format_path(steps: list[str | int | None]) -> str:
     name = ""
     for step in steps:
         if isinstance(step, str):
@@ -177,7 +181,9 @@ def _excerpt(value: object) -> str:
     return text if len(text) <= 80 else text[:79] + "…"
 
 
-def _fields(wanted: type, steps: list[str | int | None], *, only_needed: bool = False) -> list[str]:
+def _field_names(
+    wanted: type, steps: list[str | int | None], *, only_needed: bool = False
+) -> list[str]:
     """Return the field names of the struct at the path `steps`, or only the required ones."""
     found = _struct_or_list(_type_at(wanted, steps))
     if isinstance(found, inspect.StructType):

@@ -36,10 +36,10 @@ async def audit_request(call: Call, message: Message, response: Values) -> None:
         or not call.broker.is_leading  # then nothing was done
     ):
         return
-    errors = list(_errors(response))
+    errors = list(_error_codes(response))
     outcome = DONE if not all(errors) else f"Kafka's error {errors[0]}"
     who, request = call.caller.name, f"Kafka {message.name}"
-    if outcome == DONE or context.audit.is_unrecorded(who, f"{request} {outcome}"):
+    if outcome == DONE or context.audit.should_record(who, f"{request} {outcome}"):
         await _record_event(call, request, call.fields, outcome)
 
 
@@ -65,14 +65,14 @@ async def _record_event(call: Call, request: str, body: Values, outcome: str) ->
     await context.audit.record_event(context.live_replica(), event)
 
 
-def _errors(response: Any) -> Iterator[int]:
+def _error_codes(response: Any) -> Iterator[int]:
     """Yield Kafka's error code for each item of a response; 0 means success."""
     if isinstance(response, list):
         for each in response:
-            yield from _errors(each)
+            yield from _error_codes(each)
     elif isinstance(response, dict):
         inner = [each for each in response.values() if isinstance(each, list)]
         if response.get("error") or not inner:
             yield response.get("error", 0)
         else:
-            yield from _errors(inner)
+            yield from _error_codes(inner)

@@ -128,7 +128,7 @@ class LateRequestTracker:
         self._opened += 1
         return ConnectionAge(self._opened, self._leader_term())
 
-    def note_registered(self, holder: Holder) -> None:
+    def record_registration(self, holder: Holder) -> None:
         """Record that this node gave the producer a new epoch, which has no earlier requests."""
         self._producer(holder).registered_in = self._leader_term()
 
@@ -136,7 +136,7 @@ class LateRequestTracker:
         """Record whether a TxnOffsetCommit is outstanding after the producer's AddOffsetsToTxn."""
         self._producer(holder).awaits_offsets = is_due
 
-    def note_abort(self, holder: Holder, software: str | None) -> None:
+    def record_abort(self, holder: Holder, software: str | None) -> None:
         """On an abort, invalidate connections that may still carry the transaction's writes."""
         producer = self._producer(holder)
         if software == _KEEPS_ITS_EPOCH:
@@ -146,7 +146,7 @@ class LateRequestTracker:
             producer.awaits_offsets = False
             producer.current.pop(Channel.OFFSETS, None)
 
-    def note_unrecorded(
+    def remember_unrecorded(
         self, holder: Holder, batch: tuple[str, int], origin: ConnectionAge
     ) -> None:
         """Remember a refusal that could not be recorded; `batch` is the stream and sequence."""

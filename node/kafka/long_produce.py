@@ -89,7 +89,7 @@ class LongProduce:
     def _read_partition(self, reader: Reader) -> Values | None:
         if self._head is None:
             self._head = parse_produce_head(reader)
-            self._topics_left = self._count(reader)
+            self._topics_left = self._read_count(reader)
         else:
             reader.set_version(self._head.version, self._head.message.flexible)
             reader.skip_tags()  # of the partition before
@@ -101,11 +101,11 @@ class LongProduce:
                 return None
             self._topics_left -= 1
             self._topic = KINDS["text"].read(reader)
-            self._partitions_left = self._count(reader)
+            self._partitions_left = self._read_count(reader)
         self._partitions_left -= 1
         return {"index": KINDS["int32"].read(reader), "size": max(reader.length(SIZE), 0)}
 
-    def _count(self, reader: Reader) -> int:
+    def _read_count(self, reader: Reader) -> int:
         count = reader.length(SIZE)
         if not 0 <= count <= self._members_left:
             raise MalformedRequest(f"invalid array length {count} in a Produce request")

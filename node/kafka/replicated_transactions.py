@@ -90,7 +90,7 @@ class ReplicatedTransactions:
         if step is not _BEGUN and holder in self._begins:
             self._begins.pop(holder).cancel()
 
-    def _is_over(self, holder: Holder) -> bool:
+    def _has_ended(self, holder: Holder) -> bool:
         return self._last_step(holder) in (_ABORTING, _ENDED)
 
     async def open(
@@ -152,7 +152,7 @@ class ReplicatedTransactions:
 
         If the transaction has failed, the write is refused with the original error.
         """
-        if self._is_over(holder):
+        if self._has_ended(holder):
             self._context.live_replica().producers.state(holder)
             raise ProducerExpired("the transaction has ended: begin a new one")
         try:
@@ -187,7 +187,7 @@ class ReplicatedTransactions:
         *,
         is_final: bool = False,
     ) -> None:
-        if self._is_over(holder):
+        if self._has_ended(holder):
             return
         if self._context.live_replica().status.is_leader:  # a follower never sees the retry
             self._keep_unlogged(holder, parts)

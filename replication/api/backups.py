@@ -56,7 +56,7 @@ class Backups(BatchReads):
         """
         await self._wait_for_checkpoint(self._machine.applied_index, timeout_s)
         if hold is None:
-            return self._pieces(await self.run(self._open_checkpoint), None)
+            return self._read_pieces(await self.run(self._open_checkpoint), None)
         try:
             pinned = await self.run(partial(self._files.held.begin, hold))
         except Damaged as damage:
@@ -64,7 +64,7 @@ class Backups(BatchReads):
             raise NotReady(f"the checkpoint is damaged: {damage}", reason="damaged") from None
         if pinned is None:
             raise NotReady("this node has no checkpoint yet")
-        return self._pieces(pinned.file, hold)
+        return self._read_pieces(pinned.file, hold)
 
     def renew_hold(self, hold: str) -> bool:
         """Extend a hold; return False if this node does not have it."""
@@ -85,7 +85,7 @@ class Backups(BatchReads):
     def _open_checkpoint(self) -> File:
         return self._disk.open(checkpoint.path_in(self._engine.recovered.folder.path))
 
-    async def _pieces(self, file: File, hold: str | None) -> AsyncGenerator[bytes, None]:
+    async def _read_pieces(self, file: File, hold: str | None) -> AsyncGenerator[bytes, None]:
         position = 0
         try:
             while data := await self.run(partial(file.read_at, position, PIECE_BYTES)):
@@ -131,13 +131,13 @@ class Backups(BatchReads):
         found = RaftEntries(cluster_id, timestamp, applied, nearest)
         if nearest == first:
             found.term_before = wal.term_at(first - 1)
-            entries = await self._entries(first, applied + 1)
+            entries = await self._read_entries(first, applied + 1)
             found.entries = [(each.term, memoryview(each.payload)) for each in entries]
-            for before in await self._entries(first - 1, first) if digest else ():
+            for before in await self._read_entries(first - 1, first) if digest else ():
                 found.digest_before = entry_digest(before.payload)
         return found
 
-    async def _entries(self, start: int, end: int) -> list[Entry]:
+    async def _read_entries(self, start: int, end: int) -> list[Entry]:
         """Return about `PIECE_BYTES` of the Raft entries in `[start, end)`, beginning at `start`.
 
         Returns an empty list if `start` has already been truncated from the WAL.

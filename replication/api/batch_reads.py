@@ -74,7 +74,7 @@ class BatchReads:
         if recent is not None:
             return recent
         swaps = self._machine.cache.swaps
-        found = await self.from_files(
+        found = await self.read_with_repair(
             stream, offset, lambda: self._files.read(stream.id, offset, bytes_max)
         )
         self._cache_batches(stream, found, swaps)
@@ -86,7 +86,7 @@ class BatchReads:
         if self._machine.streams.get(stream.name) is stream:
             self._machine.cache.add_from_file(stream.id, found, swaps)
 
-    async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
+    async def read_with_repair(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         """Run the read `job`, retrying after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
         if self._machine.backlog.has_unwritten_reference:
@@ -128,7 +128,7 @@ class BatchReads:
         """Run `job` on the streams' worker thread."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
-        def done(future: Future[T]) -> None:
+        def on_done(future: Future[T]) -> None:
             if result.done():
                 return
             error = future.exception()
@@ -137,7 +137,7 @@ class BatchReads:
             else:
                 result.set_result(future.result())
 
-        self._engine.runtime.run(WorkerThread.STREAMS, job, done)
+        self._engine.runtime.run(WorkerThread.STREAMS, job, on_done)
         return await result
 
     async def run_together(self, job: Callable[[], T]) -> T:

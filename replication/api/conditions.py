@@ -17,8 +17,8 @@ from ..engine.guards import (
     Guard,
     StreamConditions,
     Verdict,
-    check_failed,
     condition_failed,
+    refuse_after_error,
     undecidable_refusal,
 )
 from ..engine.matching import ExcludedRecords
@@ -71,7 +71,7 @@ async def build_guard(
             stream = watch.stream
             start = searches.skip_on_loop(stream, query, range(excluded.start, watch.checked_to))
             if has_searched := start < watch.checked_to:
-                unindexed = max(start, searches.covered(query))
+                unindexed = max(start, searches.covered_offset(query))
                 if unindexed < watch.checked_to and _is_shared(machine, stream, unindexed):
                     watch.checked_to = unindexed
                 found = await searches.first_match(stream, query, range(start, watch.checked_to))
@@ -80,7 +80,7 @@ async def build_guard(
     except ReplicationError:
         raise
     except Exception as error:
-        raise check_failed(", ".join(watches), error, None) from error
+        raise refuse_after_error(", ".join(watches), error, None) from error
     return Guard(command, [*watches.values()], machine, knows_all=knows_all)
 
 

@@ -26,7 +26,7 @@ from ...storage.filesystem import Buffer
 from ...storage.indexes.members import TooSlow
 from ..streams.search.parts import size_of
 from ..streams.search.query import Query
-from ..streams.search.sieve import pieces
+from ..streams.search.sieve import split_into_steps
 
 T = TypeVar("T")
 
@@ -102,7 +102,7 @@ class Decoder:
         body = await self.unpacked(batch)
         offsets, rows = await self.run(len(body), partial(batch.rows, body))
         records = []
-        for part in pieces(range(len(rows)), len(body) / max(1, len(rows))):
+        for part in split_into_steps(range(len(rows)), len(body) / max(1, len(rows))):
             await pause()
             sift = partial(wanted.sieve.records, batch, offsets[part], some := rows[part])
             size = sum(map(len, filter(None, map(_value_of, some))))

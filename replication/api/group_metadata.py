@@ -12,7 +12,7 @@ from ..engine.engine import Engine
 from ..model.group_metadata import GroupMetadata
 from ..model.partitions import base_stream_name, partitions_of
 from ..state.commands import PutGroup
-from ..state.level_checks import absent_member
+from ..state.level_checks import describe_absent_member
 from ..state.machine import StateMachine
 from .writes import Writes
 
@@ -39,7 +39,7 @@ class GroupMetadataStore:
     @property
     def level_remedy(self) -> str:
         """Advice on how to raise the feature level."""
-        return absent_member(self._machine) or "upgrade all nodes"
+        return describe_absent_member(self._machine) or "upgrade all nodes"
 
     @property
     def lifted_fences(self) -> int:

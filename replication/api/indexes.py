@@ -232,7 +232,9 @@ class Indexes:
         if asked.count is not None:
             step_ms, by = asked.count
             page = CountingPage(step_ms, None if by is None else find_source(sources[by]))
-        older_until = self._reads.older_until if asked.is_descending else self._reads.find_timestamp
+        older_until = (
+            self._reads.lower_bound_for_time if asked.is_descending else self._reads.find_timestamp
+        )
         records, next_cursor, high_watermark = await query_page(
             self._reads.searches,
             found,

@@ -33,7 +33,7 @@ from ..engine.engine import TICK_S, Engine
 from ..engine.guards import appends_of
 from ..engine.matching import INLINE_BYTES, small_body
 from ..errors import OffsetTrimmed, OutcomeUnknown, Refused, ReplicationError, unknown_stream
-from ..model.derived_work import reported
+from ..model.derived_work import reporting_errors
 from ..model.open_jobs import JobInfo
 from ..model.types import CommitReceipt, JobsWork, LeasedJobs, OffsetCommit, TakenJobs
 from ..state.commands import (
@@ -123,7 +123,7 @@ class Jobs:
 
     def keep_dead_letters(self, stream: str, for_ms: int) -> None:
         """Keep `delete.idle.ms` from deleting a stream that a worker may need within `for_ms`."""
-        self._engine.background.idle_deletions.note_use(stream, for_ms)
+        self._engine.background.idle_deletions.record_use(stream, for_ms)
 
     # ---- on any node
 
@@ -137,9 +137,9 @@ class Jobs:
         if group not in groups:
             raise unknown_group(group)
         queue = groups.jobs.find(group, stream)
-        return queue.describe(self._now(), first, count) if queue is not None else []
+        return queue.describe(self._lease_clock_ms(), first, count) if queue is not None else []
 
-    def _now(self) -> int:
+    def _lease_clock_ms(self) -> int:
         """Return the current time in ms on the clock that lease expiry is measured with."""
         return self._machine.groups.now(self._clocks.log_ms())
 
@@ -169,7 +169,7 @@ class Jobs:
                 if end == at:
                     continue
                 pick = partial(_sized_records, batch, offsets[at:end])
-                with reported(self._engine.measures, "jobs", stream):
+                with reporting_errors(self._engine.measures, "jobs", stream):
                     records = await self._reads.decoder.run(batch_weight(batch), pick)
                 for record, record_bytes in records:
                     found.append(record)
@@ -230,9 +230,9 @@ class Jobs:
         deadline = asyncio.get_running_loop().time() + wait_s
         # A group's first worker gets an error at once if a consumer holds the lease.
         has_report = bool(work.done or work.kept or work.returned or work.begun)
-        has_report = has_report or self._queue(work) is None
+        has_report = has_report or self._find_queue(work) is None
         lost: list[int] = []
-        with self._dispatcher(work) as dispatcher:
+        with self._use_dispatcher(work) as dispatcher:
             while True:
                 self._writes.check_accepting()
                 await self.catch_up(timeout_s)
@@ -287,7 +287,7 @@ class Jobs:
         return receipt
 
     @contextmanager
-    def _dispatcher(self, work: JobsWork) -> Iterator[_Dispatcher]:
+    def _use_dispatcher(self, work: JobsWork) -> Iterator[_Dispatcher]:
         key = work.group, work.stream
         dispatcher = self._dispatchers.setdefault(key, _Dispatcher())
         dispatcher.users += 1
@@ -298,11 +298,11 @@ class Jobs:
             if not dispatcher.users and self._dispatchers.get(key) is dispatcher:
                 del self._dispatchers[key]
 
-    def _queue(self, work: JobsWork) -> JobQueue | None:
+    def _find_queue(self, work: JobsWork) -> JobQueue | None:
         return self._machine.groups.jobs.find(work.group, work.stream)
 
     def _has_trimmed_jobs(self, work: JobsWork, stream: Stream) -> bool:
-        queue = self._queue(work)
+        queue = self._find_queue(work)
         return queue is not None and queue.done_to < stream.log_start_offset
 
     async def _propose(
@@ -310,11 +310,11 @@ class Jobs:
     ) -> TakenJobs:
         dispatcher.asked += work.take
         try:
-            return cast("TakenJobs", await self._writes.call(self._command(work), timeout_s))
+            return cast("TakenJobs", await self._writes.call(self._build_command(work), timeout_s))
         finally:
             dispatcher.asked -= work.take
 
-    def _command(self, work: JobsWork) -> WorkJobs:
+    def _build_command(self, work: JobsWork) -> WorkJobs:
         return WorkJobs(
             work.group,
             work.stream,
@@ -347,10 +347,10 @@ class Jobs:
 
         Return the jobs that an append's entry has assigned to the worker meanwhile, if any.
         """
-        queue = self._queue(work)
+        queue = self._find_queue(work)
         free_at = queue.free_at() if queue is not None else None
         if free_at is not None:
-            left_s = min(left_s, max(0, free_at - self._now()) / 1000 + TICK_S)
+            left_s = min(left_s, max(0, free_at - self._lease_clock_ms()) / 1000 + TICK_S)
         names = [work.stream, jobs_wake_key(work.group, work.stream)]
         with self._register_idle(dispatcher, work) as idle:
             await self._reads.wait_changed(names, left_s, idle.woken)
@@ -461,7 +461,7 @@ class Jobs:
         for idle in workers:
             if due <= 0:
                 break
-            requests[idle] = self._command(idle.work)
+            requests[idle] = self._build_command(idle.work)
             due -= idle.work.take
         check_readable(offer)
         for command in requests.values():
@@ -480,7 +480,7 @@ class Jobs:
 
     def _offer_capacity(self, dispatcher: _Dispatcher, work: JobsWork) -> int:
         """Return how many more records may be offered to the group."""
-        if (queue := self._queue(work)) is None:
+        if (queue := self._find_queue(work)) is None:
             return AHEAD_MAX
         room = self._machine.groups.jobs.room(queue, self._machine.feature_level)
         return room - dispatcher.offered
@@ -489,7 +489,7 @@ class Jobs:
         """Offer more records as jobs if too few are unassigned; return whether one is available."""
         async with dispatcher.lock:
             while True:
-                queue = self._queue(work)
+                queue = self._find_queue(work)
                 free = (
                     dispatcher.offered
                     - dispatcher.asked
@@ -505,11 +505,11 @@ class Jobs:
     def _is_due(self, queue: JobQueue | None) -> bool:
         """Return whether a waiting job is due even by apply's clock, which may lag by one tick."""
         free_at = queue.free_at() if queue is not None else None
-        return free_at is not None and free_at + TICK_S * 1000 <= self._now()
+        return free_at is not None and free_at + TICK_S * 1000 <= self._lease_clock_ms()
 
     def _first_unoffered(self, work: JobsWork, stream: Stream) -> int:
         """Return the first offset that was not offered to the group yet."""
-        queue = self._queue(work)
+        queue = self._find_queue(work)
         position = self._machine.groups.find(work.group, work.stream)
         read_to = queue.read_to if queue is not None else position.offset if position else None
         return max(read_to or 0, stream.log_start_offset)
@@ -527,7 +527,7 @@ class Jobs:
             return
         if not batches:
             raise unknown_stream(stream.name)
-        with reported(self._engine.measures, "jobs", stream.name):
+        with reporting_errors(self._engine.measures, "jobs", stream.name):
             batches, weight = _next_batches(batches, start + count)
             look = partial(self._offer_rows, batches, start, count)
             records, end = await self._reads.decoder.run(weight, look)

@@ -44,7 +44,7 @@ def _recent_count(count: int, oldest_at: int, machine: StateMachine) -> int:
 
 
 def _positions_use(machine: StateMachine) -> Use | None:
-    count, stream = machine.groups.position_table.fullest()
+    count, stream = machine.groups.position_table.fullest_stream()
     return Use(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
@@ -56,7 +56,7 @@ def _kafka_transaction_use(machine: StateMachine) -> Use:
 
 
 def _open_jobs_use(machine: StateMachine) -> Use:
-    count, (group, stream) = machine.groups.jobs.fullest()
+    count, (group, stream) = machine.groups.jobs.fullest_queue()
     return Use(count, {"group": group, "stream": stream})
 
 

@@ -17,8 +17,8 @@ from ..engine.engine import Engine
 from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown, UnknownMember
 from ..model.cluster_status import NodeStatus
 from ..raft.core import RaftCore
-from ..raft.members import VOTER, Config, how_to_cancel, with_drained, with_member, without_member
-from ..state.level_checks import absent_member
+from ..raft.members import VOTER, Config, cancel_hint, with_drained, with_member, without_member
+from ..state.level_checks import describe_absent_member
 from .status import Status
 from .writes import Writes
 
@@ -91,7 +91,7 @@ class Members:
             if not self._core.is_leader or member is None or not member.becomes_voter:
                 raise
             late = f"{node} has not caught up in time; the change continues in the background"
-            raise OutcomeUnknown(f"{late}, and {how_to_cancel(node, address)}") from None
+            raise OutcomeUnknown(f"{late}, and {cancel_hint(node, address)}") from None
         return next(each for each in self._status.cluster().nodes if each.id == node)
 
     async def bootstrap(self, lost: Sequence[str], *, timeout_s: float) -> str:
@@ -156,7 +156,7 @@ class Members:
         began = loop.time()
         while self._engine.machine.feature_level < levels.DRAINING:
             if loop.time() > began + LEVEL_S:
-                absent = absent_member(self._engine.machine)
+                absent = describe_absent_member(self._engine.machine)
                 cause = absent or "a member is unreachable or runs an older build"
                 raise MembershipConflict(f"the cluster does not support draining yet: {cause}")
             await asyncio.sleep(POLL_S)

@@ -103,13 +103,15 @@ class Producers:
 
         Raises TransactionEnded if one is already open, which means that its records were lost.
         """
-        await self._mark(producer, is_open=True, timeout_s=timeout_s)
+        await self._mark_transaction(producer, is_open=True, timeout_s=timeout_s)
 
     async def abort(self, producer: tuple[int, int], *, timeout_s: float) -> None:
         """Abort the open transaction, if any. Raises TransactionEnded if it was committed."""
-        await self._mark(producer, is_open=False, timeout_s=timeout_s)
+        await self._mark_transaction(producer, is_open=False, timeout_s=timeout_s)
 
-    async def _mark(self, producer: tuple[int, int], *, is_open: bool, timeout_s: float) -> None:
+    async def _mark_transaction(
+        self, producer: tuple[int, int], *, is_open: bool, timeout_s: float
+    ) -> None:
         check_kafka_level(self._engine.machine)
         command = MarkTransaction(producer, is_open, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)

@@ -42,7 +42,7 @@ from .decoder import HEAVY, Decoder, batch_weight
 _GIVE_WAY_S = 0.001
 _GIVE_WAY_TIMES = 4
 EXACT_BYTES_MAX = 64 << 20
-"""Size of a stream up to which `older_until` is exact."""
+"""Size of a stream up to which `lower_bound_for_time` is exact."""
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
 batch, except among the newest, which are in memory.
@@ -69,11 +69,11 @@ class Reads(BatchReads):
         self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
         self._change_waiters = defaultdict(dict)
 
-    async def run_apart(self, job: Callable[[], T]) -> T:
+    async def run_cpu_bound(self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files on a separate thread, so it delays no write."""
         return await self.decoder.run(HEAVY, job)
 
-    async def give_way(self) -> None:
+    async def yield_to_writes(self) -> None:
         """Pause a scan between two steps until the writes in flight are applied, at most 4 ms.
 
         A write takes several iterations of the event loop, and needs the GIL for its fsync. Merely
@@ -90,7 +90,7 @@ class Reads(BatchReads):
     async def scan_slot(self) -> AsyncIterator[None]:
         """Let one scan run a step, after it has given way: a write then waits for only one step."""
         async with self._scanning:
-            await self.give_way()
+            await self.yield_to_writes()
             yield
 
     def attach(self, engine: Engine) -> None:
@@ -329,7 +329,7 @@ class Reads(BatchReads):
                 raise unknown_stream(name)
         return offset
 
-    async def older_until(self, name: str, timestamp_ms: int) -> int:
+    async def lower_bound_for_time(self, name: str, timestamp_ms: int) -> int:
         """Return an offset below which all records are older than `timestamp_ms`.
 
         For a descending read, whose first page should not wait for `find_timestamp`: that reads all
@@ -339,9 +339,9 @@ class Reads(BatchReads):
         if stream.size_bytes <= EXACT_BYTES_MAX:
             return await self.find_timestamp(name, timestamp_ms)
         start = stream.log_start_offset
-        job = partial(self._files.older_until, stream.id, timestamp_ms, start)
+        job = partial(self._files.lower_bound_for_time, stream.id, timestamp_ms, start)
         try:
-            return await self.from_files(stream, start, job)
+            return await self.read_with_repair(stream, start, job)
         except OffsetTrimmed:
             return start
 
@@ -360,7 +360,7 @@ class Reads(BatchReads):
         there if a file has them. Raises OffsetTrimmed.
         """
         start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.cache.swaps
-        offset, found = await self.from_files(
+        offset, found = await self.read_with_repair(
             stream, start, lambda: self._files.read_at_time(stream_id, timestamp_ms, start)
         )
         self._cache_batches(stream, found, swaps)

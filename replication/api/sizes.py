@@ -23,7 +23,7 @@ def oversize_error(streams: Mapping[str, Stream], command: Command) -> RecordToo
         stream = streams.get(command.stream)
         if stream is None or command.record_bytes_max <= stream.record_bytes_max:
             return None
-        return _refusal(command, stream.record_bytes_max)
+        return _record_too_large(command, stream.record_bytes_max)
     for at, append in enumerate(command.appends if isinstance(command, Transact) else ()):
         refusal = oversize_error(streams, append)
         if refusal is not None:
@@ -32,7 +32,7 @@ def oversize_error(streams: Mapping[str, Stream], command: Command) -> RecordToo
     return None
 
 
-def _refusal(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
+def _record_too_large(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
     if append.codec == CODEC_KAFKA and append.record_bytes_max > BATCH_BYTES_MAX:
         detail = (
             "the batch is too large when decompressed: a topic that is compacted or has a secondary"

@@ -89,7 +89,7 @@ class Status:
         return self.fenced_by or self.cluster_id
 
     @property
-    def why_leaderless(self) -> str:
+    def no_leader_reason(self) -> str:
         """The error text with which a node without a leader refuses a write."""
         fence = self._core.members.fenced_by
         return "the cluster has no leader" if fence is None else why_fenced(fence)
@@ -193,7 +193,7 @@ class Status:
     @property
     def is_member(self) -> bool:
         """True unless this node waits to be added, or was removed."""
-        is_refused = self.leader_id is None and self._peers.is_stranger
+        is_refused = self.leader_id is None and self._peers.is_refused_as_non_member
         return self._core.members.is_listed and not is_refused
 
     @property
@@ -283,7 +283,7 @@ class Status:
         silent = {
             voter: "does not respond"
             for voter in self._core.members.newest.voters().keys() - {self._config.id}
-            if not reports.is_heard(voter)
+            if not reports.is_responsive(voter)
         }
         awaited = silent | self._core.bootstrap.awaited_voters()
         return {
@@ -337,7 +337,7 @@ class Status:
     def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:
         core, reports, node = self._core, self._engine.background.reports, member.id
         is_here = node == self._config.id
-        is_heard = is_here or reports.is_heard(node)
+        is_heard = is_here or reports.is_responsive(node)
         match: int | None
         seen_s: float | None
         if is_here:

@@ -129,7 +129,7 @@ class Writes:
         """
         deadline, is_single = clock.now() + timeout_s, len(appends) == 1
 
-        def resolved(outcome: Any) -> None:
+        def on_resolved(outcome: Any) -> None:
             del self._deadlines[vector]
             if outcome is Verdict.RECHECK:
                 self._append_checked(appends[0], deadline, partial(on_outcomes, at))
@@ -137,14 +137,14 @@ class Writes:
                 on_outcomes(at, outcome if isinstance(outcome, list) else [outcome] * len(appends))
 
         try:
-            admitted = self._admit_vector(appends, resolved)
+            admitted = self._admit_vector(appends, on_resolved)
         except Exception as error:
             if is_single or not isinstance(error, ReplicationError):
                 on_outcomes(at, [error] * len(appends))
                 return
             admitted = None
         if admitted is not None:
-            self._end_at(deadline, vector := admitted)
+            self._track_deadline(deadline, vector := admitted)
         elif is_single:
             self._append_checked(appends[0], deadline, partial(on_outcomes, at))
         else:
@@ -165,7 +165,7 @@ class Writes:
             if guard is None:
                 return None
         vector = AppendGroup(commands, on_outcome, guard)
-        if len(appends) > 1 and not self._engine.batcher.takes_whole(vector):
+        if len(appends) > 1 and not self._engine.batcher.accepts_whole_vector(vector):
             return None
         return self._admit(vector, has_body=True)
 
@@ -199,7 +199,7 @@ class Writes:
         if refusal is not None:
             raise refusal
 
-    def _end_at(self, deadline: float, pending: PendingCommand) -> None:
+    def _track_deadline(self, deadline: float, pending: PendingCommand) -> None:
         self._deadlines[pending] = deadline
         if not self._is_watching:
             self._expire_overdue()
@@ -239,7 +239,7 @@ class Writes:
         if partitions is not None:
             check_kafka_level(self._engine.machine)
         command = CreateStream(name, self._storable_settings(config), self.wall_ms(), partitions)
-        with self._engine.background.inodes.claiming(name, partitions):
+        with self._engine.background.inodes.reserve_for_partitions(name, partitions):
             return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
@@ -248,7 +248,7 @@ class Writes:
         Raises UnknownStream, or InvalidRequest if the stream already has more.
         """
         check_kafka_level(self._engine.machine)
-        with self._engine.background.inodes.claiming(name, partitions):
+        with self._engine.background.inodes.reserve_for_partitions(name, partitions):
             await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
 
     async def delete_stream(self, name: str, *, timeout_s: float) -> None:
@@ -318,7 +318,7 @@ class Writes:
         """
         future = asyncio.get_running_loop().create_future()
         pending = self.submit(command, body_bytes, partial(resolve, future), guard)
-        self._end_at(clock.now() + timeout_s, pending)
+        self._track_deadline(clock.now() + timeout_s, pending)
         try:
             outcome = await future
         finally:
@@ -376,12 +376,12 @@ class Writes:
                 recheck = partial(unreached_refusal, machine, conditions)
                 final = recheck if recheck() is not None else partial(_constant_verdict, refusal)
                 confirmed = ConfirmedRefusal(self._engine, final, Verdict.RECHECK)
-                return self._unless_duplicate(command, confirmed.check)
+                return self._guard_unless_duplicate(command, confirmed.check)
             # A new leader checked against a state that may lack entries: the refusal is not final.
             verdict = refusal if knew_all else Verdict.RECHECK
-            return self._unless_duplicate(command, lambda: verdict)
+            return self._guard_unless_duplicate(command, lambda: verdict)
 
-    def _unless_duplicate(
+    def _guard_unless_duplicate(
         self, command: Command, check_new: Callable[[], Refused | Verdict]
     ) -> UnlessDuplicate:
         return UnlessDuplicate(command, check_new, self._engine.machine, knows_all=self.knows_all)
@@ -421,7 +421,9 @@ class Writes:
         except Throttled as refusal:
             # A duplicate is served from the state and adds no load: do not throttle it.
             if is_single and isinstance(engine.machine.duplicate_of(command), FirstReceipt):
-                pending.guard = self._unless_duplicate(command, partial(_constant_verdict, refusal))
+                pending.guard = self._guard_unless_duplicate(
+                    command, partial(_constant_verdict, refusal)
+                )
             elif not isinstance(command, RefuseParts):  # the next leader must know of throttling
                 raise
         else:
@@ -430,15 +432,15 @@ class Writes:
                 is_final = isinstance(excess, DiskFull) and not may_be_duplicate(command)
                 if is_final or not is_single:
                     raise excess
-                pending.guard = self._unless_duplicate(
+                pending.guard = self._guard_unless_duplicate(
                     command, lambda: self._excess_error(commands) or otherwise
                 )
-            elif stale := _stale_offset(engine.machine, commands):
+            elif stale := _first_stale_refusal(engine.machine, commands):
                 if not is_single:
                     raise stale
                 passed = partial(stale_offset_refusal, engine.machine, command)
                 confirmed = ConfirmedRefusal(engine, passed, otherwise)
-                pending.guard = self._unless_duplicate(command, confirmed.check)
+                pending.guard = self._guard_unless_duplicate(command, confirmed.check)
         engine.submit(pending)
         return pending
 
@@ -510,7 +512,7 @@ def _conditions_of(append: Append) -> list[AppendCondition]:
     return [AppendCondition(append.stream, each, None) for each in append.conditions]
 
 
-def _stale_offset(machine: StateMachine, commands: Sequence[Command]) -> Refused | None:
+def _first_stale_refusal(machine: StateMachine, commands: Sequence[Command]) -> Refused | None:
     """Return the refusal of the first command whose stream is already past its `if_offset`."""
     for command in commands:
         is_plain = type(command) is AppendBatch and command.if_offset is None

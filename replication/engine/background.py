@@ -218,12 +218,12 @@ class Background:
         fence = self._core.members.fenced_by
         assert fence is not None
 
-        def kept(done: Future[None]) -> None:
+        def on_persisted(done: Future[None]) -> None:
             done.result()
             self.kept_fence = fence
 
         self._keeps_fence = fence
-        self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_fence, fence), kept)
+        self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_fence, fence), on_persisted)
 
     def _propose_trims(self, now: float) -> None:
         """Propose trims for the records that no retention setting keeps; delete idle streams."""

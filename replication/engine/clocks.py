@@ -119,7 +119,7 @@ class Clocks:
             self._readings[peer].update(ahead_ms, now)
         else:
             self._readings[peer] = Reading(ahead_ms, now)
-        self._check(now)
+        self._update_median(now)
 
     def poll(self, now: float) -> None:
         """Track log time, and recompute the median every `CHECK_S`."""
@@ -127,9 +127,9 @@ class Clocks:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
-        self._check(now)
+        self._update_median(now)
 
-    def _check(self, now: float) -> None:
+    def _update_median(self, now: float) -> None:
         """Drop stale readings, and recompute the bounds of the median."""
         members = {member.id for member in self._core.members.newest.members}
         for peer, reading in list(self._readings.items()):

@@ -43,7 +43,7 @@ def fence_of(folder: StoppedFolder) -> Succession:
 
     Raises NotConfirmed if the node is not fenced.
     """
-    fence, mark = _fence(folder), folder.mark
+    fence, mark = _active_fence(folder), folder.mark
     if fence is None and mark is not None and mark.is_repairing and mark.cluster_id:
         raise NotConfirmed(
             f"{folder.path} is not fenced: it is already assigned to cluster {mark.cluster_id}, "
@@ -66,7 +66,7 @@ def read_fence(path: str) -> Succession:
         return fence_of(folder)
 
 
-def _fence(folder: StoppedFolder) -> Succession | None:
+def _active_fence(folder: StoppedFolder) -> Succession | None:
     mark = folder.mark
     if mark is None or not isinstance(mark.fence, Succession):
         return None
@@ -80,7 +80,7 @@ def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str
     NotConfirmed, StorageError, OSError.
     """
     with StoppedFolder.open(path, files) as stopped:
-        fence, mark = _fence(stopped), stopped.mark
+        fence, mark = _active_fence(stopped), stopped.mark
     if mark is None:
         raise NotConfirmed(f"{path} does not record which node it belongs to")
     if fence is not None and fence.new_cluster_id != cluster_id:
@@ -121,7 +121,7 @@ def rejoin(
         with StoppedFolder.open(path, files) as stopped:
             save(stopped, unshared)
     elif unshared and not discards:
-        counts = ", ".join(_describe(unshared, recovered.machine.streams))
+        counts = ", ".join(_describe_counts(unshared, recovered.machine.streams))
         raise NotConfirmed(
             f"{path} has records that are missing from the new cluster: {counts}. Save them with "
             "--save FOLDER; or with `cute log export --unshared`, then pass --discard"
@@ -131,7 +131,7 @@ def rejoin(
         aside, kept_bytes = folder.streams_folder + ASIDE_SUFFIX, 0
         for stream in filter(str.isdecimal, files.listdir(aside)):
             # Both clusters may have compacted since, producing different files with the same name.
-            for segment in _segments(files, f"{aside}/{stream}"):
+            for segment in _segment_paths(files, f"{aside}/{stream}"):
                 if not generation_of(segment) and (
                     size := _truncate_to_shared(files, segment, fence)
                 ):
@@ -145,8 +145,8 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
     counts = {}
     for name, stream in sorted(recovered.machine.streams.items()):
         shared_end = stream.log_start_offset
-        for segment in reversed(_segments(files, recovered.folder.stream_folder(stream.id))):
-            ends = (shared_until(fence, stream, batch) for batch in _batches(files, segment))
+        for segment in reversed(_segment_paths(files, recovered.folder.stream_folder(stream.id))):
+            ends = (shared_until(fence, stream, batch) for batch in _read_batches(files, segment))
             if end := max(ends, default=0):
                 shared_end = max(shared_end, end)
                 break
@@ -155,7 +155,7 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
     return counts
 
 
-def _describe(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
+def _describe_counts(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
     """Yield the count for each stream, summed over its partitions: one export covers them all."""
     for whole in sorted(set(map(base_stream_name, counts))):
         names = partitions_of(streams, whole)
@@ -163,13 +163,13 @@ def _describe(counts: Mapping[str, int], streams: Container[str]) -> Iterator[st
         yield f"{sum(counts.get(name, 0) for name in names)} of {whole}{of}"
 
 
-def _segments(files: FileSystem, stream_folder: str) -> list[str]:
+def _segment_paths(files: FileSystem, stream_folder: str) -> list[str]:
     """Return the paths of a stream's segments, oldest first."""
     names = files.listdir(stream_folder) if files.exists(stream_folder) else []
     return [f"{stream_folder}/{name}" for name in sorted(names) if name.endswith(STORE_SUFFIX)]
 
 
-def _batches(files: FileSystem, segment: str) -> Iterator[Batch]:
+def _read_batches(files: FileSystem, segment: str) -> Iterator[Batch]:
     """Yield a segment's batches up to the first damaged one."""
     with closing(Store.open(files, segment, is_durable=True)) as store, suppress(CorruptBatch):
         yield from chain.from_iterable(store.scan(0, _SCAN_BYTES))
@@ -178,7 +178,7 @@ def _batches(files: FileSystem, segment: str) -> Iterator[Batch]:
 def _truncate_to_shared(files: FileSystem, segment: str, fence: Succession) -> int:
     """Truncate a segment after the intact batches that both clusters have; return its new size."""
     size = sum(
-        each.size for each in _batches(files, segment) if fence.shares(each.index, each.term)
+        each.size for each in _read_batches(files, segment) if fence.shares(each.index, each.term)
     )
     with closing(files.open(segment)) as file:
         file.truncate(size)

@@ -169,7 +169,7 @@ def rebootstrap(
     state_ms = wall_time_of(machine) if state_ms is None else state_ms
     correct_delays(machine, recovered.stream_files, state_ms, done.timestamp)
     _bootstrap(recovered, cluster, done)
-    _save(recovered, files)
+    _save_checkpoint(recovered, files)
     folder.keep_cluster_id(done.new_cluster_id)
     return done
 
@@ -190,7 +190,7 @@ def recover_to_start(config: ReplicaConfig, files: FileSystem) -> Recovered:
             opened.pop_all()
             return recovered
         machine.apply(machine.applied_index + 1, machine.applied_term, None)
-        _save(recovered, files)
+        _save_checkpoint(recovered, files)
     return recover(config, files)
 
 
@@ -205,7 +205,7 @@ def _unstarted_since(recovered: Recovered) -> int | None:
     return events.last_timestamp if is_new else None
 
 
-def _save(recovered: Recovered, files: FileSystem) -> None:
+def _save_checkpoint(recovered: Recovered, files: FileSystem) -> None:
     """Write the applied state as the folder's checkpoint."""
     snapshot = Snapshot(recovered.machine)
     write_applied(recovered)

@@ -138,7 +138,7 @@ class Guard:
                     return verdict
                 self.cleared = number
         except Exception as error:
-            return check_failed(", ".join(self.watches), error, None)
+            return refuse_after_error(", ".join(self.watches), error, None)
         return Verdict.HOLDS
 
     def _check_applied(self, watch: StreamConditions) -> Verdict | Refused:
@@ -161,7 +161,7 @@ class Guard:
                 if not matches.keys().isdisjoint(watch.conditions.keys()):
                     broken = next(each for each in watch.conditions if each in matches)
                     if isinstance(found := matches[broken], Exception):
-                        return check_failed(stream.name, found, broken.part_index)
+                        return refuse_after_error(stream.name, found, broken.part_index)
                     return condition_failed(stream.name, found, broken.part_index)
                 watch.checked_to = batch.next_offset
         return Verdict.HOLDS
@@ -262,7 +262,7 @@ def undecidable_refusal(detail: str, part_index: int | None, **facts: int | str)
     return _with_part_index(ConditionFailed(detail, actual=-1, **facts), part_index)
 
 
-def check_failed(stream: str, error: Exception, part_index: int | None) -> Refused:
+def refuse_after_error(stream: str, error: Exception, part_index: int | None) -> Refused:
     """Log an unexpected error in the check of a condition, and return the append's refusal."""
     reason = type(error).__name__
     logger.error(CHECK_FAILED, stream, reason, exc_info=error)

@@ -50,17 +50,17 @@ class IdleDeletions:
         self._has_unscanned_use = False
         self._followed_at = clock.now()
         self._leading_since: int | None = None
-        self._scan = IdleScan(machine, self._next_due)
-        machine.groups.position_table.on_change = self._note_position
+        self._scan = IdleScan(machine, self._next_due_at)
+        machine.groups.position_table.on_change = self._record_position_use
 
-    def note_use(self, name: str, for_ms: int) -> None:
+    def record_use(self, name: str, for_ms: int) -> None:
         """Count the stream as used for the next `for_ms`, for a use that leaves no entry."""
-        self._has_unscanned_use |= self._use(name, self._clocks.log_ms() + for_ms)
+        self._has_unscanned_use |= self._extend_use(name, self._clocks.log_ms() + for_ms)
 
-    def _note_position(self, name: str) -> None:
-        self._use(name, self._machine.log_time)
+    def _record_position_use(self, name: str) -> None:
+        self._extend_use(name, self._machine.log_time)
 
-    def _use(self, name: str, until_ms: int) -> bool:
+    def _extend_use(self, name: str, until_ms: int) -> bool:
         stream = self._machine.streams.get(name)
         if stream is None or DELETE_IDLE not in stream.config:
             return False
@@ -77,16 +77,16 @@ class IdleDeletions:
     def due(self, now_ms: int) -> list[AlterStream | DeleteStream]:
         """Return the commands that the leader should propose at log time `now_ms`."""
         if self._in_use or self._has_unscanned_use:
-            self._scan = IdleScan(self._machine, self._next_due)  # its result may have changed
-        return self._scan.run(self._commands(now_ms), now_ms)
+            self._scan = IdleScan(self._machine, self._next_due_at)  # its result may have changed
+        return self._scan.run(self._due_commands(now_ms), now_ms)
 
-    def _commands(self, now_ms: int) -> Iterator[AlterStream | DeleteStream]:
+    def _due_commands(self, now_ms: int) -> Iterator[AlterStream | DeleteStream]:
         machine, wall_ms = self._machine, self._clocks.wall_ms()
         streams = list(candidates(machine))
         before, self._in_use = self._in_use, streams_in_use(machine, streams, now_ms)
         self._has_unscanned_use = False
         for name in chain(before, self._in_use):
-            self._use(name, now_ms)
+            self._extend_use(name, now_ms)
         unsaved = (each for each in streams if self._is_unsaved(each, now_ms))
         for stream in islice(unsaved, COMMANDS_MAX):
             yield AlterStream(stream.name, {}, wall_ms)
@@ -111,7 +111,7 @@ class IdleDeletions:
         used_at = max(stream.idle_since, unsaved_until, self._used_until.get(stream, 0))
         return max(used_at + idle_ms, since + min(idle_ms, GRACE_MS))
 
-    def _next_due(self, now_ms: int) -> float:
+    def _next_due_at(self, now_ms: int) -> float:
         if any(until_ms > now_ms for until_ms in self._used_until.values()):
             return now_ms  # that use will have to be saved
         return min(map(self._due_at, candidates(self._machine)), default=math.inf)

@@ -70,12 +70,12 @@ class Leftovers:
             self._due_at = now + KEEP_S
             self._run(self._remove)
         elif not self._is_listed:
-            self._run(self._kept)
+            self._run(self._retained_copies)
         elif now >= self._list_at:
             self._list_at = math.inf
-            self._jobs.run(WorkerThread.STREAMS, self._still_there, self._on_removed)
+            self._jobs.run(WorkerThread.STREAMS, self._existing_leftovers, self._on_removed)
 
-    def _still_there(self) -> dict[str, str]:
+    def _existing_leftovers(self) -> dict[str, str]:
         found = self.overdue.items()
         return {path: why for path, why in found if why != _KEPT or self._files.exists(path)}
 
@@ -83,9 +83,11 @@ class Leftovers:
         """Run `job` on the streams thread, with the names of the copies that may be removed."""
         self._is_listed, events = True, self._machine.streams.get(EVENTS)
         where = (events.id, events.log_start_offset) if events is not None else None
-        self._jobs.run(WorkerThread.STREAMS, lambda: job(self._expiring(where)), self._on_removed)
+        self._jobs.run(
+            WorkerThread.STREAMS, lambda: job(self._expiring_copies(where)), self._on_removed
+        )
 
-    def _expiring(self, where: tuple[int, int] | None) -> set[str]:
+    def _expiring_copies(self, where: tuple[int, int] | None) -> set[str]:
         """Read the recoveries from a stream id and offset on; an unreadable one keeps its copy."""
         names = set[str]()
         if where is None:
@@ -100,7 +102,7 @@ class Leftovers:
                         names.add(done.kept_in)
         return names
 
-    def _kept(self, expiring: set[str]) -> dict[str, str]:
+    def _retained_copies(self, expiring: set[str]) -> dict[str, str]:
         """Return the copies of forced recoveries that only the operator removes. Blocks."""
         names = filter(_REPLACED.fullmatch, self._files.listdir(self._folder.path))
         return {f"{self._folder.path}/{name}": _KEPT for name in names if name not in expiring}
@@ -108,7 +110,7 @@ class Leftovers:
     def _remove(self, expiring: set[str]) -> dict[str, str]:
         """Remove the leftovers, and return the copies that remain. Blocks."""
         files, folder, logs = self._files, self._folder, self._stream_files
-        remaining = self._kept(expiring)
+        remaining = self._retained_copies(expiring)
         try:
             Staging(files, folder).discard()
             for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):

@@ -149,4 +149,4 @@ class LogWriter:
             self._on_damaged(start)
         else:
             self._journal.add_loaded(start, entries, generation)
-            self._core.entries_loaded()
+            self._core.on_entries_loaded()

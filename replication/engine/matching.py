@@ -137,7 +137,7 @@ class ConditionTable:
             return {}
         return self.match(batch.records(body))[0]
 
-    def all_fail(self, error: Exception) -> Matches:
+    def fail_all(self, error: Exception) -> Matches:
         return dict.fromkeys(self.conditions, error)
 
 
@@ -230,13 +230,13 @@ class Matcher:
         try:
             matches = self._match_inline(table, batch)
         except Exception as error:
-            matches = table.all_fail(error)
+            matches = table.fail_all(error)
         if matches is not None:
             table.results[key] = matches
         elif isinstance(batch, Batch):
             table.results[key] = None
             job = partial(table.match_batch, batch)
-            self._jobs.run(WorkerThread.STREAMS, job, partial(_store, table, key))
+            self._jobs.run(WorkerThread.STREAMS, job, partial(_store_result, table, key))
         return matches
 
     def _match_inline(self, table: ConditionTable, batch: Batch | AppendBatch) -> Matches | None:
@@ -279,8 +279,8 @@ def _without_offsets(body: Buffer) -> list[StoredRecord]:
     ]
 
 
-def _store(table: ConditionTable, key: Hashable, done: Future[Matches]) -> None:
+def _store_result(table: ConditionTable, key: Hashable, done: Future[Matches]) -> None:
     try:
         table.results[key] = done.result()
     except Exception as error:
-        table.results[key] = table.all_fail(error)
+        table.results[key] = table.fail_all(error)

@@ -90,7 +90,7 @@ def _recover(
     sections = checkpoint.load(files, folder.path)
     states = snapshot.restore(sections, machine) if sections is not None else {}
     streams.open(states, keeps_others=is_fetching(files, folder))
-    _check_log_is_there(folder, files)
+    _check_log_exists(folder, files)
     wal = Wal.open(
         folder.wal_folder,
         files=files,
@@ -104,7 +104,7 @@ def _recover(
         # with only that checkpoint would win votes against nodes with newer committed entries.
         wal.set_hard_state(wal.last_term, None)
     try:
-        members = _members(config, folder, machine, wal)
+        members = _collect_members(config, folder, machine, wal)
     except BaseException:
         wal.close()
         raise
@@ -124,20 +124,22 @@ def _recover(
     return Recovered(folder, machine, streams, wal, members, index_files)
 
 
-def _check_log_is_there(folder: DataFolder, files: FileSystem) -> None:
+def _check_log_exists(folder: DataFolder, files: FileSystem) -> None:
     """Raise Damaged if a cluster's node has no log: it has lost its votes and entries."""
     took_part = folder.cluster_id is not None and not folder.is_repairing
     if took_part and not list_segments(files, folder.wal_folder):
         raise Damaged(folder.wal_folder, 0, "the write-ahead log is missing")
 
 
-def _cluster_named(payload: bytes) -> str | None:
+def _cluster_id_in(payload: bytes) -> str | None:
     """Return the cluster id from the entry's `InitCluster` command; None if it has none."""
     commands = decode_commands(memoryview(payload)[1:])
     return next((each.cluster_id for each in commands if isinstance(each, InitCluster)), None)
 
 
-def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, wal: Wal) -> Members:
+def _collect_members(
+    config: ReplicaConfig, folder: DataFolder, machine: StateMachine, wal: Wal
+) -> Members:
     """Collect the lists of members from the checkpoint and the log after it, committed or not."""
     addresses = {config.id: config.address, **config.peers}
     initial_members = Config.of(Member(node, *address) for node, address in addresses.items())
@@ -154,7 +156,7 @@ def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, w
             if entry.payload[:1] == MEMBERS:
                 members.add(entry.index, decode_config(entry.payload[1:]))
             elif members.cluster_id is None and entry.payload[:1] == COMMAND:
-                members.cluster_id = _cluster_named(entry.payload)
+                members.cluster_id = _cluster_id_in(entry.payload)
         at = entries[-1].index + 1
     members.overruled = folder.overruled
     # The folder may have become a cluster of its own since it was fenced.

@@ -74,7 +74,7 @@ class Reports:
 
     # ---- queries
 
-    def is_heard(self, peer: str) -> bool:
+    def is_responsive(self, peer: str) -> bool:
         """Return whether `peer` is connected and not silent."""
         heard = self._heard.get(peer)
         is_silent = heard is None or heard.at <= clock.now() - SILENT_S
@@ -89,7 +89,7 @@ class Reports:
         """Return the health that `node` reports; all fields are None if it is silent."""
         if node == self._core.node_id:
             return self._health()
-        report = self._heard[node].report if self.is_heard(node) else None
+        report = self._heard[node].report if self.is_responsive(node) else None
         return report.health if report is not None and report.health is not None else Health()
 
     def health_by_node(self) -> dict[str, Health]:
@@ -99,7 +99,7 @@ class Reports:
 
     def round_trip_ms(self, peer: str) -> float | None:
         """Return the smoothed round-trip time to `peer`, both nodes' own work included."""
-        round_trip_s = self._heard[peer].round_trip_s if self.is_heard(peer) else None
+        round_trip_s = self._heard[peer].round_trip_s if self.is_responsive(peer) else None
         return None if round_trip_s is None else round(round_trip_s * 1000, 3)
 
     def distances(self) -> dict[str, PeerDistance]:
@@ -107,7 +107,9 @@ class Reports:
         return {
             peer: PeerDistance(heard.round_trip_s_min, heard.report.reach)
             for peer, heard in sorted(self._heard.items())
-            if heard.report is not None and heard.round_trip_s is not None and self.is_heard(peer)
+            if heard.report is not None
+            and heard.round_trip_s is not None
+            and self.is_responsive(peer)
         }
 
     def _health(self) -> Health:
@@ -144,9 +146,9 @@ class Reports:
         heard = self._heard.get(peer)
         if heard is None or heard.at == math.inf or not self._core.is_connected(peer):
             return
-        now_us, echo = _us(clock.now()), None
+        now_us, echo = _to_us(clock.now()), None
         if heard.report is not None:
-            echo = heard.report.sent_us, max(0, now_us - _us(heard.at))
+            echo = heard.report.sent_us, max(0, now_us - _to_us(heard.at))
         members = self._core.members
         ids = tuple(member.id for member in members.newest.members)
         listed, reach = (members.index, ids), self._lag.own_progress()
@@ -179,7 +181,11 @@ class Reports:
     def poll(self, now: float) -> None:
         """Send the reports if they are due; called periodically."""
         inodes = self._capacity.inodes
-        if inodes is not None and inodes.is_near() and inodes.counts() != self._reported_inodes:
+        if (
+            inodes is not None
+            and inodes.is_near_reserve()
+            and inodes.counts() != self._reported_inodes
+        ):
             self._reported_inodes = inodes.counts()
             self.poll_soon()  # the leader admits new streams by these counts
         if now >= self._report_at:
@@ -190,5 +196,5 @@ class Reports:
                 self.send_report(peer)
 
 
-def _us(seconds: float) -> int:
+def _to_us(seconds: float) -> int:
     return int(seconds * 1e6)

@@ -35,7 +35,7 @@ def report(measures: Counters, work: DerivedWork, stream: str, error: Exception)
 
 
 @contextmanager
-def reported(measures: Counters, work: DerivedWork, stream: str) -> Iterator[None]:
+def reporting_errors(measures: Counters, work: DerivedWork, stream: str) -> Iterator[None]:
     """Count and log any exception raised in the `with` block, then re-raise it."""
     try:
         yield

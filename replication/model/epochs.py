@@ -142,7 +142,7 @@ class FirstEpochs(msgspec.Struct, array_like=True):
         """Return the first epoch of a stream that is created, or forked, at this time."""
         return max(self.floor, _seconds(timestamp), self.ahead.get(name, 0) + 1)
 
-    def note_deleted(self, name: str, epoch: int, timestamp: int) -> None:
+    def record_deletion(self, name: str, epoch: int, timestamp: int) -> None:
         if _seconds(timestamp) > self.floor:
             self.floor = _seconds(timestamp)
             self.ahead = {each: last for each, last in self.ahead.items() if last >= self.floor}

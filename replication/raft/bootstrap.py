@@ -70,7 +70,7 @@ class Bootstrap:
             for member in self._members.newest.members
         )
 
-    def has_leader(self) -> None:
+    def on_leader_heard(self) -> None:
         """Stop waiting for learners: a leader was heard from, and it has contacted them."""
         self._learners_until = float("-inf")
 

@@ -310,7 +310,7 @@ class RaftCore(LeaderRole):
         taken_s = max(progress.round.previous_s, clock.now() - progress.round.began_at)
         return taken_s < self.timing.election_timeout_s_min
 
-    def _change_automatically(self) -> None:
+    def _append_automatic_change(self) -> None:
         """Append the next automatic membership change, if any: a new disk id or a promotion."""
         if self.may_change_members():
             step = next_automatic_change(self.members.newest, self._disk_ids, self._may_be_promoted)
@@ -341,11 +341,11 @@ class RaftCore(LeaderRole):
             self.synced = True
         if self._commit > committed and self._notice_at is None:
             self._notice_at = clock.now() + COMMIT_NOTICE_S
-        self._replicate_new()
+        self._replicate_new_entries()
         if self._reads.waiting:
             self._reads.check(self._count_replied, self._is_quorum)
         if self._has_next_step:
-            self._change_automatically()
+            self._append_automatic_change()
         if self._transfer is not None:
             self._transfer_when_ready(self._transfer)
 
@@ -365,7 +365,7 @@ class RaftCore(LeaderRole):
             return clock.now() > self._next_heartbeat or self._may_commit()
         return self._state == CANDIDATE or clock.now() > self._deadline
 
-    def _replicate_new(self) -> None:
+    def _replicate_new_entries(self) -> None:
         round_needed = bool(self._reads.waiting) and self._reads.start_round(self._sequence)
         if self._kick or round_needed or clock.now() >= self._resume_at:
             self._kick, self._resume_at = False, float("inf")

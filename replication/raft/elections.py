@@ -189,7 +189,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         """Record the disk id that `peer` sent when it opened a connection."""
         self._disk_ids[peer] = disk_id
         self._update_voters()
-        self._expect_leader()
+        self._campaign_soon_if_leaderless()
 
     def _voter_disk_id(self, peer: str) -> str | None:
         """Return the disk id to address in a vote request to `peer`; None during bootstrap."""
@@ -202,7 +202,7 @@ class Elections(SyncObj):  # type: ignore[misc]
     def connected(self, peer: str) -> None:
         """Record that a connection to `peer` is open."""
         self.gate._onNodeConnected(self._node(peer))
-        self._expect_leader()
+        self._campaign_soon_if_leaderless()
 
     def disconnected(self, peer: str) -> None:
         """Record a broken connection. If `peer` was leader, it is likely dead: campaign early."""
@@ -213,7 +213,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
             self._leader, self._heard = None, float("-inf")
 
-    def _expect_leader(self) -> None:
+    def _campaign_soon_if_leaderless(self) -> None:
         """Campaign soon if a majority is connected and has no leader.
 
         That is the case after a power failure: a leader would have sent a message on connecting. A

@@ -119,13 +119,13 @@ class FollowerRole(Elections):
             # Entries up to the base index are committed, so they are known to match.
             entries = entries[journal.base_index - message.prev_index :]
         elif journal.term_at(message.prev_index) != message.prev_term:
-            self._reply(node, message, self._agreed_index() + 1, success=False)
+            self._reply(node, message, self._matching_index() + 1, success=False)
             return
         self._append_new(node, entries)
         # Entries after `verified` may be left over from another leader: never commit them.
         self._commit = max(self._commit, min(message.commit_index, verified))
         self._leader_commit = self._commit
-        self._agreed = (message.term, max(verified, self._agreed_index()))
+        self._agreed = (message.term, max(verified, self._matching_index()))
         self._update_synced(message, verified)
         self._reply(node, message, verified + 1, success=True)
 
@@ -145,7 +145,7 @@ class FollowerRole(Elections):
         self._commit = self._leader_commit = index
         return True
 
-    def _agreed_index(self) -> int:
+    def _matching_index(self) -> int:
         """Return the Raft index up to which this log is known to match the leader's."""
         term, index = self._agreed
         return max(self._commit, index if term == self._term else 0)
@@ -166,7 +166,7 @@ class FollowerRole(Elections):
         self._pre_vote = None
         if self._leader != node:
             self._leader = node
-            self.bootstrap.has_leader()
+            self.bootstrap.on_leader_heard()
             self._patience_s = self._election_timeout()
             logger.info("became follower", extra={"leader": node.id, "term": self._term})
         if not self._transfer_pending:

@@ -169,7 +169,7 @@ class LeaderRole(FollowerRole):
         # The cap keeps an entry from committing before it is durable on the leader too.
         self._match[node] = min(progress.acked, self._wal.durable_index) if counts else 0
 
-    def entries_loaded(self) -> None:
+    def on_entries_loaded(self) -> None:
         """Make the next tick send the entries that were just loaded from disk."""
         self._kick = True
 

@@ -119,7 +119,7 @@ def with_member(config: Config, node: str, address: tuple[str, int], *, as_voter
         if member.address == address and member.id != node:
             raise MembershipConflict(f"{member.id} already has this address", node=member.id)
         if member.becomes_voter and member.id != node:
-            detail = f"{member.id} is still catching up; {how_to_cancel(member.id, member.address)}"
+            detail = f"{member.id} is still catching up; {cancel_hint(member.id, member.address)}"
             raise MembershipConflict(detail, node=member.id)
     known = config.get(node) or Member(node, *address, is_voter=False)
     host, port = address
@@ -134,7 +134,7 @@ def with_member(config: Config, node: str, address: tuple[str, int], *, as_voter
     return config.put(changed)
 
 
-def how_to_cancel(node: str, address: tuple[str, int]) -> str:
+def cancel_hint(node: str, address: tuple[str, int]) -> str:
     """Return instructions for cancelling a promotion that does not finish."""
     host = f"[{address[0]}]" if ":" in address[0] else address[0]
     return f"`cute cluster add {node} {host}:{address[1]} --role learner` cancels its promotion"

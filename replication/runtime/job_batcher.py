@@ -38,9 +38,9 @@ class JobBatcher:
         self._is_running = True
 
         def run_all() -> list[tuple[Any, Exception | None]]:
-            return [_outcome(job) for job in waiting.values()]
+            return [_call_capturing_error(job) for job in waiting.values()]
 
-        def ended(outcomes: Future[list[tuple[Any, Exception | None]]]) -> None:
+        def on_done(outcomes: Future[list[tuple[Any, Exception | None]]]) -> None:
             self._is_running = False
             if self._waiting:
                 self._start_batch()
@@ -52,10 +52,10 @@ class JobBatcher:
                 else:
                     result.set_result(value)
 
-        self._runtime.run(self._thread, run_all, ended)
+        self._runtime.run(self._thread, run_all, on_done)
 
 
-def _outcome(job: Callable[[], Any]) -> tuple[Any, Exception | None]:
+def _call_capturing_error(job: Callable[[], Any]) -> tuple[Any, Exception | None]:
     try:
         return job(), None
     except Exception as error:

@@ -199,7 +199,7 @@ class BatchRangeCache:
     def add(self, stream_id: int, stretch: _BatchRange) -> None:
         """Cache the batches of one file read, replacing any that begin at the same offset."""
         key = stream_id, stretch.batches[0].base_offset
-        self._forget(key)
+        self._remove_range(key)
         self._stretches[key] = stretch
         insort(self._offsets[stream_id], key[1])
         self.size_bytes += stretch.size_bytes
@@ -223,7 +223,7 @@ class BatchRangeCache:
         return self._range_covering(stream_id, offset) is not None
 
     def drop_oldest(self) -> None:
-        self._forget(next(iter(self._stretches)))
+        self._remove_range(next(iter(self._stretches)))
 
     def forget_stream(self, stream_id: int) -> None:
         for offset in self._offsets.pop(stream_id, []):
@@ -237,7 +237,7 @@ class BatchRangeCache:
         key = stream_id, offsets[number]
         return key if offset < self._stretches[key].batches[-1].next_offset else None
 
-    def _forget(self, key: tuple[int, int]) -> None:
+    def _remove_range(self, key: tuple[int, int]) -> None:
         stretch = self._stretches.pop(key, None)
         if stretch is not None:
             self.size_bytes -= stretch.size_bytes

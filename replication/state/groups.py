@@ -267,12 +267,12 @@ class GroupTable:
         if (trimmed := queue.unfinished(0, stream.log_start_offset)) is not None:
             removed = RemovedJobs(group, stream.name, TRIMMED, *trimmed)
             reports.report_to_workers(removed)
-            if is_new:  # otherwise `note_trim` has reported it
+            if is_new:  # otherwise `record_trim` has reported it
                 reports.report_to_operator(removed)
         queue.refresh(self.time_ms, stream.log_start_offset)
         return queue
 
-    def note_trim(self, stream: Stream, before: int) -> list[str]:
+    def record_trim(self, stream: Stream, before: int) -> list[str]:
         """Report the jobs that a trim is about to remove, and return the groups that lose any."""
         groups = []
         for group in self.position_table.groups_in(stream.name):

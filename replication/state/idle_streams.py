@@ -53,7 +53,7 @@ def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> se
     used = {base_stream_name(name) for each in transactions for name in each.streams()}
     for name in groups.position_table.streams():
         if base_stream_name(name) in names and any(
-            _is_running(machine, group, name, now_ms)
+            _is_group_active(machine, group, name, now_ms)
             for group in groups.position_table.groups_in(name)
         ):
             used.add(base_stream_name(name))
@@ -66,7 +66,9 @@ def is_idle(machine: State, name: str, now_ms: int) -> bool:
     if machine.feature_level < levels.IDLE_DELETION or not _is_expired(first, now_ms):
         return False
     partitions = [machine.streams[each] for each in partitions_of(machine.streams, name)]
-    if any(not _is_expired(each, now_ms) or _is_read(machine, each, now_ms) for each in partitions):
+    if any(
+        not _is_expired(each, now_ms) or _has_readers(machine, each, now_ms) for each in partitions
+    ):
         return False
     names = {each.name for each in partitions}
     transactions = machine.open_transactions.by_producer.values()
@@ -83,14 +85,14 @@ def _is_expired(stream: Stream, now_ms: int) -> bool:
     )
 
 
-def _is_read(machine: State, stream: Stream, now_ms: int) -> bool:
+def _has_readers(machine: State, stream: Stream, now_ms: int) -> bool:
     """Return whether a group reads the stream, or has yet to learn of records that it missed."""
     groups = machine.groups
     for group in groups.position_table.groups_in(stream.name):
         position = groups.find(group, stream.name)
         assert position is not None
         if (
-            _is_running(machine, group, stream.name, now_ms)
+            _is_group_active(machine, group, stream.name, now_ms)
             or (position.offset is not None and position.offset < stream.next_offset)
             or groups.jobs.find(group, stream.name) is not None
         ):
@@ -98,7 +100,7 @@ def _is_read(machine: State, stream: Stream, now_ms: int) -> bool:
     return False
 
 
-def _is_running(machine: State, group: str, stream: str, now_ms: int) -> bool:
+def _is_group_active(machine: State, group: str, stream: str, now_ms: int) -> bool:
     """Return whether a group with a position in the stream holds its lease, or has members."""
     groups = machine.groups
     position = groups.find(group, stream)

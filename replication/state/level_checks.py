@@ -6,7 +6,7 @@ from ..errors import NotReady
 from .machine import StateMachine
 
 
-def absent_member(machine: StateMachine) -> str | None:
+def describe_absent_member(machine: StateMachine) -> str | None:
     """Describe a member that keeps the feature level low because it has never connected."""
     for member in machine.members.members if machine.members is not None else ():
         if member.disk_id is None:
@@ -21,6 +21,6 @@ def check_level(machine: StateMachine, level: int, feature: str) -> None:
     """Raise NotReady, with the cause, while the feature level is below `level`."""
     if machine.feature_level >= level:
         return
-    if (cause := absent_member(machine)) is not None:
+    if (cause := describe_absent_member(machine)) is not None:
         raise NotReady(f"the cluster does not support {feature} yet: {cause}")
     raise NotReady(f"a cluster member runs an older build that does not support {feature}")

@@ -130,7 +130,7 @@ class PositionTable:
         found = self._streams.get(stream)
         return len(found.by_group) if found is not None else 0
 
-    def fullest(self) -> tuple[int, str]:
+    def fullest_stream(self) -> tuple[int, str]:
         """Return the largest number of positions in one stream, and that stream."""
         counts = ((len(each.by_group), stream) for stream, each in self._streams.items())
         return max(counts, default=(0, ""))

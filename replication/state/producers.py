@@ -29,8 +29,8 @@ from ..errors import (
     ProducerExpired,
     Refused,
     TransactionEnded,
-    fenced,
     out_of_order,
+    producer_fenced,
 )
 from ..model.kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
 from ..model.limits import LIMITS, refusal
@@ -178,7 +178,7 @@ class ProducerTable:
             if held == (known, producer.epoch - 1) and producer.is_renewed:
                 return known, producer.epoch
             if held not in (None, (known, producer.epoch)):
-                return fenced(known, producer.epoch)
+                return producer_fenced(known, producer.epoch)
             # The cluster from before a restore may already have issued this id's next epoch.
             is_foreign = base and known >= KAFKA_IDS and not base <= known < base + self.next_id
             if producer.epoch < epoch_max and not (is_foreign and held is None):
@@ -235,9 +235,9 @@ class ProducerTable:
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
-            return self._check_unknown(producer_id, sequence)
+            return self._check_unknown_producer(producer_id, sequence)
         if epoch != producer.epoch:
-            return fenced(producer_id, producer.epoch)
+            return producer_fenced(producer_id, producer.epoch)
         if producer.is_full(stream_id, self.feature_level):
             return ProducerExpired(f"producer {producer_id} has appended to too many streams")
         expected = producer.next_sequence(stream_id)
@@ -245,7 +245,7 @@ class ProducerTable:
             return None
         for sent, appended in producer.streams.get(stream_id, ()):
             if sent == sequence:
-                return self._check_same(appended, digest, sequence)
+                return self._check_same_digest(appended, digest, sequence)
         return out_of_order(producer_id, expected)
 
     def kafka_duplicate(
@@ -260,7 +260,7 @@ class ProducerTable:
         if producer is None:
             # A producer that learns that it has expired starts its next epoch.
             is_taken = self.feature_level >= levels.KAFKA_PRODUCER_IDS or (epoch and not sequence)
-            return None if is_taken else self._check_unknown(producer_id, sequence)
+            return None if is_taken else self._check_unknown_producer(producer_id, sequence)
         if self.feature_level < levels.HIGHER_LIMITS and producer.is_full(
             stream_id, self.feature_level
         ):
@@ -268,7 +268,7 @@ class ProducerTable:
         sent, expected = producer.streams.get(stream_id, ()), 0
         current = max(producer.epoch, sent[-1][1].epoch if sent else 0)
         if epoch < current:
-            return fenced(producer_id, current)
+            return producer_fenced(producer_id, current)
         if sent and sent[-1][1].epoch == epoch:
             expected = (sent[-1][0] + sent[-1][1].count) % KAFKA_SEQUENCES
         if sequence == expected:
@@ -280,7 +280,7 @@ class ProducerTable:
             return None
         return out_of_order(producer_id, expected)
 
-    def _check_unknown(self, producer_id: int, sequence: int) -> Refused | None:
+    def _check_unknown_producer(self, producer_id: int, sequence: int) -> Refused | None:
         """Check the batch of an unknown producer; return a refusal unless its id is new.
 
         A new id must start at sequence 0. An expired producer is refused, as it may send
@@ -292,7 +292,9 @@ class ProducerTable:
         return ProducerExpired(f"producer {producer_id} is not known, or not any more")
 
     @staticmethod
-    def _check_same(appended: AppendRecord, digest: bytes, sequence: int) -> AppendRecord | Refused:
+    def _check_same_digest(
+        appended: AppendRecord, digest: bytes, sequence: int
+    ) -> AppendRecord | Refused:
         if appended.digest == digest:
             return appended
         detail = f"sequence {sequence} was used for different records"
@@ -326,7 +328,7 @@ class ProducerTable:
         if producer is None:
             return ProducerExpired(f"producer {holder[0]} is not known, or not any more")
         if producer.epoch != holder[1]:
-            return fenced(holder[0], producer.epoch)
+            return producer_fenced(holder[0], producer.epoch)
         return producer.transaction
 
     def refusal_of_end(self, holder: tuple[int, int]) -> Refused | None:

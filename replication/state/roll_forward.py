@@ -54,7 +54,9 @@ class RollForward:
             self._rechained.add(stream_id)
         key = self._keys.get((stream_id, batch.base_offset))
         machine.batch_number = batch.number
-        appended = machine.write(stream, _append(batch, stream.name, key), batch.index, batch.term)
+        appended = machine.write(
+            stream, _append_command(batch, stream.name, key), batch.index, batch.term
+        )
         self.extended.add(stream.name)
         if key is not None:
             stream.keys.remember(key, appended, machine.log_time)
@@ -97,7 +99,7 @@ class RollForward:
                 machine.streams[each].epochs = Epochs(later[each].epochs.forks)
 
 
-def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
+def _append_command(batch: Batch, stream: str, key: str | None) -> AppendBatch:
     """Return the command that made the batch."""
     stamp = (batch.producer_id, batch.producer_epoch, batch.sequence)
     return AppendBatch(

@@ -44,7 +44,7 @@ def is_immutable(config: StreamConfig) -> bool:
     return config.get(IMMUTABLE) is True
 
 
-def append_bytes(config: StreamConfig) -> int:
+def required_append_bytes(config: StreamConfig) -> int:
     """Return the maximum append size in bytes that a stream with these settings requires."""
     record_bytes = config.get("max.message.bytes")
     if not isinstance(record_bytes, int) or record_bytes <= APPEND_BYTES:

@@ -11,7 +11,7 @@ MET_S = 10.0
 """Time for which a node of another cluster counts as running after its last connection."""
 
 
-def why_refused(hello: Hello, members: Members) -> Refusal | None:
+def admission_refusal(hello: Hello, members: Members) -> Refusal | None:
     """Return the refusal of a node that introduces itself; None if it is admitted.
 
     A node's own claim to be a member counts only after a long time without a leader, and never that

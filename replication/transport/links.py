@@ -85,7 +85,7 @@ class Hub(Protocol):
     def refuse(self, peer: str, reason: str) -> None:
         """Record that the node reached by dialling `peer` could not prove that it is `peer`."""
 
-    def was_refused(self, peer: str, refusal: Refusal) -> None: ...
+    def on_refused(self, peer: str, refusal: Refusal) -> None: ...
     def replaced(self, peer: str, succession: Succession) -> None:
         """Record that `peer`, at its listed address, reports that this cluster was replaced."""
 
@@ -249,7 +249,7 @@ class Outbound(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError):
             self.was_refused = True
-            self._peers.was_refused(self.peer, Refusal(ssl_error_text(exc), is_stranger=False))
+            self._peers.on_refused(self.peer, Refusal(ssl_error_text(exc), is_stranger=False))
         self._peers.lost(self)
 
     def data_received(self, data: bytes) -> None:
@@ -267,7 +267,7 @@ class Outbound(asyncio.Protocol):
             message = decode_message(memoryview(body), digest)
             if isinstance(message, Refusal):
                 self.was_refused = True
-                self._peers.was_refused(self.peer, message)
+                self._peers.on_refused(self.peer, message)
                 if message.succession is not None and self._is_listed:
                     self._peers.replaced(self.peer, message.succession)
         except BadFrame as error:

@@ -28,7 +28,7 @@ from ..raft.fence import apply_succession
 from ..raft.members import Members
 from ..raft.messages import PROTOCOL, Hello, Message, Refusal
 from ..runtime.descriptors import STRANGERS_MAX, descriptor_shares
-from .admission import OtherClusters, why_refused
+from .admission import OtherClusters, admission_refusal
 from .links import Inbound, Inbox, Outbound, Refused, reject
 
 logger = logging.getLogger("cute_logger.replication.peers.peers")  # the released name
@@ -101,21 +101,21 @@ class Peers:
     async def start(self, inbox: Inbox) -> None:
         """Listen and dial. Raises OSError if the address cannot be bound."""
         self._inbox = inbox
-        self._server = await listen(self._inbound(), *self._listen)
+        self._server = await listen(self._inbound_factory(), *self._listen)
         for peer in self.addresses:
             self._dial_soon(peer, 0.0)
 
-    def _inbound(self) -> Callable[[], asyncio.BaseProtocol]:
+    def _inbound_factory(self) -> Callable[[], asyncio.BaseProtocol]:
         """Return the protocol factory for connections that other nodes dial."""
         certificates = self._certificates
         if certificates is None:
             return lambda: Inbound(self)
 
-        def refuse_clear(transport: asyncio.Transport, _: bytes) -> None:
+        def refuse_plaintext(transport: asyncio.Transport, _: bytes) -> None:
             reject(transport, None, "the peer does not use TLS")
 
         handshakes = self._handshakes = Handshakes(
-            lambda: certificates.current.from_nodes, refuse_clear, self.strangers_max
+            lambda: certificates.current.from_nodes, refuse_plaintext, self.strangers_max
         )
         return lambda: PendingConnection(handshakes, Inbound(self))
 
@@ -271,9 +271,9 @@ class Peers:
         """Admit the connection `link`, which has sent `hello`, or raise Refused."""
         unproven = self.identity_error(link.transport, hello.node)
         refusal = Refusal(unproven, is_stranger=False) if unproven is not None else None
-        refusal = refusal or why_refused(hello, self.members)
+        refusal = refusal or admission_refusal(hello, self.members)
         old = self.inbound.get(hello.node)
-        if refusal is None and self._is_taken(hello, old):
+        if refusal is None and self._is_id_in_use(hello, old):
             refusal = Refusal(f"another node with id {hello.node} is running", is_stranger=False)
         if refusal is None and self._is_at_other_address(hello, link.machine):
             reason = "this data is in use at another address; if it moved, run `cute cluster add`"
@@ -299,7 +299,7 @@ class Peers:
             self._start(self._dial_once(hello.node))
         self.inbox.introduced(hello.node, hello)
 
-    def _is_taken(self, hello: Hello, old: Inbound | None) -> bool:
+    def _is_id_in_use(self, hello: Hello, old: Inbound | None) -> bool:
         """Return whether another running node already uses the node id in `hello`."""
         if hello.node == self.node_id:
             return True
@@ -320,7 +320,7 @@ class Peers:
     def _admit_unlisted(self, hello: Hello) -> Refusal | None:
         """Admit a node that this node's config does not list yet, and dial it back.
 
-        Returns a refusal if there are too many such nodes. See `why_refused` for which ones
+        Returns a refusal if there are too many such nodes. See `admission_refusal` for which ones
         qualify.
         """
         if len(self.addresses) - len(self.members.newest.members) >= GUESTS_MAX:
@@ -343,7 +343,7 @@ class Peers:
         self._rejected[node] = reason
         logger.warning("refused a node", extra={"peer": node, "reason": reason})
 
-    def was_refused(self, peer: str, refusal: Refusal) -> None:
+    def on_refused(self, peer: str, refusal: Refusal) -> None:
         """Record that `peer` refuses this node."""
         self._refusals[peer] += 1
         if refusal.is_stranger:
@@ -364,6 +364,6 @@ class Peers:
                 link.transport.abort()
 
     @property
-    def is_stranger(self) -> bool:
+    def is_refused_as_non_member(self) -> bool:
         """True if a member has recently refused this node as a non-member."""
         return asyncio.get_running_loop().time() < self._is_stranger_until

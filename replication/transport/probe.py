@@ -46,7 +46,7 @@ async def probe(node: str, address: Address, cluster_id: str) -> ProbeResult:
             reader, writer = await asyncio.open_connection(*address)
             with closing(writer):
                 writer.writelines(encode_frame(hello))
-                state = await _response(reader)
+                state = await _read_response(reader)
     except (OSError, ValueError, BadFrame):  # ValueError: a host name that cannot be encoded
         return ProbeResult.ABSENT
     if state is None:
@@ -73,7 +73,7 @@ async def _may_speak_tls(address: Address) -> bool:
         return isinstance(error, TimeoutError)
 
 
-async def _response(reader: asyncio.StreamReader) -> ProbeResult | None:
+async def _read_response(reader: asyncio.StreamReader) -> ProbeResult | None:
     """Return None if the connection closes without a response."""
     try:
         size, digest = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))

@@ -68,7 +68,7 @@ def _build_from_records(
         record = _encode_record(
             row, stamp - stamps[0] if stamps else 0, offsets[at] - batch.base_offset
         )
-        length = _varint(len(record))
+        length = _encode_varint(len(record))
         if stamps and KAFKA_HEADER_SIZE + len(records) + len(length) + len(record) > bytes_max:
             end = offsets[at - 1] + 1
             break
@@ -88,9 +88,16 @@ def _build_from_records(
 def _encode_record(row: Row, later: int, delta: int) -> bytes | bytearray:
     key, value, headers, _ = row
     pairs = pairs_of(from_stored(headers)) if headers else ()
-    count = _varint(len(pairs))
+    count = _encode_varint(len(pairs))
     head = b"".join(
-        (b"\0", _varint(later), _varint(delta), *_encode_bytes(key), *_encode_bytes(value), count)
+        (
+            b"\0",
+            _encode_varint(later),
+            _encode_varint(delta),
+            *_encode_bytes(key),
+            *_encode_bytes(value),
+            count,
+        )
     )
     if not pairs:
         return head
@@ -103,10 +110,10 @@ def _encode_record(row: Row, later: int, delta: int) -> bytes | bytearray:
 def _encode_bytes(data: str | bytes | None) -> tuple[bytes, bytes]:
     if isinstance(data, str):
         data = data.encode()
-    return (b"\x01", b"") if data is None else (_varint(len(data)), data)
+    return (b"\x01", b"") if data is None else (_encode_varint(len(data)), data)
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     number = (number << 1) ^ (number >> 63)
     if number < 0x80:
         return _ONE_BYTE[number]

@@ -66,13 +66,13 @@ def _any_of(chars: str) -> str:
     choices = []
     for char in chars:
         units = char.encode("utf-16-be").hex(" ", 2).split()
-        choices += [_literal(char), "".join([rf"\\u(?i:{unit})" for unit in units])]
+        choices += [_literal_pattern(char), "".join([rf"\\u(?i:{unit})" for unit in units])]
         if char in _SHORT_ESCAPES:
-            choices.append(_literal("\\" + _SHORT_ESCAPES[char]))
+            choices.append(_literal_pattern("\\" + _SHORT_ESCAPES[char]))
     return f"(?:{'|'.join(choices)})"
 
 
-def _literal(text: str) -> str:
+def _literal_pattern(text: str) -> str:
     return "".join([rf"\x{byte:02x}" for byte in text.encode()])
 
 

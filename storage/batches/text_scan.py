@@ -8,7 +8,7 @@ from ...common.contains import Contains
 from ..errors import UnpacksTooLarge
 from .batch import BODY_BYTES_MAX, Batch
 from .codec import CODEC_KAFKA
-from .kafka import decode_some, decompressed_records, record_bounds
+from .kafka import decode_selected, decompressed_records, record_bounds
 from .packed_rows import PackedRows
 from .record import StoredRecord
 from .text_finder import finder_of
@@ -45,7 +45,7 @@ class TextScan:
         batch, matches = self._batch, self._contains.matches
         if batch.codec == CODEC_KAFKA:
             some = [self._data[start:end] for _, start, end in self.candidates]
-            rows = decode_some(batch.body, some, BODY_BYTES_MAX)
+            rows = decode_selected(batch.body, some, BODY_BYTES_MAX)
         else:
             rows = [self._rows.row(number) for number, _, _ in self.candidates]
         return [batch.stored(delta, row) for delta, row in rows if matches(row[1])]

@@ -112,7 +112,7 @@ class BatchRewriter:
     def _add_row(
         self, offset: int, row: Row, batch: Batch, position: tuple[int, int]
     ) -> Iterator[Batch]:
-        size = _size(row)
+        size = _row_size(row)
         is_large = size >= MERGED_BYTES
         if is_large or (self._rows and self._size + size > MERGED_BYTES):
             if offset > batch.base_offset:
@@ -156,7 +156,7 @@ class BatchRewriter:
         timestamp = rows[0][1] if rows else self._timestamp
         span = end_offset - base_offset
         newest = max((each if row[3] is None else row[3] for _, each, row in rows), default=0)
-        body = _body(rows, base_offset, timestamp, is_dense=len(rows) == span)
+        body = _encode_body(rows, base_offset, timestamp, is_dense=len(rows) == span)
         codec, body = pack(CODEC_NONE if last.codec == CODEC_KAFKA else _codec_of(last), body)
         _, index, number = runs[-1] if self._keeps_positions else (0, last.index, last.number)
         if self._keeps_positions and len(runs) > 1:
@@ -186,7 +186,7 @@ def _codec_of(batch: Batch) -> int:
     return batch.codec & ~CODEC_POSITIONS
 
 
-def _body(
+def _encode_body(
     rows: list[tuple[int, int, Row]], base_offset: int, timestamp: int, *, is_dense: bool
 ) -> bytes:
     dense: list[Row] = []
@@ -201,7 +201,7 @@ def _body(
     return encode_rows(dense) if is_dense else encode_sparse_rows(sparse)
 
 
-def _size(row: Row) -> int:
+def _row_size(row: Row) -> int:
     key, value, headers, _ = row
     size = _ROW_BYTES + len(key or b"") + len(value or b"")
     for name, text in (headers or {}).items():

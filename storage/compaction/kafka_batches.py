@@ -42,7 +42,7 @@ def filter_kafka_batch(batch: Batch, bitmap: Buffer, base_offset: int, chain: by
     only part of an undecodable batch is to be kept.
     """
     hole = batch.base_offset - base_offset
-    body = _body(batch.body, bitmap, hole)
+    body = _filtered_body(batch.body, bitmap, hole)
     return build_batch(
         body,
         codec=CODEC_KAFKA,
@@ -58,7 +58,7 @@ def filter_kafka_batch(batch: Batch, bitmap: Buffer, base_offset: int, chain: by
     )
 
 
-def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
+def _filtered_body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
     batch = stored_kafka_batch(body)
     base_offset = batch.base_offset + hole
     if 0 not in bitmap:

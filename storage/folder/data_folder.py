@@ -126,12 +126,12 @@ class DataFolder:
 
     def keep_fence(self, fence: Succession) -> None:
         """Record durably that this node's cluster was replaced. Blocks; raises OSError."""
-        self._change(fence=fence)
+        self._update_mark(fence=fence)
 
     def overrule(self, cluster_id: str) -> None:
         """Lift the fence, and accept none from `cluster_id` again. Blocks; raises OSError."""
         overruled = tuple(dict.fromkeys((*self.overruled, cluster_id)))
-        self._change(fence=msgspec.UNSET, overruled=overruled[-OVERRULED_MAX:])
+        self._update_mark(fence=msgspec.UNSET, overruled=overruled[-OVERRULED_MAX:])
 
     def stream_folder(self, number: int) -> str:
         """Return the path of the folder of stream `number`; this creates nothing."""
@@ -139,14 +139,14 @@ class DataFolder:
 
     def keep_cluster_id(self, cluster_id: str) -> None:
         """Record durably which cluster this node belongs to. Blocks; raises OSError."""
-        self._change(cluster_id=cluster_id)
+        self._update_mark(cluster_id=cluster_id)
 
     def end_repair(self) -> None:
         """Remove the data that was set aside, once repair is complete. Blocks; raises OSError."""
         for name in _DATA_NAMES:
             self._remove(name + ASIDE_SUFFIX)
         self._files.sync_folder(self.path)
-        self._change(is_repairing=False)
+        self._update_mark(is_repairing=False)
 
     def _move_aside(self) -> None:
         """Rename the data to `*.damaged`, or remove it if incomplete. Safe to repeat."""
@@ -157,7 +157,7 @@ class DataFolder:
                 path = f"{self.path}/{name}"
                 self._files.rename(path, path + ASIDE_SUFFIX)
         self._files.sync_folder(self.path)
-        self._change(is_moving=False)
+        self._update_mark(is_moving=False)
 
     def _remove(self, name: str) -> None:
         path = f"{self.path}/{name}"
@@ -168,7 +168,7 @@ class DataFolder:
         else:
             self._files.remove(path)
 
-    def _change(self, **fields: object) -> None:
+    def _update_mark(self, **fields: object) -> None:
         self._mark = msgspec.structs.replace(self._mark, **fields)
         _write_mark(self._files, self.path, self._mark)
 

@@ -57,7 +57,7 @@ def scan(data: bytes, parts: Sequence[str]) -> Any:
     Raises ValueError unless all of `data` is one JSON text or one msgpack object.
     """
     is_json = data[:1] < b"\x80" or data.startswith(_BOM)
-    return (_Json if is_json else _Msgpack)(data, parts).document()
+    return (_JsonParser if is_json else _MsgpackParser)(data, parts).parse_document()
 
 
 def raw_elements(data: bytes) -> list[bytes]:
@@ -65,7 +65,7 @@ def raw_elements(data: bytes) -> list[bytes]:
 
     Raises ValueError.
     """
-    found = _RawJson(data, ["*"]).document()
+    found = _RawJson(data, ["*"]).parse_document()
     if not isinstance(found, list):
         raise ValueError("expected a JSON array")
     return [each for each in found if each is not OPAQUE]
@@ -80,70 +80,70 @@ class _Scanner:
         self._enters_arrays = any(part == "*" or part.isdigit() for part in parts)
 
 
-class _Json(_Scanner):
-    def document(self) -> Any:
+class _JsonParser(_Scanner):
+    def parse_document(self) -> Any:
         self._at = len(_BOM) if self._data.startswith(_BOM) else 0
-        found = self._item(self._next(), 0)
+        found = self._parse_item(self._next_token(), 0)
         if self._data[self._at :].strip(b" \t\r\n"):
             raise ValueError("trailing bytes after the JSON text")
         return found
 
-    def _next(self) -> bytes:
+    def _next_token(self) -> bytes:
         match = _token(self._data, self._at)
         if match is None:
             raise ValueError("truncated JSON")
         self._at = match.end()
         return match[1]
 
-    def _item(self, token: bytes, depth: int) -> Any:
+    def _parse_item(self, token: bytes, depth: int) -> Any:
         """Return the item that begins with `token`, and move to its end."""
         if depth < self._depth_max:
             if token == b"{":
-                return self._object(depth + 1)
+                return self._parse_object(depth + 1)
             if token == b"[" and self._enters_arrays:
-                return self._array(depth + 1)
-        self._skip(token)
+                return self._parse_array(depth + 1)
+        self._skip_item(token)
         return _unescaped(token) if token.startswith(b'"') else self._parse_literal(token)
 
-    def _object(self, depth: int) -> dict[str, Any]:
+    def _parse_object(self, depth: int) -> dict[str, Any]:
         members = {}
-        token = self._next()
+        token = self._next_token()
         while token != b"}":
-            if not token.startswith(b'"') or self._next() != b":":
+            if not token.startswith(b'"') or self._next_token() != b":":
                 raise ValueError("expected a member's name and a colon")
             name = self._names.get(_unescaped(token))
             if name is None:
-                self._skip(self._next())
+                self._skip_item(self._next_token())
             else:
-                members[name] = self._item(self._next(), depth)
-            token = self._after_item(b"}")
+                members[name] = self._parse_item(self._next_token(), depth)
+            token = self._token_after_item(b"}")
         return members
 
-    def _array(self, depth: int) -> list[Any]:
+    def _parse_array(self, depth: int) -> list[Any]:
         elements: list[Any] = []
-        token = self._next()
+        token = self._next_token()
         while token != b"]":
             while run := _plain_run(self._data, self._at - len(token)):
-                elements += run[1].split(b'"')[1::2] if run[1] else self._numbers(run[0][:-1])
+                elements += run[1].split(b'"')[1::2] if run[1] else self._parse_numbers(run[0][:-1])
                 self._at = run.end()
-                token = self._next()
+                token = self._next_token()
             if token == b"]":
                 break
-            elements.append(self._item(token, depth))
-            token = self._after_item(b"]")
+            elements.append(self._parse_item(token, depth))
+            token = self._token_after_item(b"]")
         return elements
 
-    def _numbers(self, run: bytes) -> list[Any]:
+    def _parse_numbers(self, run: bytes) -> list[Any]:
         return msgspec.json.decode(b"[%b]" % run, type=list)
 
-    def _after_item(self, closer: bytes) -> bytes:
+    def _token_after_item(self, closer: bytes) -> bytes:
         """Return the first token of the next item, or `closer`."""
-        token = self._next()
+        token = self._next_token()
         if token not in (b",", closer):
             raise ValueError("expected a comma")
-        return self._next() if token == b"," else token
+        return self._next_token() if token == b"," else token
 
-    def _skip(self, token: bytes) -> None:
+    def _skip_item(self, token: bytes) -> None:
         """Move to the end of the item that begins with `token`."""
         if token in (b"]", b"}", b",", b":"):
             raise ValueError("expected a JSON value")
@@ -165,8 +165,8 @@ class _Json(_Scanner):
         return int(token) if len(token) <= _INT_DIGITS_MAX else Decimal(token.decode())
 
 
-class _RawJson(_Json):
-    def _numbers(self, run: bytes) -> list[Any]:
+class _RawJson(_JsonParser):
+    def _parse_numbers(self, run: bytes) -> list[Any]:
         return run.replace(b",", b" ").split()
 
     def _parse_literal(self, token: bytes) -> Any:
@@ -175,10 +175,10 @@ class _RawJson(_Json):
 
 def _unescaped(string: bytes) -> bytes:
     """Return the bytes of a quoted JSON string; an unknown escape stays as it is."""
-    return _ESCAPES.sub(_decoded, string[1:-1]) if b"\\" in string else string[1:-1]
+    return _ESCAPES.sub(_decode_escapes, string[1:-1]) if b"\\" in string else string[1:-1]
 
 
-def _decoded(escapes: re.Match[bytes]) -> bytes:
+def _decode_escapes(escapes: re.Match[bytes]) -> bytes:
     text: str = json.loads(f'"{escapes[0].decode()}"')
     return text.encode(errors="surrogatepass")
 
@@ -202,14 +202,14 @@ _FORMATS: Final[dict[int, tuple[int, int, int]]] = {
 """
 
 
-class _Msgpack(_Scanner):
-    def document(self) -> Any:
-        found = self._item(0)
+class _MsgpackParser(_Scanner):
+    def parse_document(self) -> Any:
+        found = self._parse_item(0)
         if self._at != len(self._data):
             raise ValueError("trailing bytes after the msgpack object")
         return found
 
-    def _next(self) -> tuple[int, int]:
+    def _next_header(self) -> tuple[int, int]:
         """Skip a container's header, or all of any other item; return its kind and its length."""
         data, at = self._data, self._at
         try:
@@ -224,34 +224,34 @@ class _Msgpack(_Scanner):
         self._at = end if kind >= _ARRAY else end + length
         return kind, length
 
-    def _item(self, depth: int) -> Any:
+    def _parse_item(self, depth: int) -> Any:
         start = self._at
-        kind, length = self._next()
+        kind, length = self._next_header()
         if kind == _TEXT:
             return self._data[self._at - length : self._at]
         if kind == _SCALAR:
             return msgspec.msgpack.decode(self._data[start : self._at])
         if depth < self._depth_max:
             if kind == _MAP:
-                return self._map(length, depth + 1)
+                return self._parse_map(length, depth + 1)
             if kind == _ARRAY and self._enters_arrays:
-                return [self._item(depth + 1) for _ in range(length)]
-        self._skip(kind, length)
+                return [self._parse_item(depth + 1) for _ in range(length)]
+        self._skip_item(kind, length)
         return OPAQUE
 
-    def _map(self, count: int, depth: int) -> dict[str, Any]:
+    def _parse_map(self, count: int, depth: int) -> dict[str, Any]:
         members = {}
         for _ in range(count):
-            kind, length = self._next()
-            self._skip(kind, length)
+            kind, length = self._next_header()
+            self._skip_item(kind, length)
             name = self._data[self._at - length : self._at] if kind == _TEXT else None
             if name in self._names:
-                members[self._names[name]] = self._item(depth)
+                members[self._names[name]] = self._parse_item(depth)
             else:
-                self._skip(*self._next())
+                self._skip_item(*self._next_header())
         return members
 
-    def _skip(self, kind: int, length: int) -> None:
+    def _skip_item(self, kind: int, length: int) -> None:
         """Move to the end of the item for which `_next` has returned `kind` and `length`."""
         left = 0
         while True:
@@ -260,4 +260,4 @@ class _Msgpack(_Scanner):
             if not left:
                 return
             left -= 1
-            kind, length = self._next()
+            kind, length = self._next_header()

@@ -131,8 +131,8 @@ class _Search:
         start, end = self._offsets.start, self._offsets.stop
         start, end = (start, 1 - first) if self._is_reverse else (first, end)
         parts = (
-            (self._in_tree, start, min(end, view.through)),
-            (self._in_runs, max(start, view.through), end),
+            (self._tree_keys, start, min(end, view.through)),
+            (self._run_keys, max(start, view.through), end),
         )
         sign = -1 if self._is_reverse else 1
         for keys, low, high in parts[::sign]:
@@ -142,7 +142,7 @@ class _Search:
                     first = rank + 1
                     yield rank
 
-    def _in_tree(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
+    def _tree_keys(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
         low, high = entry(value, start), entry(value, end)
         return keys_between(self._cursor(view), low, high, self._is_reverse)
 
@@ -155,7 +155,7 @@ class _Search:
             self._cursors[view.tree] = cursor
         return cursor
 
-    def _in_runs(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
+    def _run_keys(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
         low, high, runs = entry(value, start), entry(value, end), view.runs
         first = bisect_right(runs, start, key=itemgetter(0))
         last = bisect_left(runs, end, key=itemgetter(0))

@@ -24,14 +24,14 @@ def why_torn(path: str) -> str | None:
         head = file.read(2 * _PAGE_BYTES)
     if not size:
         return None
-    metas = (_length(head, 0), _length(head, _PAGE_BYTES))
+    metas = (_implied_length(head, 0), _implied_length(head, _PAGE_BYTES))
     lengths = [length for length in metas if length is not None]
     if not lengths:
         return "not an LMDB file"
     return f"file is truncated: {size} of {max(lengths)} bytes" if size < max(lengths) else None
 
 
-def _length(head: bytes, position: int) -> int | None:
+def _implied_length(head: bytes, position: int) -> int | None:
     """Return the file length that the meta page at `position` implies; None if it is invalid."""
     body = head[position + 16 : position + 152]
     if len(body) < 136:

@@ -152,7 +152,7 @@ def save_blocks(path: str, identity: bytes, blocks: Iterable[Block]) -> None:
     rest = identity + b"".join([_BLOCK.pack(*each) for each in blocks])
     temporary = f"{path}.tmp"
     with open(temporary, "wb") as file:
-        file.write(_head(rest) + rest)
+        file.write(_file_header(rest) + rest)
     inherit_owner(temporary)
     os.replace(temporary, path)
 
@@ -160,12 +160,12 @@ def save_blocks(path: str, identity: bytes, blocks: Iterable[Block]) -> None:
 def load_blocks(path: str, identity: bytes) -> list[Block] | None:
     """Return the blocks in a file; None if it is missing, damaged or of another `identity`."""
     with suppress(OSError, struct.error), open(path, "rb") as file:
-        head = file.read(len(_head(b"")))
+        head = file.read(len(_file_header(b"")))
         rest = file.read(min(os.fstat(file.fileno()).st_size, _FILE_BYTES_MAX))
-        if head == _head(rest) and rest.startswith(identity):
+        if head == _file_header(rest) and rest.startswith(identity):
             return [Block(*each) for each in _BLOCK.iter_unpack(rest[len(identity) :])]
     return None
 
 
-def _head(rest: bytes) -> bytes:
+def _file_header(rest: bytes) -> bytes:
     return _MAGIC + crc32c(rest).to_bytes(4, "little")

@@ -255,7 +255,7 @@ class ValueIndex:
             self._is_suspended = False
 
     @contextmanager
-    def _held_open(self) -> Iterator[None]:
+    def _keep_open(self) -> Iterator[None]:
         """Keep the tree from being suspended during the block. Raises BadIndex."""
         with self._writing:
             if self._is_suspended:
@@ -267,7 +267,7 @@ class ValueIndex:
             yield
 
     @contextmanager
-    def _without_readers(self) -> Iterator[None]:
+    def _block_readers(self) -> Iterator[None]:
         """Block readers during the `with` block, then renew their snapshot. Raises BadIndex."""
         with self._reading, _translating_errors():
             self._end_snapshot()
@@ -325,21 +325,21 @@ class ValueIndex:
         import lmdb
 
         total = self._sum.plus(TreeSum.of(entries) if passed is None else passed)
-        with self._held_open():
+        with self._keep_open():
             self._is_unsynced = self.is_backfilling and self._durable
             while True:
                 try:
-                    self._write(entries, self._meta(through, witness, total))
+                    self._write(entries, self._encode_meta(through, witness, total))
                     break
                 except lmdb.MapFullError:
-                    with self._without_readers():
+                    with self._block_readers():
                         self._env.set_mapsize(2 * self._env.info()["map_size"])
                 except lmdb.Error as error:
-                    raise _failure(error) from error
+                    raise _translate_error(error) from error
             self.through, self.witness, self._sum = through, witness, total
             self._publish_commit()
 
-    def _meta(self, through: int, witness: Witness | None, total: TreeSum) -> bytes:
+    def _encode_meta(self, through: int, witness: Witness | None, total: TreeSum) -> bytes:
         return msgspec.msgpack.encode(
             _TreeMeta(_VERSION, self._identity, through, witness, *total, self.origin)
         )
@@ -357,11 +357,11 @@ class ValueIndex:
         """Sync the tree and switch to synchronous commits. Raises BadIndex, NoRoom."""
         if not self.is_backfilling:
             return
-        with self._held_open(), _translating_errors():
+        with self._keep_open(), _translating_errors():
             if self._durable:
                 self._env.sync(True)
             self._is_unsynced = False
-            with self._without_readers():
+            with self._block_readers():
                 self._env.close()
                 self.is_backfilling = False
                 self._map()  # `sync` is fixed when LMDB is opened
@@ -415,7 +415,7 @@ class ValueIndex:
             if waits:  # a transaction that has hit a bad page fails all later reads too
                 with _translating_errors():
                     self._renew_snapshot()
-            raise _failure(error) from error
+            raise _translate_error(error) from error
         finally:
             self._reading.release()
 
@@ -424,13 +424,13 @@ class ValueIndex:
 
         Raises BadIndex, NoRoom, OSError; this tree may be closed then.
         """
-        with other._held_open(), _translating_errors():
+        with other._keep_open(), _translating_errors():
             if self._durable:
                 other._env.sync(True)
         other.close()
         data = f"{self._folder}/data.mdb"
         # Freeing a large file takes long. While it is open, that waits until readers are back.
-        with self._held_open(), open(data, "rb"), self._without_readers():
+        with self._keep_open(), open(data, "rb"), self._block_readers():
             self._env.close()
             os.replace(f"{other._folder}/data.mdb", data)
             self.through, self.witness, self._sum = other.through, other.witness, other._sum
@@ -441,15 +441,15 @@ class ValueIndex:
 
     def begin_check(self) -> TreeCheck:
         """Begin a check of all entries, which must end before `replace_with`. Raises BadIndex."""
-        with self._held_open(), _translating_errors(), self._env.begin() as transaction:
+        with self._keep_open(), _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
-        if self.through and packed != self._meta(self.through, self.witness, self._sum):
+        if self.through and packed != self._encode_meta(self.through, self.witness, self._sum):
             raise BadIndex("index metadata is missing or does not match the last commit")
         return TreeCheck(self.through, self._sum)
 
     def check(self, walk: TreeCheck, visits_max: int) -> bool:
         """Check the next `visits_max` entries; return True at the end. Raises BadIndex."""
-        with self._held_open(), _translating_errors(), self._env.begin() as transaction:
+        with self._keep_open(), _translating_errors(), self._env.begin() as transaction:
             is_done = walk.step(transaction, visits_max)
         if walk.fault is not None:
             raise BadIndex(walk.fault)
@@ -480,9 +480,9 @@ def _translating_errors() -> Iterator[None]:
     try:
         yield
     except lmdb.Error as error:
-        raise _failure(error) from error
+        raise _translate_error(error) from error
 
 
-def _failure(error: Exception) -> StorageError:
+def _translate_error(error: Exception) -> StorageError:
     is_full = os.strerror(errno.ENOSPC) in str(error)
     return NoRoom(str(error)) if is_full else BadIndex(str(error))

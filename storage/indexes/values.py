@@ -153,11 +153,11 @@ def source_of(on: str) -> Source:
     """
     kind, colon, rest = on.partition(":")
     if kind == "key" and not colon:
-        return Source(_key, _key_entries, needle=_length_prefixed)
+        return Source(_key_values, _key_entries, needle=_length_prefixed)
     if kind == "header" and rest.endswith("[]") and rest != "[]":
         return _source(partial(_header_elements, rest[:-2]), is_json=False, is_array=True)
     if kind == "header" and rest:
-        return _source(partial(_header, rest), is_json=False, is_array=False)
+        return _source(partial(_header_values, rest), is_json=False, is_array=False)
     if kind == "value" and colon:
         parts = _pointer_parts(rest)
         source = _source(partial(_values_at_pointer, parts), is_json=True, is_array=_EACH in parts)
@@ -204,12 +204,12 @@ def is_placeholder(record: StoredRecord) -> bool:
     return record.value is None and record.key is None and UNREADABLE in record.headers
 
 
-def _key(record: StoredRecord) -> Sequence[Value]:
+def _key_values(record: StoredRecord) -> Sequence[Value]:
     key = record.key
     return _values_if_missing(record) if key is None else (Value(TEXT, key),)
 
 
-def _header(name: str, record: StoredRecord) -> Sequence[Value]:
+def _header_values(name: str, record: StoredRecord) -> Sequence[Value]:
     found = record.headers.get(name)
     return _values_if_missing(record) if found is None else (Value(TEXT, found.encode()),)
 
@@ -221,7 +221,7 @@ def _header_elements(name: str, record: StoredRecord) -> Collection[Value]:
         pairs = pairs_of(from_stored(headers))
         given = [each for key, each in pairs if key == name and isinstance(each, str)]
     found = [element for each in given for element in _elements(each)]
-    others = _header(f"{name}[]", record)
+    others = _header_values(f"{name}[]", record)
     if len(found) > _LISTED_MAX:
         return _LargeArray([*found, *others])
     return [*[Value(TEXT, each) for each in found], *others]
@@ -267,7 +267,7 @@ def _values_at_pointer(parts: list[str], record: StoredRecord) -> Collection[Val
     if not data:
         return _values_if_missing(record)
     try:
-        found = [_document(data, parts)]
+        found = [_decode_document(data, parts)]
     except ValueError:
         return ()
     for part in parts:
@@ -292,7 +292,7 @@ def _array_index(part: str) -> int | None:
     return int(part) if _ARRAY_INDEX.fullmatch(part) else None
 
 
-def _document(data: bytes, parts: list[str]) -> Any:
+def _decode_document(data: bytes, parts: list[str]) -> Any:
     """Decode a value, or at least what `parts` can reach. Raises ValueError for a non-document.
 
     Where a strict decoder succeeds the scanner finds the same, so the result does not depend on how
@@ -346,7 +346,7 @@ def encode(value: Value) -> bytes:
     return bytes([rank])
 
 
-def is_cut(value: Value) -> bool:
+def may_be_truncated(value: Value) -> bool:
     """Return whether a value's index encoding may be truncated, and so shared with other values."""
     if value.rank == NUMBER:
         return math.isinf(_nearest_float(value.exact))

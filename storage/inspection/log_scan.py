@@ -45,7 +45,7 @@ class LogScan:
         """The digest of the newest batch; None if unknown."""
         self._files = files
 
-    def segment(
+    def scan_segment(
         self,
         base_offset: int,
         parts: Sequence[FilePart],
@@ -66,7 +66,7 @@ class LogScan:
         self.next_offset = base_offset
         for part in parts:
             try:
-                yield from self._part(part)
+                yield from self._scan_part(part)
             except CorruptBatch as error:
                 is_damage = part.start + error.position < known_durable
                 yield self._loss_finding(
@@ -83,15 +83,15 @@ class LogScan:
         else:
             self.digest = seam.bridge
 
-    def continuation(self, part: FilePart) -> Iterator[LocatedBatch | Finding]:
+    def scan_continuation(self, part: FilePart) -> Iterator[LocatedBatch | Finding]:
         """Yield the batches of a file that begins in mid-segment, none of it known durable."""
         self.next_offset = self.digest = None
         try:
-            yield from self._part(part)
+            yield from self._scan_part(part)
         except CorruptBatch as error:
             yield self._loss_finding(part.path, error.position, error.reason, is_damage=False)
 
-    def _part(self, part: FilePart) -> Iterator[LocatedBatch]:
+    def _scan_part(self, part: FilePart) -> Iterator[LocatedBatch]:
         length = part.end - part.start
         if not length:
             return
@@ -105,7 +105,7 @@ class LogScan:
             position = 0
             for batches in store.scan(0, _CHUNK_BYTES):
                 for batch in batches:
-                    self._step(batch, part.path, position)
+                    self._check_batch(batch, part.path, position)
                     yield LocatedBatch(part.path, part.start + position, batch)
                     position += batch.size
             if store.size < length:
@@ -114,7 +114,7 @@ class LogScan:
         finally:
             store.close()
 
-    def _step(self, batch: Batch, path: str, position: int) -> None:
+    def _check_batch(self, batch: Batch, path: str, position: int) -> None:
         if self.next_offset not in (None, batch.base_offset):
             reason = f"expected base offset {self.next_offset}, got {batch.base_offset}"
             raise CorruptBatch(path, position, reason)

@@ -85,11 +85,11 @@ def load_known_durable(
     if on_damage is not None:
         for base_offset in filled:
             if base_offset < known_durable.log_end_offset:
-                _report(segments.holding(base_offset), on_damage)
+                _report_damage(segments.holding(base_offset), on_damage)
     return known_durable.log_start_offset, known_durable.log_end_offset
 
 
-def _report(segment: Segment, on_damage: OnDamage) -> None:
+def _report_damage(segment: Segment, on_damage: OnDamage) -> None:
     """Report where the damage begins in a segment that was filled with zeros."""
     try:
         segment.check(0, POSITION_MAX)

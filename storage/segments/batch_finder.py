@@ -106,7 +106,7 @@ class BatchFinder:
         try:
             walk.run_until(self._store, is_reached, self.stride(start))
         except CorruptBatch as error:
-            raise self.damaged(error, walk.next_offset) from error
+            raise self.damage_error(error, walk.next_offset) from error
         return walk
 
     def walk_all(self) -> Walk:
@@ -115,10 +115,10 @@ class BatchFinder:
         try:
             walk.run(self._store)
         except CorruptBatch as error:
-            raise self.damaged(error, walk.next_offset) from error
+            raise self.damage_error(error, walk.next_offset) from error
         return walk
 
-    def damaged(self, error: CorruptBatch, offset: int) -> DamagedBatch:
+    def damage_error(self, error: CorruptBatch, offset: int) -> DamagedBatch:
         """Return the DamagedBatch for `error` in the batch expected at `offset`."""
         return DamagedBatch(
             self._store.path,

@@ -49,7 +49,7 @@ class DamagedRange:
             raise BadCopy(f"length mismatch: the copy ends at offset {due_offset}, byte {position}")
         if is_last and self.last_digest not in (None, chain):
             raise BadCopy(f"digest mismatch in the compacted segment ending at offset {due_offset}")
-        following = _readable(store, position)
+        following = _batch_if_readable(store, position)
         if (
             following is not None
             and following.base_offset == due_offset
@@ -77,7 +77,7 @@ def differing_ranges(
         yield start, buffers
 
 
-def _readable(store: Store, position: int) -> Batch | None:
+def _batch_if_readable(store: Store, position: int) -> Batch | None:
     try:
         return store.batch_at(position)
     except CorruptBatch:

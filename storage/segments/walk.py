@@ -28,7 +28,7 @@ class Walk:
         """Scan to the end of the file. Raises CorruptBatch at the first invalid batch."""
         for batches in store.scan(self.position, _CHUNK_BYTES):
             for batch in batches:
-                self._step(store, batch)
+                self._accept_batch(store, batch)
 
     def run_until(self, store: Store, is_reached: Callable[[Walk], bool], chunk_bytes: int) -> None:
         """Walk like `run`, but only until `is_reached`, reading `chunk_bytes` at a time."""
@@ -36,11 +36,11 @@ class Walk:
             return
         for batches in store.scan(self.position, chunk_bytes):
             for batch in batches:
-                self._step(store, batch)
+                self._accept_batch(store, batch)
                 if is_reached(self):
                     return
 
-    def _step(self, store: Store, batch: Batch) -> None:
+    def _accept_batch(self, store: Store, batch: Batch) -> None:
         if batch.base_offset != self.next_offset:
             reason = f"expected base offset {self.next_offset}, got {batch.base_offset}"
             raise CorruptBatch(store.path, self.position, reason)

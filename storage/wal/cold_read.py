@@ -66,7 +66,7 @@ class ColdRead:
         while expected < piece.end:
             found, locations = reader.next_entries(expected)
             if not found:
-                found, locations = self._next(reader, path, expected)
+                found, locations = self._read_next_entry(reader, path, expected)
             self.locations.add(piece.extent, locations)
             for entry in found[max(piece.start - expected, 0) : piece.end - expected]:
                 bytes_left -= frame_size(len(entry.payload))
@@ -78,7 +78,7 @@ class ColdRead:
             expected += len(found)
         return bytes_left
 
-    def _next(
+    def _read_next_entry(
         self, reader: WalFrameReader, path: str, expected: int
     ) -> tuple[list[Entry], list[Location]]:
         """Read entry `expected` frame by frame, when it is not in the reader's buffered window."""

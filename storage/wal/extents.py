@@ -110,12 +110,12 @@ class Extents:
         """Plan a read of entries [start, end): about `bytes_max`, and at least one entry."""
         pieces: list[ExtentSlice] = []
         planned = 0
-        for extent, extent_end in self._between(start, end):
+        for extent, extent_end in self._overlapping(start, end):
             low, high = max(start, extent.first), min(end, extent_end)
             before, _ = locations.around(extent.key, low)
             nearest = before or Location(extent.first, extent.position)
             pieces.append(ExtentSlice(extent.key, low, high, nearest))
-            planned += self._bytes(extent, extent_end, low, high, locations)
+            planned += self._estimate_bytes(extent, extent_end, low, high, locations)
             if planned >= bytes_max:
                 break
         return pieces
@@ -123,13 +123,13 @@ class Extents:
     def bytes_between(self, start: int, end: int, locations: Locations) -> int:
         """Return about how many bytes the frames of entries [start, end) take."""
         return sum(
-            self._bytes(
+            self._estimate_bytes(
                 extent, extent_end, max(start, extent.first), min(end, extent_end), locations
             )
-            for extent, extent_end in self._between(start, end)
+            for extent, extent_end in self._overlapping(start, end)
         )
 
-    def _between(self, start: int, end: int) -> Iterator[tuple[Extent, int]]:
+    def _overlapping(self, start: int, end: int) -> Iterator[tuple[Extent, int]]:
         """Yield the extents that overlap entries [start, end), each with its end index."""
         extents = self._extents
         nth = max(bisect_right(extents, start, key=_first_of) - 1, 0)
@@ -138,7 +138,7 @@ class Extents:
             yield extents[nth], following
             nth += 1
 
-    def _bytes(
+    def _estimate_bytes(
         self, extent: Extent, extent_end: int, start: int, end: int, locations: Locations
     ) -> int:
         low = _position_of(extent, extent_end, start, locations)

@@ -150,7 +150,7 @@ class Wal:
         self._cache.reset(index + 1)
         self._runs = TermRuns([(index, term)])
         self._base_index = self.last_index = self.durable_index = index
-        self._change(Reset(index, term))
+        self._queue_change(Reset(index, term))
         flush = self.begin_flush()
         assert flush is not None
         flush.run()
@@ -209,14 +209,14 @@ class Wal:
         # their own flush.
         self.durable_index = min(self.durable_index, self.last_index)
         self._untouched_index = min(self._untouched_index, self.last_index)
-        self._change(Truncate(from_index))
+        self._queue_change(Truncate(from_index))
 
     def set_hard_state(self, term: int, vote: str | None) -> None:
         """Set the current term and the vote cast in it; a vote is not the empty string."""
         if vote == "":
             raise ValueError("vote: expected a node id or None, got an empty string")
         self.term, self.vote = term, vote
-        self._change(HardState(term, vote), len(encode_vote(vote)))
+        self._queue_change(HardState(term, vote), len(encode_vote(vote)))
 
     def vouch(self) -> None:
         """Have the next flush write a frame that marks all earlier ones as known durable.
@@ -241,7 +241,7 @@ class Wal:
             self._base_index = index
             self._runs.forget_before(index)
 
-    def _change(self, change: Change, payload_bytes: int = 0) -> None:
+    def _queue_change(self, change: Change, payload_bytes: int = 0) -> None:
         self._changes.append(change)
         self._appending_term = -1
         self._buffer_bytes += frame_size(payload_bytes)

@@ -19,7 +19,7 @@ from ...client.api.read_options import ReadOptions
 from ...client.producer.producer import BatchingProducer
 from ...client.record import Data, records_of
 from ..sim.engine.checks.history import Outcome
-from .observations import HEADER, Append, Observations, Read, mark_of
+from .observations import HEADER, Append, Observations, Read, record_digest
 
 Value: TypeAlias = Record | Data | UnsetType | None
 _numbers: Final = map((secrets.token_hex(4) + "-{}").format, itertools.count())
@@ -56,7 +56,7 @@ class ObservedClient(AsyncClient):
                 stream, [*records], idempotency_key=idempotency_key, **options
             )
         except Refused:
-            _refuse(append, idempotency_key)
+            _record_refusal(append, idempotency_key)
             raise
         append.acknowledged(receipt.first_offset, self._seen.now())
         return receipt
@@ -81,7 +81,7 @@ class ObservedClient(AsyncClient):
             )
         except Refused:
             for append in begun:
-                _refuse(append, idempotency_key)
+                _record_refusal(append, idempotency_key)
             raise
         for append, part in zip(begun, receipt.appends, strict=True):
             append.acknowledged(part.first_offset, self._seen.now())
@@ -95,13 +95,13 @@ class ObservedClient(AsyncClient):
         async def observed_send(value: Value = UNSET, **fields: Any) -> Future[int]:
             (record,), append = self._begin(stream, records_of(value, **fields))
 
-            def note(future: Future[int]) -> None:
+            def record_outcome(future: Future[int]) -> None:
                 # Retrieving the exception would hide it from the producer's own user.
                 if not (future.cancelled() or future._log_traceback):
                     append.acknowledged(future.result(), self._seen.now())
 
             future = await send(record)
-            future.add_done_callback(note)
+            future.add_done_callback(record_outcome)
             return future
 
         producer.send = observed_send  # type: ignore[method-assign]
@@ -131,12 +131,12 @@ class ObservedClient(AsyncClient):
             # A retry under the same key must have identical records.
             number = next(_numbers) if idempotency_key is None else f"{idempotency_key}-{nth}"
             records.append(structs.replace(each, headers={**each.headers, HEADER: number}))
-            marks.append(mark_of(each.value, each.key, number))
+            marks.append(record_digest(each.value, each.key, number))
         # With a key, an earlier call may have written the records.
         began = self._seen.now() if idempotency_key is None else -inf
         return records, self._seen.append(stream, Append(marks, began, self._name))
 
 
-def _refuse(append: Append, idempotency_key: str | None) -> None:
+def _record_refusal(append: Append, idempotency_key: str | None) -> None:
     if idempotency_key is None:
         append.outcome = Outcome.REFUSED

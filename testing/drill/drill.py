@@ -136,7 +136,7 @@ class Drill:
                 await self._stop_clients()
                 if self._cluster is None:
                     await self.admin.delete_stream(report.stream)
-        report.missing = self._missing()
+        report.missing = self._vacuous_reason()
         return report
 
     async def restart_clients(self) -> None:
@@ -163,7 +163,7 @@ class Drill:
 
     async def _inject_faults(self, plan: Iterator[str], seconds: float) -> None:
         await self.restart_clients()
-        await self._resume("the drill began")
+        await self._wait_for_progress("the drill began")
         await self._wait_for_workload()
         end = self.report.seen.now() + seconds
         for name in plan:
@@ -197,7 +197,7 @@ class Drill:
             try:
                 event.nodes = await fault.strike(self)
                 if not fault.stops_writes:
-                    await self._resume(name)
+                    await self._wait_for_progress(name)
                 await asyncio.sleep(max(0.0, event.began_s + HOLD_S - seen.now()))
             finally:
                 if self._cluster is not None:
@@ -207,12 +207,12 @@ class Drill:
             raise
         except (CuteError, TimeoutError) as error:
             self._add_violation("unavailable", f"{name}: {error}")
-        await self._resume(f"{name} was over")
+        await self._wait_for_progress(f"{name} was over")
         gaps = seen.gaps(event.began_s, seen.now())
         event.gap_s = max(end - begin for begin, end in gaps)
         self._on_event(event)
 
-    async def _resume(self, since: str) -> None:
+    async def _wait_for_progress(self, since: str) -> None:
         try:
             await self._load.goes_on(deadline_s=PROGRESS_S)
         except TimeoutError:
@@ -225,14 +225,14 @@ class Drill:
 
     async def _check(self) -> None:
         try:
-            contents = await self._contents()
+            contents = await self._read_contents()
         except (CuteError, NotServed, aiohttp.ClientError, TimeoutError) as error:
             text = f"{type(error).__name__}: {error}"
             self._add_violation("unavailable", f"cannot read the final contents: {text}")
         else:
             self.report.violations += check_history(self.report.seen, contents, self.report.stream)
 
-    async def _contents(self) -> dict[str, ByNode]:
+    async def _read_contents(self) -> dict[str, ByNode]:
         """Read every node's copy of the streams that were appended to."""
         contents: dict[str, ByNode] = {}
         for stream, start in self._start_offsets().items():
@@ -254,7 +254,7 @@ class Drill:
             if (offsets := [each.first_offset for each in appends if each.ended < inf])
         } | {self.report.stream: 0}
 
-    def _missing(self) -> str:
+    def _vacuous_reason(self) -> str:
         if not self.report.events:
             return "no fault was injected"
         return "no append of the workload was acknowledged" if self._is_idle() else ""

@@ -48,22 +48,22 @@ class Fault:
 
 
 def _on_leader(act: Callable[[CuteCluster, str], object]) -> Strike:
-    async def strike(ground: FaultTarget) -> list[str]:
+    async def inject(ground: FaultTarget) -> list[str]:
         leader = await asyncio.to_thread(lambda: ground.cluster.leader)
         await asyncio.to_thread(act, ground.cluster, leader)
         return [leader]
 
-    return strike
+    return inject
 
 
 def _on_follower(act: Callable[[CuteCluster, str], object]) -> Strike:
-    async def strike(ground: FaultTarget) -> list[str]:
+    async def inject(ground: FaultTarget) -> list[str]:
         leader = await asyncio.to_thread(lambda: ground.cluster.leader)
         node = ground.chance.choice([name for name in ground.cluster.nodes if name != leader])
         await asyncio.to_thread(act, ground.cluster, node)
         return [node]
 
-    return strike
+    return inject
 
 
 async def _kill_all(ground: FaultTarget) -> list[str]:

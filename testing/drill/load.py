@@ -18,7 +18,7 @@ import aiohttp
 
 from ...client import AsyncClient, OutcomeUnknown, Refused
 from ..sim.engine.checks.history import Outcome
-from .observations import Append, Observations, Read, mark_of
+from .observations import Append, Observations, Read, record_digest
 from .one_node import http_session
 
 PROBE_S: Final = 0.05
@@ -68,7 +68,7 @@ class Load:
     def next_append(self, more: bytes = b"") -> tuple[bytes, Append]:
         """Record the start of a new append; return its unique value and the `Append`."""
         value = b"value %d%b" % (next(self._numbers), more)
-        return value, self.seen.append(self.stream, Append([mark_of(value)], self.seen.now()))
+        return value, self.seen.append(self.stream, Append([record_digest(value)], self.seen.now()))
 
     async def produce(self, client: AsyncClient, more: bytes = b"") -> None:
         value, append = self.next_append(more)

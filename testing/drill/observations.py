@@ -22,7 +22,9 @@ from ..sim.engine.checks.history import Outcome
 HEADER: Final = "drill"
 
 
-def mark_of(value: bytes | None, key: bytes | None = None, number: str | None = None) -> bytes:
+def record_digest(
+    value: bytes | None, key: bytes | None = None, number: str | None = None
+) -> bytes:
     return xxhash.xxh3_128_digest(msgspec.msgpack.encode((value, key, number)))
 
 

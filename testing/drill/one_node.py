@@ -13,7 +13,7 @@ import xxhash
 
 from ...client import AsyncClient
 from ...client.transport.trust import load_ca_context
-from .observations import HEADER, ServedRecords, mark_of
+from .observations import HEADER, ServedRecords, record_digest
 
 RESPONSE_S: Final = 8.0
 READ_S: Final = 60.0
@@ -77,5 +77,5 @@ async def _read_from(
             break
         for each in records:
             digest.update(msgspec.msgpack.encode(each))
-            marks.append(mark_of(each["value"], each["key"], each["headers"].get(HEADER)))
+            marks.append(record_digest(each["value"], each["key"], each["headers"].get(HEADER)))
     return ServedRecords(start, marks, digest.digest())

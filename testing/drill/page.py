@@ -15,7 +15,7 @@ from typing import Final
 
 from .drill import Report
 from .faults import FAULTS
-from .timeline import OUTAGE_S, STYLE, timeline
+from .timeline import OUTAGE_S, STYLE, render_timeline
 
 VIOLATIONS_SHOWN: Final = 20
 _NODE_PAGE: Final = Path(__file__).parents[2] / "node" / "ui"
@@ -34,9 +34,9 @@ def page_of(report: Report, command: str) -> str:
             f'<body><main><section class="verdict"><h1><i class="dot {_DOTS[verdict]}"></i>',
             f"<span>{verdict}: {escape(violations_text(report))}</span></h1>",
             f"<p>{operations_text(report)}</p></section>",
-            *_violations(report),
-            timeline(report),
-            *_faults(report),
+            *_render_violations(report),
+            render_timeline(report),
+            *_render_faults(report),
             f'<p class="hint">{report.began_at:%d %B %Y, %H:%M %Z}. Again: ',
             f"<code>{escape(command)}</code></p>",
             "</main></body></html>",
@@ -68,14 +68,14 @@ def _styles() -> str:
         (_NODE_PAGE / "styles" / f"{name}.css").read_text() for name in ("base", "parts", "views")
     )
 
-    def with_font(found: re.Match[str]) -> str:
+    def inline_font(found: re.Match[str]) -> str:
         font = b64encode((_NODE_PAGE / "vendor" / found[1]).read_bytes()).decode()
         return f"url(data:font/woff2;base64,{font})"
 
-    return re.sub(r'url\("\.\./vendor/(.*?)"\)', with_font, text) + STYLE
+    return re.sub(r'url\("\.\./vendor/(.*?)"\)', inline_font, text) + STYLE
 
 
-def _violations(report: Report) -> Iterator[str]:
+def _render_violations(report: Report) -> Iterator[str]:
     if report.violations:
         yield "<section><h2>What is wrong</h2><ul>"
         for kind, text in report.violations[:VIOLATIONS_SHOWN]:
@@ -86,7 +86,7 @@ def _violations(report: Report) -> Iterator[str]:
         yield "</section>"
 
 
-def _faults(report: Report) -> Iterator[str]:
+def _render_faults(report: Report) -> Iterator[str]:
     yield '<section><h2>Faults</h2><div class="scroll"><table><thead><tr><td></td><th>Fault</th>'
     yield '<th>What it is</th><th>On</th><th class="number">At</th>'
     yield '<th class="number">Nothing acknowledged for</th></tr></thead><tbody>'

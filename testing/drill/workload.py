@@ -19,7 +19,7 @@ from math import inf
 from typing import Any, Final, TypeAlias
 
 from .client import ObservedClient
-from .observations import Append, Observations, mark_of
+from .observations import Append, Observations, record_digest
 
 Workload: TypeAlias = Callable[[Sequence[str], Observations], Awaitable[None]]
 """A function that uses the nodes at these URLs until it finishes or is cancelled."""
@@ -99,7 +99,7 @@ def _record_ack(line: bytes, seen: Observations) -> None:
         sys.stderr.buffer.write(line)
         return
     # Its start time is unknown.
-    seen.append(stream, Append([mark_of(value, key)], -inf)).acknowledged(offset, seen.now())
+    seen.append(stream, Append([record_digest(value, key)], -inf)).acknowledged(offset, seen.now())
 
 
 async def _terminate(process: asyncio.subprocess.Process) -> None:

@@ -53,10 +53,14 @@ class _ShortRepr(reprlib.Repr):
                 return f"{value.group} at {value.stream}[{value.offset}]"
             case bytes():
                 return super().repr_instance(value[:100], level)
-        return "done" if value is None or hasattr(value, "__dataclass_fields__") else _kind(value)
+        return (
+            "done"
+            if value is None or hasattr(value, "__dataclass_fields__")
+            else _describe_value(value)
+        )
 
 
-def _kind(value: object) -> str:
+def _describe_value(value: object) -> str:
     """Return a description of a value without memory addresses, which differ between runs."""
     return repr(value) if isinstance(value, float | bool) else type(value).__name__
 
@@ -91,12 +95,12 @@ def _traced(
     return call
 
 
-def _call_of(name: str) -> Callable[..., str]:
-    def words(_: object, *args: object, **options: object) -> str:
+def _call_formatter(name: str) -> Callable[..., str]:
+    def format_call(_: object, *args: object, **options: object) -> str:
         named = [f"{each}={_brief(options[each])}" for each in _OPTIONS_TRACED if options.get(each)]
         return f"{name}({', '.join([*map(_brief, args), *named])})"
 
-    return words
+    return format_call
 
 
 def _traced_take(
@@ -127,7 +131,7 @@ def install() -> None:
     """Wrap the client's methods. `Client` binds them when it is imported, so call this first."""
     replaced: list[tuple[type, str, object]] = [
         *(
-            (AsyncClient, name, _traced(getattr(AsyncClient, name), _call_of(name)))
+            (AsyncClient, name, _traced(getattr(AsyncClient, name), _call_formatter(name)))
             for name in TRACED
         ),
         (

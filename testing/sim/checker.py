@@ -97,7 +97,7 @@ class Checker:
     def _first_failure(self, checks: list[Check], *, is_last: bool) -> str | None:
         for check in checks:
             try:
-                if self._result(check) is False:
+                if self._run_check(check) is False:
                     return failure_of(check, None)
             except NotSimulated:
                 raise
@@ -109,7 +109,7 @@ class Checker:
                     return failure_of(check, error)
         return None
 
-    def _result(self, check: Check) -> object:
+    def _run_check(self, check: Check) -> object:
         log = self._async_log if check.is_async else self._log
         result = check.function(log) if check.takes_log else check.function()
         return self._runner.run(result) if asyncio.iscoroutine(result) else result

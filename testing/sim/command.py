@@ -134,7 +134,7 @@ def sim(
                 "--mode and --trace cannot be used with --app: see --faults, --history"
             )
         seeds = range(first, first + count) if seed is None else range(seed, seed + 1)
-        found = run_seeds(_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
+        found = run_seeds(_build_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
         again = ["cute", "sim", *(["--app", app] if app else ["--mode", WHOLE])]
         again += [*(["--faults", faults] if faults else []), *(["--for", period] if period else [])]
         return report(*found, shlex.join(again), history=history, as_json=as_json)
@@ -154,11 +154,11 @@ def sim(
             print(f"{played:,} of {count:,} seeds", file=sys.stderr, flush=True)
         if result.violations and not as_json:
             print(f"{name} {result.seed}: {result.violations[0]}", flush=True)
-    _print(tallies, time.monotonic() - started, as_json=as_json)
+    _print_tallies(tallies, time.monotonic() - started, as_json=as_json)
     return int(any(tally.failed for tally in tallies.values()))
 
 
-def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
+def _build_plan(app: str | None, faults: str | None, period: str | None) -> Plan:
     for library in ("greenlet",) if app else ("greenlet", "aiokafka"):
         if find_spec(library) is None:
             raise click.UsageError(f"missing {library}: install the package with its sim extra")
@@ -201,7 +201,7 @@ def _print_trace(modes: list[str], seed: int) -> int:
     return int(failed)
 
 
-def _print(tallies: dict[str, Tally], seconds: float, *, as_json: bool) -> None:
+def _print_tallies(tallies: dict[str, Tally], seconds: float, *, as_json: bool) -> None:
     played = sum(tally.seeds for tally in tallies.values())
     per_minute = round(60 * played / seconds)
     if as_json:

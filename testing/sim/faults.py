@@ -69,12 +69,12 @@ class Faults:
                 self._plan_next(kinds, chance.choice(gaps_s))
 
     def _plan_next(self, kinds: list[str], gap_s: float) -> None:
-        def strike_and_continue() -> None:
+        def inject_and_continue() -> None:
             if kernel.scheduler.now < self._begin_until:
                 self._inject_soon(self._chance.choice(kinds))
                 self._plan_next(kinds, gap_s)
 
-        kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_continue)
+        kernel.scheduler.after(self._chance.expovariate(1 / gap_s), inject_and_continue)
 
     def _plan_lasting(self, kind: str) -> None:
         """Inject one of the `LASTING_FAULTS` as soon as the cluster's state allows it."""
@@ -97,13 +97,13 @@ class Faults:
             kernel.log("restore: the backup is taken", "FAULT")
         self._last_until = max(self._last_until, at + DOWNTIME_S)
 
-        def strike() -> None:
+        def inject() -> None:
             self._log(f"{kind}: another cluster takes the addresses", at)
             replace()
             for node in self._cluster.nodes:
                 kernel.scheduler.after(DOWNTIME_S, node.start)
 
-        kernel.scheduler.at(at, strike)
+        kernel.scheduler.at(at, inject)
 
     def _inject_soon(self, kind: str) -> None:
         """Inject a fault now, or during the next fsync, which random timing would rarely hit."""

@@ -49,7 +49,7 @@ class SeedRun:
         self._report = report
         self._scratch = os.path.dirname(os.getcwd())
         self._history: deque[str] = deque(maxlen=LINES_MAX)
-        self._cluster = Cluster(self._node_failed)
+        self._cluster = Cluster(self._on_node_failure)
         self._sim = Sim(self, plan, seed, self._cluster)
         self._faults = Faults(self._cluster, self._sim._programs, Random(seed))
         self._checks = Process(tcp.add_machine("checks", "127.0.3.3"))
@@ -68,7 +68,7 @@ class SeedRun:
             scheduler.after(kernel.chance.uniform(0.0, 0.3), node.start)
         while not self._cluster.is_healthy():
             if scheduler.now > START_S:
-                self._node_failed("the cluster did not start")
+                self._on_node_failure("the cluster did not start")
             scheduler.run_until(scheduler.now + 0.1)
         for program in self._sim._programs:
             scheduler.after(kernel.chance.uniform(0.0, 0.5), program.start)
@@ -149,7 +149,7 @@ class SeedRun:
         verdict = Verdict.ERROR if isinstance(error, NotSimulated) else Verdict.FAIL
         self._end(verdict, f"{who}{user_code_line(error)}: {describe_error(error)}")
 
-    def _node_failed(self, what: str) -> NoReturn:
+    def _on_node_failure(self, what: str) -> NoReturn:
         self._end(Verdict.FAIL, f"a bug in Cute Logger, please report it: {what}")
 
     def _on_unsimulated_call(self, what: str, frame: FrameType | None = None) -> NoReturn:

@@ -100,7 +100,7 @@ async def test_responses_may_arrive_out_of_order(pool) -> None:
 
     async with ScriptedDoor(in_pairs) as node:
         answers = await asyncio.gather(ask(pool, node.url), ask(pool, node.url))
-    assert [each.shape()["first_offset"] for each in answers if each] == [1, 2]
+    assert [each.parse_body()["first_offset"] for each in answers if each] == [1, 2]
 
 
 async def test_connect_failure_counts_as_not_sent(pool) -> None:
@@ -182,7 +182,7 @@ async def test_late_response_is_discarded(pool) -> None:
             await ask(pool, node.url, timeout_s=0.05)
         second = await ask(pool, node.url)
     assert second is not None
-    assert second.shape()["first_offset"] == node.appends[1].request_id
+    assert second.parse_body()["first_offset"] == node.appends[1].request_id
 
 
 async def test_node_that_stops_reading_gets_no_more_appends(pool) -> None:

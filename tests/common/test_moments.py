@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.common.moments import (
     END_MS,
-    Local,
+    LocalTimeMode,
     moment_ms,
     moment_text,
     parse_moment,
@@ -62,17 +62,17 @@ def test_start_and_end_keywords_parse_as_times() -> None:
 
 
 def test_time_without_a_zone_is_local_when_allowed(in_berlin) -> None:
-    assert parse_moment("2026-01-31 13:00", Local.ALL) == NOON
+    assert parse_moment("2026-01-31 13:00", LocalTimeMode.ALL) == NOON
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0)
-    nine = parse_moment("9:00", Local.WORDS)
+    nine = parse_moment("9:00", LocalTimeMode.WORDS)
     assert nine == (today + timedelta(hours=9)).timestamp() * 1000
-    yesterday = parse_moment("yesterday", Local.WORDS)
+    yesterday = parse_moment("yesterday", LocalTimeMode.WORDS)
     assert yesterday == (today - timedelta(days=1)).timestamp() * 1000
     assert parse_moment("yesterday 09:00Z") % DAY_MS == 9 * 3_600_000
     for text, local in (
-        ("yesterday", Local.NONE),
-        ("9:00", Local.NONE),
-        ("2026-01-31", Local.WORDS),
+        ("yesterday", LocalTimeMode.NONE),
+        ("9:00", LocalTimeMode.NONE),
+        ("2026-01-31", LocalTimeMode.WORDS),
     ):
         with pytest.raises(ValueError, match="no time zone"):
             parse_moment(text, local)
@@ -81,13 +81,13 @@ def test_time_without_a_zone_is_local_when_allowed(in_berlin) -> None:
 @pytest.mark.parametrize("text", ["2026-03-29 02:30", "2026-10-25 02:30"])
 def test_nonexistent_or_ambiguous_local_time_is_refused(text, in_berlin) -> None:
     with pytest.raises(ValueError, match="clocks change"):
-        parse_moment(text, Local.ALL)
+        parse_moment(text, LocalTimeMode.ALL)
 
 
 @pytest.mark.parametrize("text", ["10m", "10 minutes", "1h30m"])
 def test_duration_without_a_minus_sign_gets_a_hint(text) -> None:
     with pytest.raises(ValueError, match=f"minus, as in -{text}"):
-        parse_moment(text, Local.ALL)
+        parse_moment(text, LocalTimeMode.ALL)
 
 
 NO_TIMES = ("", "soon", "01/31/2026", "1769860800.5", "-10", "-6M", "25:00", "1769860800000000")
@@ -96,7 +96,7 @@ NO_TIMES = ("", "soon", "01/31/2026", "1769860800.5", "-10", "-6M", "25:00", "17
 @pytest.mark.parametrize("text", NO_TIMES)
 def test_invalid_time_is_refused(text) -> None:
     with pytest.raises(ValueError, match=r"not a valid time|no unit|months|ms since"):
-        parse_moment(text, Local.ALL)
+        parse_moment(text, LocalTimeMode.ALL)
 
 
 def test_arguments_are_numbers_texts_and_datetimes_with_a_zone() -> None:

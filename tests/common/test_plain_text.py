@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client.transport.trust import load_ca_context
-from cute_logger.common.plain_text import PIECE_BYTES, NoPlainText, plain
+from cute_logger.common.plain_text import PIECE_BYTES, NotPlainText, plain
 from cute_logger.node.cli.certs.authority import Authority
 
 zipped = partial(gzip.compress, mtime=0)
@@ -62,7 +62,7 @@ def test_other_bytes_pass_through_unchanged(saved: bytes) -> None:
     ids=["cut short", "other bytes", "more behind it", "half a character", "zstd"],
 )
 def test_damaged_or_non_text_input_is_named_in_the_error(saved: bytes, reason: str) -> None:
-    with pytest.raises(NoPlainText, match=reason):
+    with pytest.raises(NotPlainText, match=reason):
         b"".join(plain([saved]))
 
 

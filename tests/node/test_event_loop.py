@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from cute_logger.node import event_loop
-from cute_logger.node.event_loop import StallStats, new_event_loop, stalls
+from cute_logger.node.event_loop import StallStats, new_event_loop, stall_stats
 from cute_logger.node.http.handlers.metrics import _event_loop_metrics
 
 
@@ -43,7 +43,7 @@ async def one_iteration(*callbacks) -> StallStats:
         asyncio.get_running_loop().call_soon(callback)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    return stalls()
+    return stall_stats()
 
 
 def test_stall_names_the_coroutine_and_shows_in_the_metrics(runner, clocks, caplog) -> None:

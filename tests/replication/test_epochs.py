@@ -94,7 +94,7 @@ def test_deleted_stream_epochs_are_bounded_and_barely_affect_other_streams() -> 
     for number in range(10 * AHEAD_MAX):
         name = f"s{number}"
         given = first.of(name, NOW)
-        first.note_deleted(name, given, NOW)
+        first.record_deletion(name, given, NOW)
         assert first.of(name, NOW) > given
         assert len(first.ahead) <= AHEAD_MAX
     assert first.of("other", NOW) <= FIRST + 10

@@ -25,7 +25,7 @@ from cute_logger.replication.raft.fence import apply_succession
 from cute_logger.replication.raft.members import Config, Member, Members, with_succession
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, Refusal, encode_frame
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.transport.admission import why_refused
+from cute_logger.replication.transport.admission import admission_refusal
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.node_mark import Succession
@@ -71,7 +71,7 @@ def test_cluster_fences_only_its_predecessors() -> None:
 
     def told(cluster_id: str) -> Succession | None:
         hello = Hello(PROTOCOL, "n2", cluster_id, None, "d", ("n2", 0), 1, "n1", NEWEST_LEVEL)
-        refusal = why_refused(hello, members)
+        refusal = admission_refusal(hello, members)
         assert refusal is not None
         return refusal.succession
 

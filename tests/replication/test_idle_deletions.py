@@ -80,7 +80,7 @@ def _removed_workers(leader: Leader) -> None:
 
 
 def _dead_letters(leader: Leader) -> None:
-    leader.deletions.note_use("s", 3 * IDLE_MS)
+    leader.deletions.record_use("s", 3 * IDLE_MS)
     assert leader.run(3 * IDLE_MS) is None
 
 
@@ -115,7 +115,7 @@ def test_clients_get_the_idle_time_to_return_after_an_outage(is_restarted: bool)
 def test_last_use_survives_restarts_that_do_not_keep_the_stream_forever() -> None:
     idle_ms, step_ms = 32 * GRACE_MS, GRACE_MS // 2
     leader = created(idle_ms)
-    leader.deletions.note_use("s", 3 * idle_ms)
+    leader.deletions.record_use("s", 3 * idle_ms)
     assert leader.run(3 * idle_ms, step_ms) is None
     unused_since = leader.applied.now
     for _ in range(20):

@@ -127,5 +127,5 @@ def test_forgotten_deletions_are_a_gap_only_for_patterns_that_may_match(
         indexes.append(applied.append(b"x", stream=name).index)
         applied(DeleteStream(name, 0))
     table, patterns = restarted(applied).machine.removals, Patterns(pattern)
-    assert (table.forgotten_in(patterns, 0, indexes[-1]) is not None) == may_have_lost
-    assert table.forgotten_in(patterns, indexes[2], indexes[-1]) is None
+    assert (table.summarize_evicted(patterns, 0, indexes[-1]) is not None) == may_have_lost
+    assert table.summarize_evicted(patterns, indexes[2], indexes[-1]) is None

@@ -7,7 +7,7 @@ import pytest
 
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import PROTOCOL, Hello
-from cute_logger.replication.transport.admission import why_refused
+from cute_logger.replication.transport.admission import admission_refusal
 
 ALL = Config.of(Member(name, name, 0, disk_id="") for name in ("n0", "n1", "n2"))
 
@@ -29,62 +29,62 @@ def hello(node: str, members_index: int) -> Hello:
 def test_leader_omitted_only_by_an_uncommitted_member_list_is_accepted(members: Members) -> None:
     """That leader would overwrite the uncommitted list, but cannot if it is rejected."""
     members.record_peer_config("n2", 2, ("n0", "n1", "n2"))
-    assert why_refused(hello("n0", 2), members) is None
+    assert admission_refusal(hello("n0", 2), members) is None
     before = members.changes
     members.mark_applied(7)
-    assert why_refused(hello("n0", 2), members) is not None
+    assert admission_refusal(hello("n0", 2), members) is not None
     assert members.changes > before, "its open connections would stay"
 
 
 def test_removed_node_is_rejected_before_the_removal_is_applied(members: Members) -> None:
     """A node that has just started does not know yet what is committed."""
-    refusal = why_refused(hello("n0", 2), members)
+    refusal = admission_refusal(hello("n0", 2), members)
     assert refusal is not None
     assert refusal.is_stranger
 
 
 def test_unknown_node_is_rejected(members: Members) -> None:
-    assert why_refused(hello("n9", 2), members) is not None
+    assert admission_refusal(hello("n9", 2), members) is not None
 
 
 def test_node_without_the_cluster_feature_level_gets_an_error(members: Members) -> None:
     members.feature_level = 2
-    refusal = why_refused(hello("n2", 2), members)
+    refusal = admission_refusal(hello("n2", 2), members)
     assert refusal is not None
     assert "newer build" in refusal.reason
-    assert why_refused(msgspec.structs.replace(hello("n2", 2), level=2), members) is None
+    assert admission_refusal(msgspec.structs.replace(hello("n2", 2), level=2), members) is None
 
 
 def test_node_cannot_vouch_for_its_own_membership(members: Members) -> None:
-    refusal = why_refused(hello("n9", 8), members)
+    refusal = admission_refusal(hello("n9", 8), members)
     assert refusal is not None
     assert not refusal.is_stranger, "it may be one: this node's list is older"
 
 
 def test_node_vouched_for_by_another_member_is_accepted(members: Members) -> None:
     members.record_peer_config("n2", 8, ("n1", "n2", "n9"))
-    assert why_refused(hello("n9", 8), members) is None
+    assert admission_refusal(hello("n9", 8), members) is None
     members.add(9, ALL)
     members.mark_applied(9)
-    assert why_refused(hello("n9", 10), members) is not None, "this node's own list is newer"
+    assert admission_refusal(hello("n9", 10), members) is not None, "this node's own list is newer"
 
 
 def test_older_member_list_restores_no_removed_node(members: Members) -> None:
     members.mark_applied(7)
     members.record_peer_config("n2", 2, ("n0", "n1", "n2"))
-    assert why_refused(hello("n0", 8), members) is not None
+    assert admission_refusal(hello("n0", 8), members) is not None
 
 
 def test_leaderless_node_accepts_an_unknown_node(members: Members) -> None:
     """All members that the node knew may have been replaced while it was down."""
     members.is_leaderless = True
-    assert why_refused(hello("n9", 8), members) is None
-    assert why_refused(hello("n9", 6), members) is not None
+    assert admission_refusal(hello("n9", 8), members) is None
+    assert admission_refusal(hello("n9", 6), members) is not None
 
 
 def test_leaderless_node_rejects_a_removed_node(members: Members) -> None:
     members.is_leaderless = True
     members.mark_applied(7)
-    assert why_refused(hello("n0", 8), members) is not None
+    assert admission_refusal(hello("n0", 8), members) is not None
     members.add(8, members.newest.put(Member("n0", "n0", 0)))
-    assert why_refused(hello("n0", 8), members) is None, "it was added again"
+    assert admission_refusal(hello("n0", 8), members) is None, "it was added again"

@@ -89,19 +89,19 @@ def test_each_node_knows_the_health_of_the_others(world: World) -> None:
 def test_connected_node_without_reports_counts_as_silent(world: World) -> None:
     world.introduce()
     world.pass_time(3)
-    assert world.nodes["n1"].is_heard("n2")
+    assert world.nodes["n1"].is_responsive("n2")
     del world.nodes["n2"]
     world.posted.clear()
     world.now += SILENT_S
     n1 = world.nodes["n1"]
-    assert not n1.is_heard("n2")
+    assert not n1.is_responsive("n2")
     assert n1.health_of("n2").disk_free_bytes is None
     assert n1.round_trip_ms("n2") is None
     assert n1.silence_s("n2") == pytest.approx(SILENT_S, abs=0.1)
 
 
 def test_node_that_never_identified_itself_is_ignored(world: World) -> None:
-    assert not world.nodes["n1"].is_heard("n2")
+    assert not world.nodes["n1"].is_responsive("n2")
 
 
 def test_builds_without_reports_get_none_and_count_while_connected(
@@ -111,11 +111,11 @@ def test_builds_without_reports_get_none_and_count_while_connected(
     world.pass_time(10)
     n1 = world.nodes["n1"]
     assert not world.posted
-    assert n1.is_heard("n2")
+    assert n1.is_responsive("n2")
     assert n1.silence_s("n2") is None
     assert n1.health_of("n2").uptime_ms is None
     world.broken.add("n2")
-    assert not n1.is_heard("n2")
+    assert not n1.is_responsive("n2")
 
 
 def test_node_learns_the_membership_from_a_peer(world: World) -> None:

@@ -245,7 +245,9 @@ class TestStaged:
         piece = self.pieces(fetched)[0]
         data = piece.read_bytes()
         batches = list(
-            LogScan(OS_FILES).segment(112, [FilePart(str(piece), 0, len(data))], known_durable=0)
+            LogScan(OS_FILES).scan_segment(
+                112, [FilePart(str(piece), 0, len(data))], known_durable=0
+            )
         )
         middle = batches[10]
         assert isinstance(middle, LocatedBatch)

@@ -27,7 +27,7 @@ from cute_logger.storage.indexes.values import (
     TRUE,
     Value,
     encode,
-    is_cut,
+    may_be_truncated,
     parse_literal,
     source_of,
     value_of,
@@ -74,7 +74,7 @@ def test_long_texts_are_cut_and_keep_their_order(one: bytes, other: bytes) -> No
     low, high = sorted((Value(TEXT, one), Value(TEXT, other)))
     assert encode(low) <= encode(high)
     assert len(encode(high)) <= TEXT_BYTES_MAX + 3
-    assert is_cut(low) or encode(low) != encode(high) or low == high
+    assert may_be_truncated(low) or encode(low) != encode(high) or low == high
 
 
 @pytest.mark.parametrize(
@@ -201,8 +201,8 @@ def test_integers_beyond_float64_share_the_entry_of_infinity() -> None:
     huge, largest = Value(NUMBER, 10**400), Value(NUMBER, 1.7976931348623157e308)
     assert encode(largest) < encode(huge) == encode(Value(NUMBER, math.inf))
     assert encode(Value(NUMBER, -(10**400))) == encode(Value(NUMBER, -math.inf))
-    assert is_cut(huge)
-    assert not is_cut(largest)
+    assert may_be_truncated(huge)
+    assert not may_be_truncated(largest)
 
 
 @pytest.mark.parametrize(

@@ -242,7 +242,7 @@ class Indexed:
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 
-    async def run_apart(self, job: Callable[[], T]) -> T:
+    async def run_cpu_bound(self, job: Callable[[], T]) -> T:
         return job()
 
     async def run_together(self, job: Callable[[], T]) -> T:

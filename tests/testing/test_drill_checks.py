@@ -13,11 +13,11 @@ from cute_logger.testing.drill.observations import (
     Observations,
     Read,
     ServedRecords,
-    mark_of,
+    record_digest,
 )
 from cute_logger.testing.sim.engine.checks.history import Outcome
 
-A, B, C, D = (mark_of(value) for value in (b"a", b"b", b"c", b"d"))
+A, B, C, D = (record_digest(value) for value in (b"a", b"b", b"c", b"d"))
 NODES = ("n1", "n2", "n3")
 
 

@@ -26,7 +26,14 @@ from ...backup.catalog import (
     time_text,
 )
 from ...backup.location import location_at
-from ..connect import client_of, connected_client, json_option, on_loop, server_option, urls_of
+from ..connect import (
+    async_command,
+    client_of,
+    connected_client,
+    json_option,
+    server_option,
+    urls_of,
+)
 from ..option_types import span_ms
 from ..output import byte_progress, print_json, print_table
 from .options import backup_json, report_errors, url_argument
@@ -52,7 +59,7 @@ backup.add_command(restore)
 backup.add_command(restore_stream)
 
 
-def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     keep_ms = None if value == "forever" else span_ms(ctx, param, value)
     if keep_ms is not None and keep_ms < UNUSED_S * 1000:
         raise click.BadParameter(
@@ -70,7 +77,7 @@ def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
 @click.option(
     "--keep",
     metavar="AGE",
-    callback=_keep_ms,
+    callback=_parse_keep_ms,
     help="Afterwards, remove this cluster's backups that are not needed to restore this far back,"
     " and the archive before them; such as 30d, at least 1d. Default: forever.",
 )
@@ -84,7 +91,7 @@ def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
 )
 @server_option
 @json_option
-@on_loop
+@async_command
 async def create(
     url: str, keep: int | None, predecessors: tuple[str, ...], server: str | None, as_json: bool
 ) -> None:
@@ -171,7 +178,7 @@ def _at_least_ms(minimum: int, text: str) -> Callable[[click.Context, click.Para
     help="Write a piece this often. A disaster loses about this much.",
 )
 @server_option
-@on_loop
+@async_command
 async def follow(url: str, keep: int, every: int, server: str | None) -> None:
     """Archive every change to URL until stopped, so that any moment can be restored.
 
@@ -204,7 +211,7 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
 
 @backup.command(epilog="Example: cute backup unfollow")
 @server_option
-@on_loop
+@async_command
 async def unfollow(server: str | None) -> None:
     """Stop monitoring the archive's lag, after `cute backup follow` was stopped permanently.
 
@@ -239,7 +246,9 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
                 damages.append(str(error))
         archives = archives_in(location, names)
     ranges = [row for archive in archives for row in _ranges_json(archive)]
-    damages += [archive.describe_hole(*hole) for archive in archives for hole in archive.holes()]
+    damages += [
+        archive.describe_hole(*hole) for archive in archives for hole in archive.missing_ranges()
+    ]
     if as_json:
         facts = {"backups": [backup_json(each) for each in found], "damages": damages}
         print_json(facts | ({"archive": ranges} if archives else {}))

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from cute_logger.common.moments import Local, moment_text, parse_position
+from cute_logger.common.moments import LocalTimeMode, moment_text, parse_position
 from cute_logger.storage.errors import FolderLocked, StorageError
 
 from ...backup.catalog import Backup, time_text
@@ -58,7 +58,7 @@ class RestorePointType(ParamType[RestorePoint]):
         if isinstance(value, RestorePoint):
             return value
         try:
-            timestamp = parse_position(value, Local.ALL)
+            timestamp = parse_position(value, LocalTimeMode.ALL)
         except ValueError as error:
             stream, _, offset = value.partition(":")
             if STREAM_NAME.fullmatch(stream) and re.fullmatch("[0-9]{1,18}", offset, re.ASCII):

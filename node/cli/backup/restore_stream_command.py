@@ -15,7 +15,7 @@ from ...backup.catalog import time_text
 from ...backup.location import location_at
 from ...backup.owners import InvalidChoice
 from ...backup.point_in_time import RestorePoint
-from ..connect import connected_client, is_pattern, json_option, on_loop, server_option
+from ..connect import async_command, connected_client, is_pattern, json_option, server_option
 from ..output import byte_progress, print_json, print_table
 from .options import RestorePointType, report_errors, url_argument
 from .owners import chosen_owner, owner_option
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 @owner_option
 @server_option
 @json_option
-@on_loop
+@async_command
 async def restore_stream(
     url: str,
     stream: str,
@@ -103,7 +103,7 @@ async def restore_stream(
     errors = [str(each) for each in results if isinstance(each, StorageError)]
     if not as_json:
         for each in restored:
-            _print(each, positions)
+            _print_restored(each, positions)
     elif is_pattern(stream):
         print_json(
             {"streams": [_result_json(each, positions) for each in restored], "errors": errors}
@@ -118,7 +118,9 @@ def _warn(text: str) -> None:
     click.echo(f"warning: {text}", err=True)
 
 
-def _groups(restored: RestoredStream, positions: _Positions) -> list[tuple[str, GroupPosition]]:
+def _groups_with_positions(
+    restored: RestoredStream, positions: _Positions
+) -> list[tuple[str, GroupPosition]]:
     """Return the restored stream's groups, each with its position in the cluster."""
     keys = (
         (group, each.name)
@@ -131,7 +133,7 @@ def _groups(restored: RestoredStream, positions: _Positions) -> list[tuple[str, 
 def _result_json(restored: RestoredStream, positions: _Positions) -> dict[str, Any]:
     placed = {(one.group, each.name): one for each in restored.partitions for one in each.groups}
     groups = []
-    for group, each in _groups(restored, positions):
+    for group, each in _groups_with_positions(restored, positions):
         one = placed.get((group, each.stream))
         offset, opened = (one.offset, one.open) if one else (each.offset, ())
         groups.append({"group": group, "stream": each.stream, "offset": offset, "open": opened})
@@ -145,7 +147,7 @@ def _result_json(restored: RestoredStream, positions: _Positions) -> dict[str, A
     }
 
 
-def _print(restored: RestoredStream, positions: _Positions) -> None:
+def _print_restored(restored: RestoredStream, positions: _Positions) -> None:
     """Print what was restored, and where its groups are in the cluster."""
     count, when = sum(each.records for each in restored.partitions), time_text(restored.timestamp)
     is_repeat = count and all(each.was_there and not each.groups for each in restored.partitions)
@@ -156,7 +158,7 @@ def _print(restored: RestoredStream, positions: _Positions) -> None:
         print(f"restored {records} to {restored.name}, as of {when}")
     if restored.lifted:
         print(f"unlike the original, it has no {' or '.join(restored.lifted)}")
-    if groups := _groups(restored, positions):
+    if groups := _groups_with_positions(restored, positions):
         print("groups are at:" if is_repeat else "groups resume at:")
         rows = [(group, each.stream, each.offset, each.lag) for group, each in groups]
         print_table(("GROUP", "STREAM", "OFFSET", "BEHIND"), rows)

@@ -60,7 +60,7 @@ async def run_assignment(
     results.
     """
     share = Share()
-    targets = _targets(assignment, open_target)
+    targets = _open_targets(assignment, open_target)
     try:
         start = await started()
         begin = start + assignment.case.warm_up_s
@@ -76,7 +76,7 @@ async def run_assignment(
     return share
 
 
-def _targets(assignment: Assignment, open_target: OpenTarget) -> list[Target]:
+def _open_targets(assignment: Assignment, open_target: OpenTarget) -> list[Target]:
     """Open the worker's clients: one shared by all producers, or one per reader, as real
     applications would.
     """
@@ -111,7 +111,9 @@ class _Load:
         elif kind is Kind.FIXED_RATE:
             await self._append_at_rate(targets[0])
         else:
-            produce = self._append_sequentially if kind is Kind.ONE_IN_FLIGHT else self._pipeline
+            produce = (
+                self._append_sequentially if kind is Kind.ONE_IN_FLIGHT else self._send_pipelined
+            )
             await asyncio.gather(*(produce(targets[0], stream) for stream in streams))
 
     async def _append_sequentially(self, target: Target, stream: str) -> None:
@@ -129,16 +131,16 @@ class _Load:
             self._share.fail(failure)
             await asyncio.sleep(0.01)
             return
-        self._count(1, since, time.monotonic() - since)
+        self._count_records(1, since, time.monotonic() - since)
 
-    def _count(self, records: int, at: float, latency_s: float) -> None:
+    def _count_records(self, records: int, at: float, latency_s: float) -> None:
         """Add records to the total, and to the results if `at` is in the measurement window."""
         self._share.total += records
         if self._window.has(at):
             self._share.records += records
             self._share.latencies.add(latency_s)
 
-    async def _pipeline(self, target: Target, stream: str) -> None:
+    async def _send_pipelined(self, target: Target, stream: str) -> None:
         """Send values as fast as possible until the measurement window ends or, if the assignment
         sets `records`, until that many are sent.
         """
@@ -159,14 +161,14 @@ class _Load:
         """
         since = time.monotonic() if due is None else due
 
-        def acknowledged(failure: BaseException | None) -> None:
+        def on_ack(failure: BaseException | None) -> None:
             if failure is not None:
                 self._share.fail(failure, len(values))
                 return
             now = time.monotonic()
-            self._count(len(values), now if due is None else due, now - since)
+            self._count_records(len(values), now if due is None else due, now - since)
 
-        await sender.send(values, acknowledged)
+        await sender.send(values, on_ack)
 
     async def _append_at_rate(self, target: Target) -> None:
         """Append at fixed times, whether or not earlier appends are done."""
@@ -175,7 +177,7 @@ class _Load:
         under_way = asyncio.Semaphore(IN_FLIGHT_MAX)
         tasks: set[asyncio.Task[None]] = set()
 
-        def done(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             tasks.discard(task)
             under_way.release()
 
@@ -185,7 +187,7 @@ class _Load:
             await under_way.acquire()
             task = asyncio.create_task(self._append(target, stream, next(values), due))
             tasks.add(task)
-            task.add_done_callback(done)
+            task.add_done_callback(on_done)
         await asyncio.gather(*tasks)
 
     async def _produce_for_tail(self, target: Target) -> None:
@@ -213,7 +215,7 @@ class _Load:
                     now = time.monotonic()
                     for value in values:
                         (due,) = _DUE.unpack_from(value)
-                        self._count(1, due, now - due)
+                        self._count_records(1, due, now - due)
                     missing -= len(values)
                     if missing <= 0:
                         return

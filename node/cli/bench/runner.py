@@ -43,14 +43,16 @@ async def measure(
     The case's streams are created through `admin`, and deleted afterwards even on failure. `begins`
     is called when all workers are ready, just before they start. Raises WorkerFailed, TimeoutError.
     """
-    async with _streams(case, admin) as streams:
+    async with _temporary_streams(case, admin) as streams:
         fill = prefill_assignment(case, servers, streams)
         if fill is not None:
-            share = (await _run([fill], worker, FILL_S))[0]
+            share = (await _run_workers([fill], worker, FILL_S))[0]
             if share.errors:
                 raise WorkerFailed(f"could not append the records to read: {share.error}")
         assignments = assignments_of(case, servers, streams)
-        shares = await _run(assignments, worker, case.warm_up_s + case.seconds + END_S, begins)
+        shares = await _run_workers(
+            assignments, worker, case.warm_up_s + case.seconds + END_S, begins
+        )
         return aggregate_counts(
             case,
             [
@@ -61,7 +63,7 @@ async def measure(
 
 
 @asynccontextmanager
-async def _streams(case: Case, admin: Target) -> AsyncIterator[list[str]]:
+async def _temporary_streams(case: Case, admin: Target) -> AsyncIterator[list[str]]:
     run = secrets.token_hex(4)
     created: list[str] = []
     try:
@@ -74,14 +76,14 @@ async def _streams(case: Case, admin: Target) -> AsyncIterator[list[str]]:
             await admin.remove(stream)
 
 
-async def _run(
+async def _run_workers(
     assignments: Sequence[Assignment],
     command: Sequence[str],
     timeout_s: float,
     begins: Callable[[], None] = lambda: None,
 ) -> list[Share]:
     """Run each assignment in a process of its own. Raises WorkerFailed, TimeoutError."""
-    workers = [await _start(command) for _ in assignments]
+    workers = [await _start_worker(command) for _ in assignments]
     try:
         async with asyncio.timeout(READY_S):
             for worker, assignment in zip(workers, assignments, strict=True):
@@ -103,7 +105,7 @@ async def _run(
         await asyncio.gather(*(worker.wait() for worker in workers))
 
 
-async def _start(command: Sequence[str]) -> asyncio.subprocess.Process:
+async def _start_worker(command: Sequence[str]) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.PIPE,

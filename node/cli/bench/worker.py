@@ -29,12 +29,14 @@ def serve(open_target: OpenTarget) -> None:
     """Read an assignment from stdin, run it, and print the results as JSON."""
     assignment = Assignment.from_dict(json.loads(sys.stdin.readline()))
 
-    async def started() -> float:
+    async def wait_for_start() -> float:
         print("ready", flush=True)
         return float(await asyncio.to_thread(sys.stdin.readline))
 
-    with asyncio.Runner(loop_factory=_precise_loop if _is_paced(assignment) else None) as runner:
-        share = runner.run(run_assignment(assignment, open_target, started))
+    with asyncio.Runner(
+        loop_factory=_new_precise_loop if _is_paced(assignment) else None
+    ) as runner:
+        share = runner.run(run_assignment(assignment, open_target, wait_for_start))
     print(json.dumps(share.to_dict()), flush=True)
 
 
@@ -42,7 +44,7 @@ def _is_paced(assignment: Assignment) -> bool:
     return assignment.role == "produce" and assignment.kind in (Kind.FIXED_RATE, Kind.TAIL)
 
 
-def _precise_loop() -> asyncio.AbstractEventLoop:
+def _new_precise_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop that uses select(), since epoll rounds timeouts up to whole
     milliseconds.
     """

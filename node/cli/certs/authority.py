@@ -51,7 +51,7 @@ class Authority:
         name = _x509_name("Cute Logger CA")
         use = _key_usage(signs_certificates=True)
         builder = (
-            _builder(name, name, key, datetime.now(UTC) + timedelta(days=CA_DAYS))
+            _certificate_builder(name, name, key, datetime.now(UTC) + timedelta(days=CA_DAYS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(use, critical=True)
         )
@@ -80,7 +80,7 @@ class Authority:
     def files(self) -> dict[str, bytes]:
         return {
             "ca.pem": self.certificate.public_bytes(Encoding.PEM),
-            "ca-key.pem": _pem(self._key),
+            "ca-key.pem": _key_pem(self._key),
         }
 
     def issue_certificate(self, node: str, hosts: Iterable[str], days: int) -> dict[str, bytes]:
@@ -92,13 +92,13 @@ class Authority:
         hosts = {*hosts}
         if hosts & LOOPBACK:
             hosts |= LOOPBACK
-        names = [x509.UniformResourceIdentifier(NODE_URI + node), *map(_host, sorted(hosts))]
+        names = [x509.UniformResourceIdentifier(NODE_URI + node), *map(_x509_host, sorted(hosts))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         end = min(datetime.now(UTC) + timedelta(days=days), self.certificate.not_valid_after_utc)
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         certificate = (
-            _builder(_x509_name(node), self.certificate.subject, key, end)
+            _certificate_builder(_x509_name(node), self.certificate.subject, key, end)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -108,7 +108,7 @@ class Authority:
         )
         return {
             f"{node}.pem": certificate.public_bytes(Encoding.PEM),
-            f"{node}-key.pem": _pem(key),
+            f"{node}-key.pem": _key_pem(key),
         }
 
 
@@ -149,7 +149,7 @@ def write(folder: Path, files: Mapping[str, bytes]) -> None:
         new.replace(old)
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, end: datetime
 ) -> x509.CertificateBuilder:
     public = key.public_key()
@@ -183,13 +183,13 @@ def _x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _host(host: str) -> x509.GeneralName:
+def _x509_host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
         return x509.DNSName(host)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     text: bytes = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return text

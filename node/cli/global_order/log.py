@@ -51,12 +51,14 @@ async def read_global_order(
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
-        pages = _pages(client, streams, start, stop, last, order="desc", **options)
+        pages = _read_pages(client, streams, start, stop, last, order="desc", **options)
         newest, _ = await _first_records(pages, last)
         yield None, newest if is_reverse else newest[::-1]
         return
     order = "desc" if is_reverse else "asc"
-    pages = _pages(client, streams, start, stop, count_max or PAGE_RECORDS, order=order, **options)
+    pages = _read_pages(
+        client, streams, start, stop, count_max or PAGE_RECORDS, order=order, **options
+    )
     async with aclosing(pages):
         async for page in pages:
             yield None, page.records
@@ -74,7 +76,7 @@ async def tail_global_order(
     new records as they arrive.
     """
     await warn_of_unmatched(client, streams)
-    options: dict[str, Any] = {**filters, **_range(start, None)}
+    options: dict[str, Any] = {**filters, **_range_options(start, None)}
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
         newest, end = await _newest_records(
@@ -114,7 +116,7 @@ async def index_at(client: AsyncClient, streams: str, position: Position) -> int
     return (newest[-1].index or 1) - 1 if newest else end
 
 
-def _range(start: Position, stop: Position | None) -> dict[str, Any]:
+def _range_options(start: Position, stop: Position | None) -> dict[str, Any]:
     options: dict[str, Any] = {
         "after": max(0, (start.offset or 0) - 1),
         "timestamp": start.timestamp,
@@ -126,7 +128,7 @@ def _range(start: Position, stop: Position | None) -> dict[str, Any]:
     return options
 
 
-async def _pages(
+async def _read_pages(
     client: AsyncClient,
     streams: str,
     start: Position,
@@ -138,7 +140,7 @@ async def _pages(
     since, until = start.timestamp or None, None if stop is None else stop.timestamp
     is_timed = (since, until) != (None, None)
     size = min(PAGE_RECORDS, max(size, TIMED_PAGE_RECORDS) if is_timed else size)
-    options |= _range(start, stop)
+    options |= _range_options(start, stop)
     options |= {"from_time": since, "to_time": until}
     cut, later = inf, 0
     if until is not None:
@@ -166,7 +168,7 @@ async def _newest_records(
     """Return the `count` newest records, newest first, and the last Raft index that the read
     covered.
     """
-    pages = _pages(client, streams, Position(), None, count, order="desc", **options)
+    pages = _read_pages(client, streams, Position(), None, count, order="desc", **options)
     return await _first_records(pages, count)
 
 

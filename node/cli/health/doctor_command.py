@@ -20,10 +20,10 @@ from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import load_ca_context, system_tls_context
 
-from ..connect import client_of, json_option, on_loop, server_option, urls_of
+from ..connect import async_command, client_of, json_option, server_option, urls_of
 from ..output import print_json
 from .findings import Finding, Survey, diagnose, notes
-from .quorum import spare_count, voters_of
+from .quorum import tolerable_failures, voters_of
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ RESPONSE_S: Final = 2.0
 @click.command(epilog="Example: cute doctor --server http://10.0.0.1:8101")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def doctor(server: str | None, as_json: bool) -> int:
     """Check the cluster's health and list any problems, most serious first.
 
@@ -69,7 +69,7 @@ def report_of(survey: Survey) -> dict[str, object]:
     return {
         "verdict": VERDICTS[_exit_code(findings)],
         "leader": info.leader if info is not None else None,
-        "may_fail": max(0, spare_count(info)) if info is not None else 0,
+        "may_fail": max(0, tolerable_failures(info)) if info is not None else 0,
         "findings": [asdict(finding) for finding in findings],
         "notes": [asdict(note) for note in notes(survey)],
     }
@@ -79,7 +79,7 @@ def _summary(info: ClusterInfo | None, findings: list[Finding]) -> str:
     if info is None or info.leader is None:
         return "nothing can be appended"
     there = sum(node.connected for node in voters_of(info))
-    spare = max(0, spare_count(info))
+    spare = max(0, tolerable_failures(info))
     return (
         f"{info.leader} leads, {there} of {len(voters_of(info))} voters are there, {spare} may fail"
     )

@@ -13,7 +13,7 @@ from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.removed_jobs import TRIMMED
 from cute_logger.common.units import approx_duration, approx_size
 
-from .quorum import majority_of, spare_count, voters_of
+from .quorum import majority_of, tolerable_failures, voters_of
 
 CLOCK_OFF_MS: Final = 1_000
 FSYNC_SLOW_MS: Final = 100
@@ -78,7 +78,7 @@ def diagnose(survey: Survey) -> list[Finding]:
             Finding("unreachable", f"no node responds: {tried}", _runbook_for(tried), is_down=True)
         ]
     info = survey.best_view()
-    clusters = [*other_clusters(survey, info)]
+    clusters = [*other_cluster_findings(survey, info)]
     if info.fenced_by is not None:
         return clusters
     own = {url: view for url, view in survey.views.items() if not _is_foreign(view, info)}
@@ -90,7 +90,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *clusters,
         *_disk_findings(info),
         *_silent_node_findings(survey, info),
-        *(_joining_findings(info) if spare_count(info) <= 0 else ()),
+        *(_joining_findings(info) if tolerable_failures(info) <= 0 else ()),
         *_link_findings(survey, info),
         *_tls_file_findings(survey),
         *_certificate_findings(survey),
@@ -110,7 +110,7 @@ def _is_foreign(view: ClusterInfo, info: ClusterInfo) -> bool:
     return None not in (view.cluster_id, info.cluster_id) and view.cluster_id != info.cluster_id
 
 
-def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+def other_cluster_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     """Yield findings about fenced nodes, and about nodes that belong to a different cluster than
     the one `info` describes.
     """
@@ -152,7 +152,7 @@ def _removed_job_findings(info: ClusterInfo) -> Iterator[Finding]:
 
 def notes(survey: Survey) -> Iterator[Finding]:
     """Yield the findings that do not affect the verdict."""
-    if survey.views and spare_count(info := survey.best_view()) > 0:
+    if survey.views and tolerable_failures(info := survey.best_view()) > 0:
         yield from _joining_findings(info)
     if survey.views:
         yield from _two_voter_findings(survey.best_view())
@@ -160,7 +160,7 @@ def notes(survey: Survey) -> Iterator[Finding]:
         for stream, problems in view.log_problems.items():
             reason = f"logs sent to {view.node} for the stream {stream} had {problems}"
             yield Finding("log_lines", reason, "log-lines", view.node, url)
-    yield from group_gaps(survey.groups)
+    yield from group_gap_findings(survey.groups)
     if survey.views:
         yield from _verification_notes(survey.best_view())
 
@@ -176,7 +176,7 @@ def _two_voter_findings(info: ClusterInfo) -> Iterator[Finding]:
         yield Finding("two_voters", reason, "peer-down")
 
 
-def group_gaps(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
+def group_gap_findings(groups: Sequence[GroupInfo]) -> Iterator[Finding]:
     """Yield a note for each gap: an unused group has such a gap forever."""
     for group in groups:
         for name in group.gaps:
@@ -257,7 +257,7 @@ def _runbook_for(failure: str) -> str:
 
 
 def _silent_node_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
-    spare = spare_count(info)
+    spare = tolerable_failures(info)
     more = "no further failure can be tolerated" if spare <= 0 else f"{spare} more can fail"
     for node in info.nodes:
         if not node.connected:
@@ -278,7 +278,7 @@ def _silent_node_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding
 
 def _joining_findings(info: ClusterInfo) -> Iterator[Finding]:
     """Yield a finding for each future voter that is catching up, as after a restore."""
-    effect = "; no failure can be tolerated until then" if spare_count(info) <= 0 else ""
+    effect = "; no failure can be tolerated until then" if tolerable_failures(info) <= 0 else ""
     for node in info.nodes:
         if node.connected and node.becomes_voter:
             reason = f"{node.id} is catching up, and has no vote yet{effect}"
@@ -336,7 +336,7 @@ def _issuer_findings(survey: Survey) -> Iterator[Finding]:
                 which = (
                     "the CA certificate" if setting == "tls_ca" else "a certificate of the chain"
                 )
-                reason = f"{which} in {setting} of {view.node} {_expiry(end_ms)}"
+                reason = f"{which} in {setting} of {view.node} {_expiry_text(end_ms)}"
                 yield Finding("certificate_chain", reason, "certificates", view.node, url)
 
 
@@ -346,13 +346,13 @@ def _token_findings(survey: Survey) -> Iterator[Finding]:
     }
     for name in sorted(ends, key=ends.__getitem__):
         reason = (
-            f"the token {name} is in use and {_expiry(ends[name])}: give its clients a new one,"
-            f" then run `cute token revoke {name}`"
+            f"the token {name} is in use and {_expiry_text(ends[name])}: give its clients a new"
+            f" one, then run `cute token revoke {name}`"
         )
         yield Finding("token_expires", reason, "root-token")
 
 
-def _expiry(end_ms: int) -> str:
+def _expiry_text(end_ms: int) -> str:
     left_ms = end_ms - int(time.time() * 1000)
     span = approx_duration(abs(left_ms))
     return f"expires in {span}" if left_ms > 0 else f"expired {span} ago"
@@ -378,7 +378,7 @@ def _verification_findings(info: ClusterInfo) -> Iterator[Finding]:
         age = approx_duration(max(0, now_ms - info.verify_failed_at))
         yield Finding("backup_damaged", f"`cute backup verify` found damage {age} ago", "backups")
     elif info.verified_at is not None and now_ms - info.verified_at > VERIFIED_OLD_MS:
-        yield Finding("verification_old", _last_verified(info.verified_at), "backups")
+        yield Finding("verification_old", _last_verified_text(info.verified_at), "backups")
 
 
 def _verification_notes(info: ClusterInfo) -> Iterator[Finding]:
@@ -388,10 +388,10 @@ def _verification_notes(info: ClusterInfo) -> Iterator[Finding]:
         reason = "no backup has been proven restorable: schedule `cute backup verify`"
         yield Finding("never_verified", reason, "backups")
     else:
-        yield Finding("verified", _last_verified(info.verified_at), "backups")
+        yield Finding("verified", _last_verified_text(info.verified_at), "backups")
 
 
-def _last_verified(at_ms: int) -> str:
+def _last_verified_text(at_ms: int) -> str:
     age = approx_duration(max(0, int(time.time() * 1000) - at_ms))
     return f"the backups were last proven restorable {age} ago"
 

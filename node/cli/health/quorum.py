@@ -16,7 +16,7 @@ def majority_of(info: ClusterInfo) -> int:
     return len(voters_of(info)) // 2 + 1
 
 
-def spare_count(info: ClusterInfo) -> int:
+def tolerable_failures(info: ClusterInfo) -> int:
     """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
     return sum(node.connected for node in voters_of(info)) - majority_of(info)
 
@@ -29,14 +29,14 @@ class Verdict:
     reason: str
 
 
-def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
+def stop_verdict(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
     """Decide from the leader's status `info` whether `node` can stop without loss of the quorum.
 
     A voter that has not replicated up to `commit_index` does not count towards the quorum.
     """
     member = next((each for each in info.nodes if each.id == node), None)
     if member is None:
-        return Verdict(False, f"there is no {node}, only {_names(info.nodes)}")
+        return Verdict(False, f"there is no {node}, only {_join_ids(info.nodes)}")
     if member.role != "voter":
         return Verdict(True, f"{node} has no vote")
     if not member.connected:
@@ -50,8 +50,8 @@ def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
         return Verdict(
             True, f"{ready} others have everything, {majority_of(info)} are needed{handing}"
         )
-    reasons = [f"{_names(silent)} cannot be reached"] if silent else []
-    reasons += [f"{_names(behind)} has yet to catch up"] if behind else []
+    reasons = [f"{_join_ids(silent)} cannot be reached"] if silent else []
+    reasons += [f"{_join_ids(behind)} has yet to catch up"] if behind else []
     return Verdict(
         False,
         f"without {node} appends would stop: {majority_of(info)} voters are needed, and "
@@ -59,5 +59,5 @@ def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
     )
 
 
-def _names(nodes: list[NodeInfo]) -> str:
+def _join_ids(nodes: list[NodeInfo]) -> str:
     return ", ".join(node.id for node in nodes)

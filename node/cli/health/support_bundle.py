@@ -25,7 +25,7 @@ from cute_logger.replication.levels import build_version
 
 from ....client.transport.endpoints import without_password
 from ...config import SETTINGS
-from ..connect import connected_client, on_loop, server_option, urls_of
+from ..connect import async_command, connected_client, server_option, urls_of
 from ..option_types import LocalPath
 from .doctor_command import report_of, survey_cluster, tls_context
 from .findings import Survey
@@ -52,7 +52,7 @@ RESPONSE_S: Final = 5.0
     help="A node's configuration file; repeatable.",
 )
 @server_option
-@on_loop
+@async_command
 async def support_bundle(
     file: str | None, logs: tuple[str, ...], configs: tuple[str, ...], server: str | None
 ) -> None:
@@ -65,29 +65,29 @@ async def support_bundle(
     survey = await survey_cluster(urls_of(server))
     found: dict[str, bytes] = {
         "about.txt": f"cute {build_version()}, Python {sys.version}\n".encode(),
-        "doctor.json": _json(report_of(survey)),
-        "streams.json": _json(await _streams(server)),
+        "doctor.json": _encode_json(report_of(survey)),
+        "streams.json": _encode_json(await _fetch_streams(server)),
     }
     given = {without_password(url): url for url in urls_of(server)}
     for url, answer in _responses(survey).items():
         name = url.split("//")[-1].replace(":", "-").replace("/", "-")
-        found[f"{name}/cluster.json"] = _json(answer)
+        found[f"{name}/cluster.json"] = _encode_json(answer)
         found[f"{name}/metrics.txt"] = await _fetch_url(f"{given.get(url, url)}/metrics")
     for path in configs:
-        found[f"settings/{Path(path).name}"] = _json(_settings(path))
+        found[f"settings/{Path(path).name}"] = _encode_json(_read_settings(path))
     for path in logs:
         found[f"logs/{Path(path).name}"] = _file_tail(path)
     if not logs:
-        found["logs/journal.txt"] = await _journal()
+        found["logs/journal.txt"] = await _read_journal()
     target = file or time.strftime("cute-support-%Y%m%d-%H%M%S.tar.gz", time.gmtime())
-    print(f"{_write(target, found)}: {len(found)} files, no records, no secrets")
+    print(f"{_write_bundle(target, found)}: {len(found)} files, no records, no secrets")
 
 
 def _responses(survey: Survey) -> dict[str, Any]:
     return {url: asdict(view) for url, view in survey.views.items()} | dict(survey.failures)
 
 
-async def _streams(server: str | None) -> Any:
+async def _fetch_streams(server: str | None) -> Any:
     try:
         async with connected_client(server) as client:
             return [asdict(stream) for stream in await client.streams(timeout=RESPONSE_S)]
@@ -110,7 +110,7 @@ async def _fetch_url(url: str) -> bytes:
         return f"{shown}: {error!r}\n".replace(url, shown).encode()
 
 
-def _settings(path: str) -> dict[str, object]:
+def _read_settings(path: str) -> dict[str, object]:
     """Return the known settings in this file."""
     try:
         given = tomllib.loads(read_plain(path).decode())
@@ -126,7 +126,7 @@ def _file_tail(path: str) -> bytes:
         return log.read()
 
 
-async def _journal() -> bytes:
+async def _read_journal() -> bytes:
     program = shutil.which("journalctl")
     if program is None:
         return b"journalctl not found: pass log files with --log\n"
@@ -135,11 +135,11 @@ async def _journal() -> bytes:
     return (await process.communicate())[0][-LOG_BYTES_MAX:]
 
 
-def _json(value: object) -> bytes:
+def _encode_json(value: object) -> bytes:
     return json.dumps(value, indent=2, ensure_ascii=False).encode()
 
 
-def _write(target: str, found: dict[str, bytes]) -> str:
+def _write_bundle(target: str, found: dict[str, bytes]) -> str:
     """Write the bundle, and return its absolute path."""
     with tarfile.open(target, "x:gz") as bundle:
         for name, content in found.items():

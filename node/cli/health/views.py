@@ -24,13 +24,13 @@ for a TLS handshake with a distant site.
 """
 
 
-class _OneNode(ClusterCalls):
+class _SingleNodeClient(ClusterCalls):
     async def view(self, timeout_s: float) -> ClusterInfo | None:
         """Return the node's cluster status, or None on failure. There are no retries, so that a
         node that is down causes no further delay.
         """
         with suppress(ConnectionError, CuteError):
-            return await self._caller.cluster_at(self._caller.urls[0], timeout_s)
+            return await self._caller.fetch_cluster_view(self._caller.urls[0], timeout_s)
         return None
 
 
@@ -40,7 +40,7 @@ async def fetch_views(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dic
     """
 
     async def view_at(url: str) -> ClusterInfo | None:
-        async with client_of(_OneNode, url) as client:
+        async with client_of(_SingleNodeClient, url) as client:
             return await client.view(timeout_s)
 
     views = zip(urls, await asyncio.gather(*map(view_at, urls)), strict=True)

@@ -17,7 +17,7 @@ from cute_logger.client.arguments import checked_patterns
 from cute_logger.common.patterns import Patterns
 from cute_logger.common.where import FieldTerm, Groups, TermLiteral, source_named
 
-from ..connect import connected_client, is_pattern, on_loop, server_option, stream_argument
+from ..connect import async_command, connected_client, is_pattern, server_option, stream_argument
 from ..filters import (
     Filters,
     filter_options,
@@ -91,7 +91,7 @@ from .query_text import describe_query, values_of
 @format_option
 @json_option
 @server_option
-@on_loop
+@async_command
 async def search(
     stream: str,
     index: str | None,
@@ -359,7 +359,7 @@ def _describe_term(term: str, is_json: bool) -> str:
 @format_option
 @json_option
 @server_option
-@on_loop
+@async_command
 async def get(
     stream: str,
     key: str,

@@ -18,10 +18,12 @@ _scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | flo
 def values_of(term: FieldTerm, source: str) -> list[TermValue]:
     """Return a term's values; on a JSON source, a bare one is a JSON scalar if it parses as one."""
     is_json = source.startswith("value:")
-    return [_value(typed, is_json=is_json and not is_text) for typed, is_text in term.values]
+    return [
+        _parse_bare_value(typed, is_json=is_json and not is_text) for typed, is_text in term.values
+    ]
 
 
-def _value(typed: str, *, is_json: bool) -> TermValue:
+def _parse_bare_value(typed: str, *, is_json: bool) -> TermValue:
     if is_json:
         with suppress(msgspec.DecodeError, UnicodeError):
             return _scalars.decode(typed)
@@ -35,11 +37,11 @@ def _value(typed: str, *, is_json: bool) -> TermValue:
 def describe_query(groups: Groups, sources: Mapping[str, str]) -> str:
     """Return a query in words, with each value as it was understood."""
 
-    def in_words(term: FieldTerm) -> str:
+    def describe_term(term: FieldTerm) -> str:
         values = " or ".join(map(_format_value, values_of(term, sources[term.name])))
         return f"{'anything but ' * term.is_negated}{values} in {sources[term.name]}"
 
-    return "; or ".join(", and ".join(map(in_words, group)) for group in groups)
+    return "; or ".join(", and ".join(map(describe_term, group)) for group in groups)
 
 
 def _format_value(value: TermValue) -> str:

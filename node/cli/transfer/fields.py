@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from cute_logger.client import Record
-from cute_logger.common.moments import Local, looks_like_seconds, moment_text, timestamp_us
+from cute_logger.common.moments import LocalTimeMode, looks_like_seconds, moment_text, timestamp_us
 
 from ...json_fields import field_ms, field_text, fields_of
 from ..option_types import has_zone
@@ -32,11 +32,13 @@ class Fields:
             )
             raise click.ClickException(f"{place} is not a JSON object{hint}")
         try:
-            return Record(line, self._key(fields, place), timestamp=self._time(fields))
+            return Record(
+                line, self._extract_key(fields, place), timestamp=self._extract_time(fields)
+            )
         except ValueError as error:
             raise click.ClickException(f"{place}: {error}") from error
 
-    def _key(self, fields: Mapping[str, msgspec.Raw], place: str) -> bytes | None:
+    def _extract_key(self, fields: Mapping[str, msgspec.Raw], place: str) -> bytes | None:
         if self._key_field is None:
             return None
         key = field_text(fields, self._key_field)
@@ -46,11 +48,11 @@ class Fields:
             )
         return key.encode() or None
 
-    def _time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
+    def _extract_time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
         if self._time_field is None:
             return None
         text = field_text(fields, self._time_field)
-        ms = field_ms(text, Local.ALL)
+        ms = field_ms(text, LocalTimeMode.ALL)
         is_number = text.strip().replace(".", "", 1).isdigit()
         if is_number and looks_like_seconds(int(float(text))):
             self._warn_once("seconds", f"{text} is read as seconds: {moment_text(ms)}")

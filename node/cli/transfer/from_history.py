@@ -21,7 +21,7 @@ from .importing import ImportRun
 _STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
 
 
-def is_history(file: str) -> bool:
+def is_history_location(file: str) -> bool:
     return "://" in file or file.endswith(".parquet") or os.path.isdir(file)
 
 
@@ -43,7 +43,7 @@ async def import_history(
     from ...history.source import content_of
 
     with report_errors():
-        found = _records_at(url, stream, times, offset, generations, skip_gaps)
+        found = _read_history(url, stream, times, offset, generations, skip_gaps)
         while some := await asyncio.to_thread(next, found, None):
             source, records = some
             for record in records:
@@ -53,11 +53,11 @@ async def import_history(
         await importing.send()
 
 
-def _records_at(
+def _read_history(
     url: str, stream: str, times: range, offset: int, generations: Collection[int], skip_gaps: bool
 ) -> Iterator[tuple[str | None, list[Record]]]:
     """Yield records with the name of their partition; check first that no file is missing."""
-    from ...history.inventory import select
+    from ...history.inventory import select_files
     from ...history.parquet import records_in
 
     if os.path.isfile(url):
@@ -80,7 +80,9 @@ def _records_at(
     if offset and len(catalogs) > 1:
         raise HistoryError(f"{stream} has several partitions: give --from a time, or name one file")
     try:
-        chosen = [select(each, times, generations, skips_missing=skip_gaps) for each in catalogs]
+        chosen = [
+            select_files(each, times, generations, skips_missing=skip_gaps) for each in catalogs
+        ]
     except MissingFile as error:
         raise HistoryError(f"{error}: use --from, or --skip-gaps for the rest") from error
     if generations and not any(chosen):

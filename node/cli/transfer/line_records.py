@@ -50,7 +50,7 @@ class LineRecords:
         if not self._is_raw:
             lines = self._as_text(lines)
         if self._separator is not None:
-            return self._split(lines, self._separator)
+            return self._split_keys(lines, self._separator)
         numbered = enumerate(lines, self._count + 1)
         self._count += len(lines)
         if self._fields is None:
@@ -102,7 +102,7 @@ class LineRecords:
                 f" {command}"
             )
 
-    def _split(self, lines: list[bytes], separator: bytes) -> list[Record | bytes | str]:
+    def _split_keys(self, lines: list[bytes], separator: bytes) -> list[Record | bytes | str]:
         records: list[Record | bytes | str] = []
         for line in lines:
             self._count += 1

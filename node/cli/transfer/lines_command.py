@@ -15,7 +15,7 @@ from itertools import count
 
 import click
 
-from ..connect import connected_client, is_pattern, json_option, on_loop, server_option
+from ..connect import async_command, connected_client, is_pattern, json_option, server_option
 from ..global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
 from ..global_order.log import read_global_order
 from ..lines import LINE_BYTES_MAX, lines_of, open_input, report_file, suggested_command
@@ -23,7 +23,7 @@ from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .format_detection import PLAIN_TEXT, InputFormat, detect_format
-from .from_history import import_history, is_history
+from .from_history import import_history, is_history_location
 from .importing import ImportRun, InvalidRecord
 from .rows import rows_of, rows_option
 
@@ -39,7 +39,7 @@ pipelines.
 @click.argument("stream")
 @skip_gaps_option
 @server_option
-@on_loop
+@async_command
 async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
     """Print all records of STREAM as JSON Lines, the input format of `cute import`.
 
@@ -71,14 +71,14 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
     report_file(exported)
 
 
-def _time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     position = None if value is None else PositionType().convert(value, param, ctx)
     if position is not None and position.timestamp is None:
         raise click.BadParameter(f"expected a time such as 2026-01-31, got {value}")
     return None if position is None else position.timestamp
 
 
-def _source(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str:
     if "://" in value:
         return value
     return str(LocalPath(exists=True, allow_dash=True).convert(value, param, ctx))
@@ -90,7 +90,7 @@ def _source(ctx: click.Context, param: click.Parameter, value: str) -> str:
     "cute import replay s3://bucket/history/stream=orders --from 2026-01-01 --to 2026-02-01",
 )
 @click.argument("stream")
-@click.argument("file", type=click.Path(readable=False), callback=_source, default="-")
+@click.argument("file", type=click.Path(readable=False), callback=_parse_source, default="-")
 @rows_option
 @click.option(
     "is_again",
@@ -100,7 +100,7 @@ def _source(ctx: click.Context, param: click.Parameter, value: str) -> str:
 )
 @click.option("start", "--from", type=PositionType(), help="History: the first offset or time.")
 @click.option(
-    "until", "--to", metavar="TIME", callback=_time_ms, help="History: the end, exclusive."
+    "until", "--to", metavar="TIME", callback=_parse_time_ms, help="History: the end, exclusive."
 )
 @click.option(
     "generations",
@@ -112,7 +112,7 @@ def _source(ctx: click.Context, param: click.Parameter, value: str) -> str:
 @click.option("--skip-gaps", is_flag=True, help="History: continue if files are missing.")
 @server_option
 @json_option
-@on_loop
+@async_command
 async def import_(
     stream: str,
     file: str,
@@ -140,21 +140,23 @@ async def import_(
     if offset < 0:
         raise click.UsageError(f"--from: expected a time or an offset from 0 on, got {offset}")
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
-    if is_history(file) and is_rows:
+    if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
-    if not is_history(file) and (generations or skip_gaps or (start, until) != (None, None)):
+    if not is_history_location(file) and (
+        generations or skip_gaps or (start, until) != (None, None)
+    ):
         raise click.UsageError("--from, --to, --generation and --skip-gaps apply to history only")
     if not times:
         raise click.UsageError("--to must be later than --from")
     async with connected_client(server) as client:
         with ExitStack() as stack:
-            if not is_history(file):
+            if not is_history_location(file):
                 source = stack.enter_context(open_input(file))
                 source = stack.enter_context(rows_of(source)) if is_rows else source
             count_more = stack.enter_context(progress("imported"))
             importing = ImportRun(client, stream, count_more, is_again=is_again)
             with importing.report_on_failure():
-                if is_history(file):
+                if is_history_location(file):
                     await import_history(
                         importing, file, stream, times, offset, generations, skip_gaps=skip_gaps
                     )
@@ -182,13 +184,13 @@ async def _import_lines(importing: ImportRun, source: int, file: str, is_rows: b
         async for some in lines:
             for line, number in zip(map(bytes.strip, some), numbers, strict=False):
                 if line:
-                    await _add(importing, number, line, some, file, forms, is_rows)
+                    await _import_line(importing, number, line, some, file, forms, is_rows)
             if not some:
                 await importing.send()
         await importing.send()
 
 
-async def _add(
+async def _import_line(
     importing: ImportRun,
     number: int,
     line: bytes,

@@ -56,10 +56,10 @@ def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) ->
     from tempfile import TemporaryFile  # every command would pay for it
 
     with TemporaryFile() as saved, TemporaryFile() as lines:
-        encoding = _save(source, saved)
+        encoding = _copy_input(source, saved)
         text = TextIOWrapper(saved, encoding, newline="")
         try:
-            for number, row in enumerate(map(str.encode, _rows(text)), 1):
+            for number, row in enumerate(map(str.encode, _parse_rows(text)), 1):
                 if check is not None:
                     check(row, number)
                 lines.write(row + b"\n")
@@ -72,7 +72,7 @@ def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) ->
 def first_value(text: bytes) -> object:
     """Parse the first JSON value in `text`, which may span lines; None if it is incomplete."""
     try:
-        return json.loads(next(_values(StringIO(text.decode(errors="replace")))))
+        return json.loads(next(_json_values(StringIO(text.decode(errors="replace")))))
     except (click.ClickException, StopIteration):
         return None
 
@@ -87,7 +87,7 @@ def columns_in(line: bytes) -> list[str]:
     return next(csv.reader([found[0]], delimiter=found[1])) if found else []
 
 
-def _save(source: int, saved: IO[bytes]) -> str:
+def _copy_input(source: int, saved: IO[bytes]) -> str:
     """Copy the input from the descriptor `source` to `saved`; return "utf-8" or "cp1252"."""
     encoding, decoder = "utf-8", codecs.getincrementaldecoder("utf-8")()
     chunks = plain(iter(lambda: os.read(source, CHUNK_BYTES), b""))
@@ -103,10 +103,10 @@ def _save(source: int, saved: IO[bytes]) -> str:
     return encoding
 
 
-def _rows(text: IO[str]) -> Iterator[str]:
+def _parse_rows(text: IO[str]) -> Iterator[str]:
     beginning = text.read(CHUNK_BYTES).lstrip()
     text.seek(0)
-    return _values(text) if _is_json(beginning) else _csv_rows(text)
+    return _json_values(text) if _is_json(beginning) else _csv_rows(text)
 
 
 def _is_json(beginning: str) -> bool:
@@ -123,7 +123,7 @@ def _is_json(beginning: str) -> bool:
     return bool(words) and all(map(_LITERAL.fullmatch, words)) and "\t" not in first
 
 
-def _values(text: IO[str]) -> Iterator[str]:
+def _json_values(text: IO[str]) -> Iterator[str]:
     """Yield each JSON value, or each element of an array, verbatim but on one line."""
     decode = json.JSONDecoder().raw_decode
     part, at, count = "", 0, 0

@@ -23,7 +23,7 @@ from cute_logger.storage.indexes.values import TEXT, TRUE, Value
 
 from ...requests.problems import invalid
 from ...requests.queries import Count, check_field_name, field_filter, text_filter
-from ...requests.reads.freshness import check_lag, with_stream
+from ...requests.reads.freshness import check_lag, stream_or_catch_up
 from ..bodies import JSON
 from ..request import Request, partitions_of
 from ..responses import deliver
@@ -107,12 +107,12 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
     response is always JSON.
     """
     name, context = request.names["stream"], request.context
-    where, step_ms = field_filter(query.where, query.level), _step_ms(query.step)
+    where, step_ms = field_filter(query.where, query.level), _parse_step_ms(query.step)
     contains = text_filter(query.contains, query.ignore_case)
     by = None if query.by is UNSET else check_field_name("by", query.by)
     number, cursor = position_of(query, query.cursor or None)
     await wait_for_cursor(request, query, cursor)
-    info = await with_stream(context, name, query.stream_id)
+    info = await stream_or_catch_up(context, name, query.stream_id)
     asked = QueryRequest(
         [[]],
         from_ms=await time_ms(context, info, "from_time", query.from_time, 0),
@@ -150,7 +150,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
     return response
 
 
-def _step_ms(step: int | str | UnsetType) -> int | None:
+def _parse_step_ms(step: int | str | UnsetType) -> int | None:
     if not isinstance(step, str):
         return None if step is UNSET else step
     try:

@@ -15,7 +15,7 @@ from cute_logger.storage.indexes.values import source_of
 
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
-from ...requests.reads.freshness import find_or_catch_up, with_stream
+from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ..request import Request, wait_for_consistency
 from ..responses import respond
 
@@ -49,7 +49,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
     Every node builds its own copy while appends continue. If an index of this name has a different
     `on`, the request is refused unless `replace` is 1.
     """
-    stream, name = _names(request)
+    stream, name = _stream_and_index(request)
     try:
         source_of(body.on)
     except ValueError as error:
@@ -68,7 +68,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
 
 async def delete_index(request: Request, query: WriteQuery) -> web.Response:
     """Remove a secondary index."""
-    stream, name = _names(request)
+    stream, name = _stream_and_index(request)
     replica = request.context.live_replica()
     await replica.indexes.drop(stream, name, timeout_s=query.timeout_ms / 1000)
     return web.Response(status=204)
@@ -76,10 +76,10 @@ async def delete_index(request: Request, query: WriteQuery) -> web.Response:
 
 async def get_index(request: Request, query: LevelQuery) -> web.Response:
     """Describe a secondary index on this node."""
-    stream, name = _names(request)
+    stream, name = _stream_and_index(request)
     await wait_for_consistency(request, query)
     context = request.context
-    await with_stream(context, stream)
+    await stream_or_catch_up(context, stream)
     find = partial(context.live_replica().indexes.info, stream, name)
     info = await find_or_catch_up(context, find, UnknownIndex)
     return respond(request, info)
@@ -90,7 +90,7 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     stream = request.names["stream"]
     await wait_for_consistency(request, query)
     context = request.context
-    await with_stream(context, stream)
+    await stream_or_catch_up(context, stream)
     infos = context.live_replica().indexes.of_stream(stream)
     return respond(request, Indexes(infos))
 
@@ -105,5 +105,5 @@ async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
     return respond(request, AllIndexes(streams))
 
 
-def _names(request: Request) -> tuple[str, str]:
+def _stream_and_index(request: Request) -> tuple[str, str]:
     return request.names["stream"], request.names["index"]

@@ -20,7 +20,7 @@ from cute_logger.storage.batches.record import StoredRecord
 from ...requests.names import checked_name
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
-from ...requests.reads.freshness import find_or_catch_up, with_stream
+from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
 from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, resend_dead_letter
 from ..request import Request, long_poll, wait_for_consistency
@@ -155,7 +155,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         [LeasedJobs(each.lease, each.offsets) for each in body.begun],
         body.ahead,
     )
-    dead_letters = _dead_letters(body, stream)
+    dead_letters = _dead_letter_policy(body, stream)
     if dead_letters is not None:
         caller.check("write", stream=dead_letters.stream)
     failed = [
@@ -189,7 +189,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     return response
 
 
-def _dead_letters(body: WorkBody, stream: str) -> DeadLetters | None:
+def _dead_letter_policy(body: WorkBody, stream: str) -> DeadLetters | None:
     """Return the body's policy for dead letters. Raises Problem `invalid_request`, `forbidden`."""
     attempts, name = body.attempts, body.dead_letters
     if isinstance(attempts, UnsetType) and isinstance(name, UnsetType):
@@ -229,7 +229,7 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
     group, stream = request.names["group"], request.names["stream"]
     await wait_for_consistency(request, query)
     context = request.context
-    await with_stream(context, stream, query.stream_id)
+    await stream_or_catch_up(context, stream, query.stream_id)
     jobs = context.live_replica().jobs
     find = partial(jobs.open, group, stream, query.offset, query.limit + 1)
     found = await find_or_catch_up(context, find, UnknownGroup)

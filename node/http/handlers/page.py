@@ -44,15 +44,15 @@ class File(NamedTuple):
 
 async def get_page(request: Request) -> web.Response:
     """Serve `/`."""
-    return await _page(request, "index.html")
+    return await _html_response(request, "index.html")
 
 
 async def get_reference(request: Request) -> web.Response:
     """Serve `/docs`: the interactive HTTP API reference."""
-    return await _page(request, "reference.html")
+    return await _html_response(request, "reference.html")
 
 
-async def _page(request: Request, name: str) -> web.Response:
+async def _html_response(request: Request, name: str) -> web.Response:
     response = await _respond(request, name)
     response.headers["Content-Security-Policy"] = content_security_policy(request)
     return response
@@ -74,7 +74,7 @@ async def get_file(request: Request) -> web.Response:
 
 
 async def _respond(request: Request, name: str) -> web.Response:
-    file = (await asyncio.to_thread(_files)).get(name)
+    file = (await asyncio.to_thread(_static_files)).get(name)
     if file is None:
         raise Problem("not_found", f"no such path: {request.path[:200]}")
     known = any(tag.value == file.etag for tag in request.full.if_none_match or ())
@@ -91,7 +91,7 @@ async def _respond(request: Request, name: str) -> web.Response:
 
 
 @cache
-def _files() -> Mapping[str, File]:
+def _static_files() -> Mapping[str, File]:
     """Return the web UI's files by relative path; no other file can be served."""
     files = {}
     for path in sorted(_FOLDER.rglob("*")):

@@ -48,7 +48,7 @@ _PAGE: Final = """<!doctype html>
 
 async def get_runbook(request: Request) -> web.Response:
     """Serve `/docs/runbooks.md` and `/docs/runbooks/{file}`."""
-    pages = await asyncio.to_thread(_pages)
+    pages = await asyncio.to_thread(_rendered_runbooks)
     text = pages.get(request.path)
     if text is None:
         raise Problem("not_found", f"no such path: {request.path[:200]}")
@@ -60,7 +60,7 @@ async def get_runbook(request: Request) -> web.Response:
 
 
 @cache
-def _pages() -> dict[str, str]:
+def _rendered_runbooks() -> dict[str, str]:
     """Return all runbooks, rendered as HTML, by URL path."""
     from markdown_it import MarkdownIt  # few nodes ever need it
 

@@ -25,7 +25,7 @@ from .groups import LeaseNumber, Metadata, lease_number
 from .records import (
     JsonAppend,
     MsgpackAppend,
-    check_newest,
+    check_timestamp_unit,
     idempotency_key,
     packed_append,
 )
@@ -137,7 +137,7 @@ async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) ->
     with _attributed_to("appends", at):
         stream = checked_name("stream", part.stream, writes=True)
         append = await packed_append(context, stream, part)
-        await check_newest(context, part, append)
+        await check_timestamp_unit(context, part, append)
     return await compressed(context.stream_config(stream), append)
 
 

@@ -26,7 +26,7 @@ from cute_logger.storage.batches.record import Row, encode_rows, row_size
 
 from ...requests.problems import TABLE, Facts, Problem, problem_of
 from ...requests.queries import AppendQuery, WriteQuery
-from ...requests.reads.freshness import wait_started, with_stream
+from ...requests.reads.freshness import stream_or_catch_up, wait_started
 from ...requests.writes.appends import Sent, append_of
 from ...requests.writes.conditions import conditions_of
 from ...stream_settings import RECORDS_MAX, whole_stream_config
@@ -34,7 +34,7 @@ from ..bodies import BATCHES, JSON, read_body, reserve_bytes
 from ..first_append import append_or_create, create_missing
 from ..forward import LeaderHandler, serve_on_leader
 from ..handlers.records import idempotency_key
-from ..origin import continuation
+from ..origin import continuation_header
 from ..request import ConvertedRequest, Request
 from .spool import SpooledBatches
 
@@ -74,7 +74,7 @@ class Packer:
         size = row_size(row)
         self._bytes += size + _ROW_BYTES
         if self._bytes > self._bytes_max:
-            raise self._too_large()
+            raise self._too_large_problem()
         if size > self.record_bytes_max:
             self.counts["rejected"] += 1
             return False
@@ -99,9 +99,9 @@ class Packer:
     def check_room_for(self, size: int) -> None:
         """Raise Problem now, if rows of at least `size` bytes in total would later."""
         if self._bytes + size > self._bytes_max:
-            raise self._too_large()
+            raise self._too_large_problem()
 
-    def _too_large(self) -> Problem:
+    def _too_large_problem(self) -> Problem:
         detail = f"as records, the lines exceed {self._bytes_max} bytes: send fewer at a time"
         return Problem("batch_too_large", detail, limit_bytes=self._bytes_max)
 
@@ -116,7 +116,7 @@ async def packer_for(request: Request, stream: str, bytes_max: int) -> Packer:
     if not context.has_caught_up:
         await wait_started(context)
     with suppress(UnknownStream):  # a follower may not know a new stream's settings yet
-        await with_stream(context, stream)
+        await stream_or_catch_up(context, stream)
     config = whole_stream_config(context.stream_config(stream))
     record_bytes_max = min(int(config["max.message.bytes"]), context.append_bytes_max - _ROW_BYTES)
     return Packer(record_bytes_max, context.body_bytes_max, bytes_max, compacts(config))
@@ -158,16 +158,16 @@ async def append_all(
         )
         raise Problem("batch_too_large", detail, limit_bytes=limit)
 
-    async def batch(number: int) -> bytes:
+    async def get_batch(number: int) -> bytes:
         return batches[number] if isinstance(batches, list) else await batches.get(number)
 
-    response = await _append(request, query, stream, await batch(0), key)
+    response = await _append(request, query, stream, await get_batch(0), key)
     if response.status == 307:
         return response
     total = _parse_receipt(response)
     for number in range(1, len(batches)):
         try:
-            response, receipt = await _append_next(request, query, stream, await batch(number))
+            response, receipt = await _append_next(request, query, stream, await get_batch(number))
         except (Problem, ReplicationError) as error:
             reason = problem_of(error, writes=True).detail
             detail = f"the first {total.count} records were appended, then: {reason}"
@@ -186,7 +186,9 @@ async def _append_next(
     deadline = clock() + query.timeout_ms / 1000
     while True:
         try:
-            response = await _append(request, query, stream, batch, None, continuation(request))
+            response = await _append(
+                request, query, stream, batch, None, continuation_header(request)
+            )
             return response, _parse_receipt(response)
         except (Problem, ReplicationError) as error:
             if error.code not in _PASSING or clock() >= deadline or request.context.stopping:
@@ -207,7 +209,7 @@ async def _append(
     `marks` are further headers for the leader.
     """
 
-    async def here(request: Request, _: WriteQuery) -> web.Response:
+    async def append_locally(request: Request, _: WriteQuery) -> web.Response:
         if_offset = None if query.if_offset is UNSET else query.if_offset
         sent = Sent(stream, batch, if_offset, conditions_of(query.condition), key)
         append, timeout_s = await append_of(request.context, sent), query.timeout_ms / 1000
@@ -226,7 +228,7 @@ async def _append(
     )
     headers = {"Content-Type": BATCHES, "Accept": JSON, **(marks or {})}
     converted = ConvertedRequest("POST", f"/v1/streams/{stream}/records?{text}", headers, batch)
-    return await _send_to_leader(request, query, converted, here)
+    return await _send_to_leader(request, query, converted, append_locally)
 
 
 async def create_stream(
@@ -234,13 +236,13 @@ async def create_stream(
 ) -> web.Response:
     """Create a stream, here or on the leader, unless it exists. Raises Problem."""
 
-    async def here(request: Request, _: WriteQuery) -> web.Response:
+    async def create_locally(request: Request, _: WriteQuery) -> web.Response:
         return await create_missing(request, stream, config, query.timeout_ms / 1000)
 
     path, body = f"/v1/streams/{stream}?timeout_ms={query.timeout_ms}", {"config": config}
-    headers = {"Content-Type": JSON, "Accept": JSON, **continuation(request)}
+    headers = {"Content-Type": JSON, "Accept": JSON, **continuation_header(request)}
     converted = ConvertedRequest("PUT", path, headers, msgspec.json.encode(body))
-    response = await _send_to_leader(request, query, converted, here)
+    response = await _send_to_leader(request, query, converted, create_locally)
     if response.status >= 400 and (problem := _parse_problem(response)).code != "stream_exists":
         raise problem
     return response

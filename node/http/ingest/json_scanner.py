@@ -54,7 +54,7 @@ class JsonScanner:
         if byte not in (b'"', b"[", b"{"):
             self._skip(_SCALAR)
             if self.at == start:
-                raise self._unexpected("a value")
+                raise self._syntax_error("a value")
             return start, self.at
         while byte and depth < _DEPTH_MAX:
             self.at += 1
@@ -67,7 +67,7 @@ class JsonScanner:
             if not depth:
                 return start, self.at
             byte = self._skip(_IN_BRACKETS)
-        raise self._unexpected("the end of a value")
+        raise self._syntax_error("the end of a value")
 
     def elements(self, brackets: bytes = b"[]") -> Iterator[None]:
         """Stop before each element of an array; the caller must skip it."""
@@ -94,14 +94,14 @@ class JsonScanner:
     def end(self) -> None:
         """Check that only white space is left."""
         if self.peek():
-            raise self._unexpected("the end")
+            raise self._syntax_error("the end")
 
     def _consume(self, byte: bytes) -> None:
         if self.peek() != byte:
-            raise self._unexpected(repr(byte.decode()))
+            raise self._syntax_error(repr(byte.decode()))
         self.at += 1
 
-    def _unexpected(self, expected: str) -> MalformedJson:
+    def _syntax_error(self, expected: str) -> MalformedJson:
         return MalformedJson(f"expected {expected} at byte {self.at}")
 
     def _skip(self, pattern: re.Pattern[bytes]) -> bytes:

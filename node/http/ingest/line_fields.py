@@ -236,7 +236,7 @@ class LineConverter:
             self._layouts[tuple(fields)] = layout
         return layout
 
-    def _level(self, text: str) -> tuple[str | None, bool]:
+    def _normalize_level(self, text: str) -> tuple[str | None, bool]:
         level = normalized_level(text)
         found = level, text.upper() != level
         if len(self._levels) < _CACHED_MAX and len(text) <= _NAME_CHARS_MAX:
@@ -251,7 +251,7 @@ class LineConverter:
         for name in levels:
             given = fields[name]
             text = given if type(given) is str else _encode(given).decode()
-            level, differs = self._levels.get(text) or self._level(text)
+            level, differs = self._levels.get(text) or self._normalize_level(text)
             if level:
                 line["level"] = headers["level"] = level
                 del fields[name]

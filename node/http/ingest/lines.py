@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NoPlainText, plain
+from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NotPlainText, plain
 from cute_logger.common.units import KiB, MiB
 
 from ...requests.admission.log_tally import LINES_PATH
@@ -99,12 +99,12 @@ async def append_lines(request: Request, query: LinesQuery) -> web.StreamRespons
     time_field = None if query.time_field is UNSET else query.time_field
     is_json, has_key = request.content_type == JSON, "Idempotency-Key" in request.headers
 
-    def stored(stream: str, packer: Packer) -> web.Response:
+    def make_response(stream: str, packer: Packer) -> web.Response:
         return respond(request, StoredLines(stream, **packer.counts))
 
     steps = (_unzipped, partial(_as_utf_8, request.headers.get("Content-Type", "")))
     add = partial(convert, is_json=is_json, time_field=time_field, is_repeatable=has_key)
-    return await store_logs(request, query, add, stored, steps)
+    return await store_logs(request, query, add, make_response, steps)
 
 
 def convert(
@@ -135,7 +135,7 @@ def _unzipped(body: Bytes) -> Iterable[bytes] | None:
             return decompressed(encoding, slices(body, SLICE_BYTES))
     try:
         plain([head])
-    except NoPlainText as error:
+    except NotPlainText as error:
         raise invalid("body", f"{error}: unpack it with {error.program}") from error
     return None
 
@@ -160,10 +160,10 @@ def _split(body: Bytes, bytes_max: int, *, is_json: bool) -> Iterator[bytes]:
     head, at = body[:1024], 0
     may_be_array = is_json or _ARRAY_END.search(body[max(0, len(body) - 64) : len(body)])
     if (may_be_array and _ARRAY_OF_OBJECTS.match(head)) or _is_array(body, is_json=is_json):
-        at = yield from _elements(body, bytes_max)
+        at = yield from _split_array(body, bytes_max)
     elif _OBJECT.match(head):
-        at = yield from _objects(body, bytes_max)
-    yield from _lines(body, at, bytes_max)
+        at = yield from _split_objects(body, bytes_max)
+    yield from _split_lines(body, at, bytes_max)
 
 
 def _is_array(body: Bytes, *, is_json: bool) -> bool:
@@ -206,14 +206,14 @@ class _Splitter(JsonScanner):
                     return self._bytes_since(start)
         self._wasted_bytes_left = 0
         if not text:
-            raise self._unexpected("the end of a value")
+            raise self._syntax_error("the end of a value")
         return text
 
     def _bytes_since(self, start: int) -> bytes:
         return self._data[start : min(self.at, start + self._bytes_max + 1)]
 
 
-def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
+def _split_array(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     """Yield the elements of an array. Return its end, or the position at which it is broken."""
     if isinstance(body, bytes) and (elements := parse_small_array(body)) is not None:
         yield from map(bytes, elements)
@@ -234,7 +234,7 @@ def _elements(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     return end
 
 
-def _objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
+def _split_objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     """Yield objects that are indented, or not on lines of their own; return where they end."""
     scanner, end = _Splitter(body, bytes_max, _NEXT_OBJECT), 0
     with suppress(MalformedJson):
@@ -250,7 +250,7 @@ def _objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
     return end
 
 
-def _lines(body: Bytes, at: int, bytes_max: int) -> Iterator[bytes]:
+def _split_lines(body: Bytes, at: int, bytes_max: int) -> Iterator[bytes]:
     count = sum(window.count(b"\n") for window in slices(body, PIECE_BYTES, at))
     if count > LINES_MAX:
         raise limit_problem("lines", LINES_MAX)

@@ -20,7 +20,7 @@ from cute_logger.common.log_lines import LOG_STREAM_CONFIG
 from cute_logger.common.units import MiB
 from cute_logger.replication.model.types import Receipt
 
-from ...requests.admission.time_slices import bytes_us
+from ...requests.admission.time_slices import bytes_cost_us
 from ...requests.names import STREAM_NAME, checked_name
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery, WriteQuery
@@ -93,19 +93,19 @@ async def store_logs(
                 size = max(body.size, batches.size)
                 request.caller.charge(max(0, size - request.body_bytes_taken))
 
-        def stored(receipt: Receipt | None) -> web.Response:
+        def on_stored(receipt: Receipt | None) -> web.Response:
             counts = Counter[str]() if receipt and receipt.duplicate else packer.counts
             context.log_tally.count_lines(request.address or "", stream, counts)
             return respond(stream, packer)
 
         if not batches:
-            return stored(None)
+            return on_stored(None)
         creating = AppendQuery(redirect=query.redirect, timeout_ms=query.timeout_ms, create=1)
         if not context.stream_config(stream):
             response = await create_stream(request, creating, stream, LOG_STREAM_CONFIG)
             if response.status == 307:
                 return response
-        return await append_all(request, creating, stream, batches, stored)
+        return await append_all(request, creating, stream, batches, on_stored)
 
 
 class _Body:
@@ -128,7 +128,7 @@ class _Body:
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "invalid transfer encoding") from error
         request.body = b""
-        unpaid_us = bytes_us(min(len(self._spool), MEMORY_BYTES)) - request.paid_us
+        unpaid_us = bytes_cost_us(min(len(self._spool), MEMORY_BYTES)) - request.paid_us
         await request.context.time_slices.take(request.slot.share, max(unpaid_us, 0))
 
     async def convert(self, steps: Sequence[Step], pack: Callable[[Bytes], None]) -> None:

@@ -39,7 +39,7 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
     def add(body: Bytes, packer: Packer) -> None:
         nonlocal is_foreign
         convert(body, packer, is_json=kind == JSON)
-        is_foreign = kind == JSON and _is_foreign(body[:MiB])
+        is_foreign = kind == JSON and _has_only_unknown_fields(body[:MiB])
 
     def respond(_: str, packer: Packer) -> web.Response:
         counts, warnings = packer.counts, []
@@ -56,7 +56,7 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
     return await store_logs(request, query, add, respond)
 
 
-def _is_foreign(body: bytes) -> bool:
+def _has_only_unknown_fields(body: bytes) -> bool:
     """Return whether JSON has only unknown fields, which OTLP does not allow to refuse."""
     return b'"resourceLogs"' not in body and b'"' in body
 
@@ -70,7 +70,7 @@ def _success_response(request: Request, rejected: int, warning: str) -> web.Resp
     return _response(request, encoded, {"partialSuccess": fields})
 
 
-def as_status(request: Request, failure: web.Response) -> web.Response:
+def to_otlp_status(request: Request, failure: web.Response) -> web.Response:
     """Convert a problem response into OTLP's, whose senders retry only 429, 502, 503 and 504."""
     assert isinstance(failure.body, bytes)
     problem = msgspec.json.decode(failure.body)

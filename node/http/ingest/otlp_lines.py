@@ -39,24 +39,26 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool) -> None:
         resources = from_protobuf(raw, bytes_max)
     try:
         for resource, scopes in resources:
-            of_resource = _fields(resource.attributes)
+            of_resource = _convert_attributes(resource.attributes)
             service = of_resource.pop("service.name", None)
             shared = len(_encode([service, of_resource]))
             for scope, count, records in scopes:
-                logger, of_scope = _text(scope.name), _fields(scope.attributes)
+                logger, of_scope = _decode_text(scope.name), _convert_attributes(scope.attributes)
                 if scope.version:
-                    of_scope["logger.version"] = _text(scope.version)
+                    of_scope["logger.version"] = _decode_text(scope.version)
                 packer.check_room_for(count * (shared + len(_encode([logger, of_scope]))))
                 for record in records:
                     if record is None:
                         counts["rejected"] += 1
                     else:
-                        packer.add(_row(record, logger, service, of_scope, of_resource, counts))
+                        packer.add(
+                            _convert_record(record, logger, service, of_scope, of_resource, counts)
+                        )
     except RecursionError:
         raise invalid("body", "a value is nested too deeply") from None
 
 
-def _row(
+def _convert_record(
     record: Any,
     logger: str,
     service: object,
@@ -69,30 +71,33 @@ def _row(
     headers = {}
     nanos = record.time_unix_nano
     if type(nanos) is not int or not 0 < nanos < _NANOS_END:
-        given, nanos = nanos, _nanos(nanos) or _nanos(record.observed_time_unix_nano)
-        if given and not _nanos(given):
+        given, nanos = (
+            nanos,
+            _valid_time_ns(nanos) or _valid_time_ns(record.observed_time_unix_nano),
+        )
+        if given and not _valid_time_ns(given):
             counts["redated"] += 1
         elif not nanos:
             counts["undated"] += 1
     if nanos:
         line["time"] = _EPOCH + nanos // 1000 * _MICROSECOND
     level, severity = _LEVELS.get(record.severity_number, ""), record.severity_text
-    named = level if severity == level else _level_named(_text(severity))
+    named = level if severity == level else _level_named(_decode_text(severity))
     if level := level or named:
         line["level"] = headers["level"] = level
     if named and named != level:
-        line["severity"] = _text(severity)
+        line["severity"] = _decode_text(severity)
     if logger:
         line["logger"] = headers["logger"] = logger
     if service is not None:
         line["service"] = service
-    body = _value(record.body)
+    body = _convert_value(record.body)
     if body is not None and type(body) is not dict:
         line["message"] = body
     _add_context(line, record)
     if type(body) is dict:
         add_fields(line, body, "body")
-    attributes = _fields(record.attributes)
+    attributes = _convert_attributes(record.attributes)
     whole = {**line, **attributes, **of_scope, **of_resource}
     if len(whole) < len(line) + len(attributes) + len(of_scope) + len(of_resource):
         whole = line  # a name occurs twice
@@ -102,7 +107,7 @@ def _row(
     return None, _encode(whole), headers, nanos // 1_000_000 if nanos else None
 
 
-def _nanos(time: float | None) -> int:
+def _valid_time_ns(time: float | None) -> int:
     """Return 0 for no time, and for one before 1970, which senders cast to a huge unsigned one."""
     return int(time) if time and time < _NANOS_END else 0
 
@@ -114,7 +119,7 @@ def _level_named(severity: str) -> str:
 def _add_context(line: dict[str, Any], record: Any) -> None:
     """Add a record's event name and ids. An id of zeros or of the wrong length is no id."""
     if event := record.event_name:
-        line["event"] = _text(event)
+        line["event"] = _decode_text(event)
     if given := record.trace_id:
         text = given.hex() if type(given) is bytes else given.lower()
         if len(text) == 32 and text != "0" * 32:
@@ -125,27 +130,27 @@ def _add_context(line: dict[str, Any], record: Any) -> None:
             line["span_id"] = text
 
 
-def _fields(pairs: Sequence[Any] | None) -> dict[str, Any]:
+def _convert_attributes(pairs: Sequence[Any] | None) -> dict[str, Any]:
     fields = {}
     for pair in pairs[:] if pairs else ():  # a list iterates faster than protobuf's container
         key, value = pair.key, pair.value
         text = value and value.string_value  # most values are strings, which need no call
-        fields[key if type(key) is str else _text(key)] = (
-            text if text and type(text) is str else _value(value)
+        fields[key if type(key) is str else _decode_text(key)] = (
+            text if text and type(text) is str else _convert_value(value)
         )
     return fields
 
 
-def _text(text: str | bytes | None) -> str:
+def _decode_text(text: str | bytes | None) -> str:
     return text.decode(errors="replace") if isinstance(text, bytes) else text or ""
 
 
-def _value(value: Any) -> Any:
+def _convert_value(value: Any) -> Any:
     """Return an `AnyValue` as JSON has it: bytes become base64, NaN and infinities strings."""
     if value is None:
         return None
     if text := value.string_value:
-        return text if type(text) is str else _text(text)
+        return text if type(text) is str else _decode_text(text)
     match kind := value.WhichOneof("value"):
         case "int_value" | "bool_value" | "string_value" | "bytes_value":
             return getattr(value, kind)
@@ -155,7 +160,7 @@ def _value(value: Any) -> Any:
                 return number
             return "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"
         case "array_value":
-            return [_value(each) for each in value.array_value.values or ()]
+            return [_convert_value(each) for each in value.array_value.values or ()]
         case "kvlist_value":
-            return _fields(value.kvlist_value.values)
+            return _convert_attributes(value.kvlist_value.values)
     return None

@@ -58,7 +58,7 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 
 
 @cache
-def _messages() -> tuple[Any, ...]:
+def _message_classes() -> tuple[Any, ...]:
     """Return the classes of the official `Resource`, `InstrumentationScope` and `LogRecord`.
 
     They are loaded as proto2, which has the same encoding but returns invalid UTF-8 as bytes.
@@ -90,10 +90,10 @@ def from_protobuf(raw: Bytes, bytes_max: int) -> Iterator[Resource]:
     """Yield the resources of a request; no message above `bytes_max` is decoded. Raises Problem."""
     from google.protobuf.message import DecodeError
 
-    resource_type, scope_type, record_type = _messages()
+    resource_type, scope_type, record_type = _message_classes()
     counter = _Counter(raw)
 
-    def parsed(kind: Any, data: Bytes, spans: Iterable[tuple[int, int]]) -> Iterator[Any]:
+    def parse_spans(kind: Any, data: Bytes, spans: Iterable[tuple[int, int]]) -> Iterator[Any]:
         parse = kind.FromString
         try:
             for start, end in spans:
@@ -102,21 +102,25 @@ def from_protobuf(raw: Bytes, bytes_max: int) -> Iterator[Resource]:
             detail = f"is not valid OTLP: a {kind.__name__} is malformed or nested too deeply"
             raise invalid("body", detail) from error
 
-    def head(kind: Any, parts: _Spans) -> Any:
+    def parse_head(kind: Any, parts: _Spans) -> Any:
         if (size := sum(parts[1::2]) - sum(parts[::2])) > bytes_max:
             raise invalid("body", f"a {kind.__name__} exceeds {bytes_max} bytes")
         data = b"".join([raw[start:end] for start, end in _pairs(parts) if end > start])
-        return next(parsed(kind, data, [(0, size)]))
+        return next(parse_spans(kind, data, [(0, size)]))
 
     def scopes(items: _Spans) -> Iterator[Scope]:
         for start, end in _pairs(items):
             scope, records = _first_two_fields(raw, start, end, counter)
             count = len(records) // 2
-            yield head(scope_type, scope), count, parsed(record_type, raw, _pairs(records))
+            yield (
+                parse_head(scope_type, scope),
+                count,
+                parse_spans(record_type, raw, _pairs(records)),
+            )
 
     for start, end in _pairs(_first_two_fields(raw, 0, len(raw), counter)[0]):
         resource, items = _first_two_fields(raw, start, end, counter)
-        yield head(resource_type, resource), scopes(items)
+        yield parse_head(resource_type, resource), scopes(items)
 
 
 def _first_two_fields(data: Bytes, at: int, end: int, counter: _Counter) -> tuple[_Spans, _Spans]:
@@ -135,17 +139,17 @@ def _first_two_fields(data: Bytes, at: int, end: int, counter: _Counter) -> tupl
             at = start + size
             found[1].extend((start, at))
             continue
-        tag, at = _varint(data, at)
+        tag, at = _read_varint(data, at)
         number, wire_type = tag >> 3, tag & 7
         if not number or not (wire_type in (_DELIMITED, _VARINT) or wire_type in _FIXED_BYTES):
             raise invalid("body", f"is not valid protobuf: invalid tag {tag}")
         if wire_type == _DELIMITED:
-            size, start = _varint(data, at)
+            size, start = _read_varint(data, at)
             at = start + size
             if number <= 2 and at <= end:
                 found[number - 1].extend((start, at))
         else:
-            at = _varint(data, at)[1] if wire_type == _VARINT else at + _FIXED_BYTES[wire_type]
+            at = _read_varint(data, at)[1] if wire_type == _VARINT else at + _FIXED_BYTES[wire_type]
     else:
         counter.add(counter.left + 1)
     if at > end:
@@ -153,7 +157,7 @@ def _first_two_fields(data: Bytes, at: int, end: int, counter: _Counter) -> tupl
     return found
 
 
-def _varint(data: Bytes, at: int) -> tuple[int, int]:
+def _read_varint(data: Bytes, at: int) -> tuple[int, int]:
     """Return the number at `at`, and the position after it."""
     number = shift = 0
     for byte in data[at : at + 10]:
@@ -303,7 +307,7 @@ class _LargeJson:
                     for _ in self._items(b'"logRecords"', b'"scope"', scope):
                         records.extend(self._scanner.value())
                     scopes.extend((*scope, len(records)))
-                yield self._head(*resource), self._scopes(scopes, records)
+                yield self._decode_head(*resource), self._scopes(scopes, records)
             self._scanner.end()
         except MalformedJson as error:
             raise invalid("body", f"is not valid OTLP in JSON: {error}") from error
@@ -326,16 +330,16 @@ class _LargeJson:
         """Yield scopes; each is given as its head's start and end, and its end in `records`."""
         first = 0
         for start, end, last in zip(scopes[::3], scopes[1::3], scopes[2::3], strict=True):
-            lines = (self._message(_RECORD, *each) for each in _pairs(records[first:last]))
-            yield self._head(start, end), (last - first) // 2, lines
+            lines = (self._decode_span(_RECORD, *each) for each in _pairs(records[first:last]))
+            yield self._decode_head(start, end), (last - first) // 2, lines
             first = last
 
-    def _head(self, start: int, end: int) -> Any:
+    def _decode_head(self, start: int, end: int) -> Any:
         if self._is_too_large(start, end):
             raise invalid("body", f"a resource or scope of {end - start} bytes is too large")
-        return (end and self._message(_HEAD, start, end)) or _Head()
+        return (end and self._decode_span(_HEAD, start, end)) or _Head()
 
-    def _message(self, decoder: msgspec.json.Decoder[Any], start: int, end: int) -> Any:
+    def _decode_span(self, decoder: msgspec.json.Decoder[Any], start: int, end: int) -> Any:
         if self._is_too_large(start, end):
             return None
         return _decode_message(decoder, valid_unicode(self._body[start:end]))

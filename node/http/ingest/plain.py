@@ -13,14 +13,14 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Raw
 
-from cute_logger.common.moments import Local
-from cute_logger.common.plain_text import NoPlainText, plain
+from cute_logger.common.moments import LocalTimeMode
+from cute_logger.common.plain_text import NotPlainText, plain
 from cute_logger.storage.batches.record import Row
 
 from ...json_fields import field_ms, field_text, fields_of
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery
-from ...requests.reads.freshness import with_stream
+from ...requests.reads.freshness import stream_or_catch_up
 from ..bodies import (
     ARRAY,
     JSON,
@@ -58,7 +58,7 @@ async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.S
     if batches:
         return await append_all(request, query, stream, batches, partial(respond, request))
     if not query.create:
-        await with_stream(request.context, stream)
+        await stream_or_catch_up(request.context, stream)
     return web.Response(status=204)  # a shipper would send a refused empty message forever
 
 
@@ -67,7 +67,9 @@ def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
     text = _to_plain_text(raw, packer.body_bytes_max)
     if kind == TEXT:
         _refuse_envelope(text)
-    values = _elements(text, packer.record_bytes_max) if kind == JSON else _lines(text, kind)
+    values = (
+        _split_array(text, packer.record_bytes_max) if kind == JSON else _split_lines(text, kind)
+    )
     unit = "element" if kind == JSON else "line"
     has_fields = query.key_field is not UNSET or query.time_field is not UNSET
     is_json_line = unit == "line" and (has_fields or kind != TEXT)
@@ -78,7 +80,7 @@ def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
         if len(value) <= packer.record_bytes_max:
             try:
                 if has_fields:
-                    row = _with_fields(value, query)
+                    row = _row_with_fields(value, query)
                 elif is_json_line:
                     _check_json(value)
             except ValueError as error:
@@ -103,7 +105,7 @@ def _to_plain_text(raw: bytes, limit: int) -> bytes:
                 raise body_too_large(limit)
             if len(pieces) > PIECES_MAX:
                 raise limit_problem("gzip members", PIECES_MAX)
-    except NoPlainText as error:
+    except NotPlainText as error:
         raise invalid("body", str(error)) from error
     return b"".join(pieces)
 
@@ -124,7 +126,7 @@ def _refuse_envelope(text: bytes) -> None:
         raise invalid("Content-Type", detail)
 
 
-def _lines(text: bytes, kind: str) -> list[bytes]:
+def _split_lines(text: bytes, kind: str) -> list[bytes]:
     """Split into lines. As in `cute produce`, text keeps a final CR unless most lines have one."""
     ends = text.count(b"\n")
     if ends > LINES_MAX:
@@ -135,7 +137,7 @@ def _lines(text: bytes, kind: str) -> list[bytes]:
     return lines if lines[-1] else lines[:-1]
 
 
-def _elements(text: bytes, record_bytes_max: int) -> Iterable[bytes]:
+def _split_array(text: bytes, record_bytes_max: int) -> Iterable[bytes]:
     if not ARRAY.match(text):
         raise invalid("body", "is gzipped and not a JSON array: send Content-Encoding: gzip")
     elements = parse_small_array(text)
@@ -197,7 +199,7 @@ def _check_json(line: bytes) -> None:
         raise ValueError(f"is not valid JSON ({reason}); {TEXT} takes any line") from error
 
 
-def _with_fields(value: bytes, query: AppendQuery) -> Row:
+def _row_with_fields(value: bytes, query: AppendQuery) -> Row:
     """Return a row with the key and time that the query names. Raises ValueError."""
     if (fields := fields_of(value)) is None:
         raise ValueError("is not a JSON object")
@@ -205,5 +207,5 @@ def _with_fields(value: bytes, query: AppendQuery) -> Row:
     if query.key_field is not UNSET:
         key = field_text(fields, query.key_field).encode() or None
     if query.time_field is not UNSET:
-        ms = field_ms(field_text(fields, query.time_field), Local.NONE)
+        ms = field_ms(field_text(fields, query.time_field), LocalTimeMode.NONE)
     return key, value, None, ms

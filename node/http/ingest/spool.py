@@ -79,14 +79,14 @@ class Spool:
         start, end = at.start or 0, min(at.stop, self._size)
         if start < self._start or end > self._start + len(self._window):
             assert self._file is not None
-            with _disk_errors():
+            with _translate_disk_errors():
                 self._file.seek(start)
                 self._window, self._start = self._file.read(max(end - start, _WINDOW_BYTES)), start
         return self._window[start - self._start : end - self._start]
 
     def _write(self) -> None:
         config, files = self._context.config, self._context.spool_files
-        with _disk_errors():
+        with _translate_disk_errors():
             if (free := shutil.disk_usage(config.data).free) < config.disk_reserve:
                 detail = f"a large request needs disk space, and {config.id} is low on it"
                 raise Problem("disk_full", detail, free_bytes=free)
@@ -154,7 +154,7 @@ def slices(data: Bytes, size: int, start: int = 0) -> Iterator[bytes]:
 
 
 @contextmanager
-def _disk_errors() -> Iterator[None]:
+def _translate_disk_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -242,15 +242,15 @@ class ConsumerGroup:
     def _renew_session(self, member: Consumer) -> None:
         if member.session is not None:
             member.session.cancel()
-        member.session = self._leave_after(member, member.row.session_ms)
+        member.session = self._schedule_leave(member, member.row.session_ms)
 
     def _start_revocation_timer(self, member: Consumer) -> None:
         if member.revocation is not None:
             member.revocation.cancel()
         if member.state.revoking:
-            member.revocation = self._leave_after(member, member.row.rebalance_ms)
+            member.revocation = self._schedule_leave(member, member.row.rebalance_ms)
 
-    def _leave_after(self, member: Consumer, delay_ms: int) -> asyncio.TimerHandle:
+    def _schedule_leave(self, member: Consumer, delay_ms: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(delay_ms / 1000, self.leave, member)
 
     # ---- heartbeats

@@ -52,7 +52,7 @@ class Member:
     def is_waiting(self) -> bool:
         return self.response is not None and not self.response.done()
 
-    def restarted_as(self, row: MemberRow) -> bool:
+    def is_restarted_as(self, row: MemberRow) -> bool:
         """Return whether the joining `row` is this kafkajs member with a new id after a failover.
 
         kafkajs looks for the next coordinator only by restarting its consumer, which forgets its

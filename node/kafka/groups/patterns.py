@@ -55,7 +55,9 @@ class Patterns:
         if not pattern:
             return ()
         if len(pattern) > PATTERN_CHARS_MAX:
-            raise _invalid(f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}")
+            raise _invalid_pattern_refusal(
+                f"expected at most {PATTERN_CHARS_MAX} characters, got {len(pattern)}"
+            )
         store, key = self._context.live_replica().group_metadata, (pattern, caller)
         result = self._cache.get(key) or _Result()
         self._cache_result(key, result)
@@ -85,7 +87,9 @@ class Patterns:
             matches = _compile(pattern)
         while names:
             if spent_s > MATCH_S_MAX:
-                raise _invalid(f"matching all topics exceeds {MATCH_S_MAX} s of CPU time")
+                raise _invalid_pattern_refusal(
+                    f"matching all topics exceeds {MATCH_S_MAX} s of CPU time"
+                )
             async with self._slice:
                 await asyncio.sleep(0)
                 began = time.thread_time()
@@ -101,18 +105,20 @@ def _compile(pattern: str) -> Callable[[str], object]:
     try:
         import re2
     except ImportError:
-        raise _invalid("the leader cannot match patterns: pip install google-re2 there") from None
+        raise _invalid_pattern_refusal(
+            "the leader cannot match patterns: pip install google-re2 there"
+        ) from None
     options = re2.Options()
     options.max_mem, options.never_capture, options.log_errors = _PROGRAM_BYTES_MAX, True, False
     try:
         matches: Callable[[str], object] = re2.compile(pattern, options).fullmatch
     except re2.error as error:
         reason = error.args[0]
-        raise _invalid(
+        raise _invalid_pattern_refusal(
             reason.decode(errors="replace") if isinstance(reason, bytes) else reason
         ) from None
     return matches
 
 
-def _invalid(reason: str) -> Refusal:
+def _invalid_pattern_refusal(reason: str) -> Refusal:
     return Refusal(INVALID_REGULAR_EXPRESSION, f"invalid subscription pattern: {reason}")

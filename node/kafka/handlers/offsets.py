@@ -52,7 +52,7 @@ async def for_each_partition(
 
     With `is_fresh`, first wait until this node has applied all acknowledged writes.
     """
-    refused = await _why_stale(call) if is_fresh else None
+    refused = await _catch_up_error(call) if is_fresh else None
 
     async def response(topic: str, partition: Values) -> Values:
         entry = {"index": partition["index"]}
@@ -74,7 +74,7 @@ async def for_each_partition(
     ]
 
 
-async def _why_stale(call: Call) -> Exception | None:
+async def _catch_up_error(call: Call) -> Exception | None:
     """Wait until this node has applied all acknowledged writes; return the error if that fails."""
     try:
         call.broker.check_leading()
@@ -93,20 +93,20 @@ async def _offset_of(call: Call, stream: str, partition: Values) -> Values:
     if wanted == EARLIEST:
         return epoch | {"offset": info.log_start_offset}
     if wanted == MAX_TIMESTAMP:
-        wanted = await _newest_time(replica.reads, info)
+        wanted = await _max_timestamp(replica.reads, info)
     if wanted < 0:
         return {}
     offset = await replica.reads.find_timestamp(stream, wanted)
-    time = await _time_at(replica.reads, stream, offset)
+    time = await _timestamp_at(replica.reads, stream, offset)
     return {} if time is None else epoch | {"offset": offset, "timestamp": time}
 
 
-async def _newest_time(reads: Reads, info: StreamInfo) -> int:
+async def _max_timestamp(reads: Reads, info: StreamInfo) -> int:
     """Return the largest record timestamp in the stream; -1 if the stream is empty.
 
     Clients set timestamps in any order, so this is an exponential search.
     """
-    newest = await _time_at(reads, info.name, await reads.tail_offset(info.name, 1))
+    newest = await _timestamp_at(reads, info.name, await reads.tail_offset(info.name, 1))
     if newest is None:
         return -1
     step = 1
@@ -114,12 +114,12 @@ async def _newest_time(reads: Reads, info: StreamInfo) -> int:
         offset = await reads.find_timestamp(info.name, newest + step)
         later = None
         if offset < info.high_watermark:
-            later = await _time_at(reads, info.name, offset)
+            later = await _timestamp_at(reads, info.name, offset)
         newest, step = (newest, step // 2) if later is None else (later, step * 2)
     return newest
 
 
-async def _time_at(reads: Reads, stream: str, offset: int) -> int | None:
+async def _timestamp_at(reads: Reads, stream: str, offset: int) -> int | None:
     """Return the timestamp of the record at `offset`; None if there is none."""
     record = await reads.record_at(stream, offset)
     return None if record is None else record.timestamp

@@ -136,11 +136,13 @@ async def offset_fetch(call: Call) -> Values:
         refused = group_refusal_of(error).number
     if call.version >= _SEVERAL_SINCE:
         groups = deduplicated(fields["groups"], "group")
-        return {"groups": [_positions(call, each, refused, held) for each in groups]}
-    return _positions(call, fields, refused, held)
+        return {"groups": [_fetch_group_offsets(call, each, refused, held) for each in groups]}
+    return _fetch_group_offsets(call, fields, refused, held)
 
 
-def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, str]]) -> Values:
+def _fetch_group_offsets(
+    call: Call, wanted: Values, refused: int, held: set[tuple[str, str]]
+) -> Values:
     """Return a group's OffsetFetch response, for the requested partitions or all committed ones.
 
     `held` are the offsets that an open transaction will commit. A consumer that began at the older

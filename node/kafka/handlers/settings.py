@@ -153,7 +153,7 @@ def describe_settings(config: StreamConfig, voters: int) -> list[Values]:
     entry = [
         {
             "name": name,
-            "value": _text(name, config[name]),
+            "value": _format_value(name, config[name]),
             "source": _DEFAULT if config[name] == setting.default else _OWN,
             "type": _LIST if name == POLICY else _TYPES[type(setting.default)],
             "help": setting.help,
@@ -177,7 +177,7 @@ def _describe_fixed(settings: Mapping[str, str]) -> list[Values]:
     ]
 
 
-def _text(name: str, value: int | str | bool) -> str:
+def _format_value(name: str, value: int | str | bool) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return _AS_SENT if (name, value) == (_COMPRESSION, "none") else str(value)

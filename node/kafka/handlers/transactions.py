@@ -83,7 +83,7 @@ async def init_producer_id(call: Call) -> Values:
         )
         if name is not None:
             broker.transactions.register(holder, fields["transaction_ms"] / 1000)
-            broker.late_requests.note_registered(holder)
+            broker.late_requests.record_registration(holder)
     except Exception as error:
         number = _error_code(call, error)
         if name is None and number == NOT_COORDINATOR:  # it has no coordinator to look for
@@ -229,7 +229,7 @@ async def end_transaction(call: Call) -> Values:
         if call.fields["commits"]:
             await transactions.commit(holder, call.timeout_s)
         else:
-            call.broker.late_requests.note_abort(holder, call.software)
+            call.broker.late_requests.record_abort(holder, call.software)
             await transactions.abort(holder, call.timeout_s)
     except Exception as error:
         is_gone = isinstance(error, TransactionEnded | ProducerExpired)

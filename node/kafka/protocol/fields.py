@@ -58,7 +58,7 @@ class Reader:
         self.at += form.size
         return value
 
-    def varint(self) -> int:
+    def read_varint(self) -> int:
         value = 0
         for nth in range(_VARINT_BYTES_MAX):
             if self.at >= len(self._data):
@@ -72,7 +72,7 @@ class Reader:
 
     def length(self, form: struct.Struct) -> int:
         """Return the length of a string, bytes or an array; negative means null."""
-        return self.varint() - 1 if self.is_flexible else self.number(form)
+        return self.read_varint() - 1 if self.is_flexible else self.number(form)
 
     def take(self, size: int) -> memoryview:
         start, self.at = self.at, self.at + size
@@ -96,9 +96,9 @@ class Reader:
 
     def skip_tags(self) -> None:
         if self.is_flexible:
-            for _ in range(self._checked_count(self.varint())):
-                self.varint()
-                self.take(self.varint())
+            for _ in range(self._checked_count(self.read_varint())):
+                self.read_varint()
+                self.take(self.read_varint())
 
 
 class Writer:
@@ -112,14 +112,14 @@ class Writer:
         self.is_flexible = is_flexible
 
     def length(self, form: struct.Struct, length: int) -> None:
-        self.parts.append(_varint(length + 1) if self.is_flexible else form.pack(length))
+        self.parts.append(_encode_varint(length + 1) if self.is_flexible else form.pack(length))
 
     def tags(self) -> None:
         if self.is_flexible:
             self.parts.append(b"\0")
 
 
-def _varint(value: int) -> bytes:
+def _encode_varint(value: int) -> bytes:
     if value < 0x80:
         return bytes((value,))
     made = bytearray()

@@ -264,22 +264,23 @@ _EMPTY: Final[Mapping[str, object]] = {"=empty": (), '=""': ""}
 _ENDS: Final = (",", "]", "]?", "}", "}?")
 
 
-def _message(text: str) -> Message:
+def _parse_message(text: str) -> Message:
     head, fields = text.strip().split("\n> ")
     match = _HEAD.fullmatch(head)
     assert match is not None, head
     key, name, oldest, newest, flexible = match.groups(str(LATEST))
     request, response = (
-        Structure(*_fields(deque(_TOKEN.findall(part + "]")))[0]) for part in fields.split("\n< ")
+        Structure(*_parse_fields(deque(_TOKEN.findall(part + "]")))[0])
+        for part in fields.split("\n< ")
     )
     return Message(int(key), name, int(oldest), int(newest), int(flexible), request, response)
 
 
-def _fields(tokens: deque[str]) -> tuple[list[Field], str]:
+def _parse_fields(tokens: deque[str]) -> tuple[list[Field], str]:
     """Parse fields up to a closing bracket; return them and the bracket."""
     fields, end = [], ","
     while end == ",":
-        name, kind = tokens.popleft(), _kind(tokens)
+        name, kind = tokens.popleft(), _parse_type(tokens)
         since, until, default = 0, LATEST, None
         while tokens[0] not in _ENDS:
             said = tokens.popleft()
@@ -293,10 +294,10 @@ def _fields(tokens: deque[str]) -> tuple[list[Field], str]:
     return fields, end
 
 
-def _kind(tokens: deque[str]) -> FieldType:
+def _parse_type(tokens: deque[str]) -> FieldType:
     name = tokens.popleft()
     if name == "{":
-        fields, end = _fields(tokens)
+        fields, end = _parse_fields(tokens)
         return Nullable(*fields) if end == "}?" else Structure(*fields)
     if name != "[":
         return KINDS[name]
@@ -304,11 +305,11 @@ def _kind(tokens: deque[str]) -> FieldType:
     if tokens[1] in _ENDS:
         member, end = KINDS[tokens.popleft()], tokens.popleft()
     else:
-        fields, end = _fields(tokens)
+        fields, end = _parse_fields(tokens)
         member = Structure(*fields)
     return Array(member, may_be_null=end == "]?")
 
 
 MESSAGES: Final[Mapping[int, Message]] = {
-    message.key: message for message in map(_message, _TABLE.strip().split("\n\n"))
+    message.key: message for message in map(_parse_message, _TABLE.strip().split("\n\n"))
 }

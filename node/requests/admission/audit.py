@@ -72,7 +72,7 @@ class Audit:
         self._copied: dict[str, float] = {}
         """Time of the last backup download request, by token name."""
 
-    def is_unrecorded(self, who: str, kind: str) -> bool:
+    def should_record(self, who: str, kind: str) -> bool:
         """Rate-limit audit records of refusals: True once per `QUIET_S` per caller and kind."""
         now = time.monotonic()
         if now < self._refused.get((who, kind), -QUIET_S) + QUIET_S:

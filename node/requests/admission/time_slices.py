@@ -32,12 +32,12 @@ _RECORD_US: Final = 3
 """Estimated CPU time in µs to decode one record and add it to a response."""
 
 
-def bytes_us(size: int) -> int:
+def bytes_cost_us(size: int) -> int:
     """Estimate the CPU time in µs to decode or encode `size` bytes of records."""
     return size * _KIB_US >> 10
 
 
-def page_us(records: int) -> int:
+def page_cost_us(records: int) -> int:
     """Estimate the CPU time in µs to respond with a page of `records` records."""
     return PAGE_US + records * _RECORD_US
 

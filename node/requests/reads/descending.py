@@ -45,7 +45,7 @@ async def read_page_descending(context: Context, info: StreamInfo, query: ReadQu
     if not isinstance(query.from_time, int):
         return await _page_descending(context, info, query)
     low = query.until or 0
-    first = await context.live_replica().reads.older_until(info.name, query.from_time)
+    first = await context.live_replica().reads.lower_bound_for_time(info.name, query.from_time)
     page = await _page_descending(context, info, replace(query, until=max(low, first)))
     if page.next_offset <= first:  # the rest of the range is older than `from_time`
         page.next_offset = min(page.next_offset, max(low, page.result.log_start_offset))
@@ -58,7 +58,7 @@ async def _page_descending(context: Context, info: StreamInfo, query: ReadQuery)
         first = await offset_at(context, info, query.timestamp)
         low = first if isinstance(query.until, UnsetType) else max(first, query.until)
         query = replace(query, timestamp=UNSET, until=low)
-    start = await _start(context, query, info)
+    start = await _start_offset(context, query, info)
     if start > info.high_watermark:
         await catch_up_before_refusing(context)
         info = replica.reads.stream(info.name, info.id)
@@ -78,21 +78,21 @@ async def _page_descending(context: Context, info: StreamInfo, query: ReadQuery)
     )
     page = Page(result, [], start, start, 0)
     try:
-        await _fill(context, info, page, query)
+        await _fill_page(context, info, page, query)
     except BaseException as error:
         context.responses.give_back(page.held_bytes)
-        context.note_read_error(info.name, error)
+        context.record_read_error(info.name, error)
         raise
     return page
 
 
-async def _start(context: Context, query: ReadQuery, info: StreamInfo) -> int:
+async def _start_offset(context: Context, query: ReadQuery, info: StreamInfo) -> int:
     if isinstance(query.offset, UnsetType):
         return info.high_watermark
     return await first_offset(context, query, info)
 
 
-async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery) -> None:
+async def _fill_page(context: Context, info: StreamInfo, page: Page, query: ReadQuery) -> None:
     """Add matching records to the page in descending offset order, until the page is full."""
     replica, name = context.live_replica(), info.name
     key = query.key_bytes

@@ -111,7 +111,9 @@ def check_lag(query: LevelQuery, lag_ms: int) -> None:
         )
 
 
-async def with_stream(context: Context, name: str, stream_id: str | None = None) -> StreamInfo:
+async def stream_or_catch_up(
+    context: Context, name: str, stream_id: str | None = None
+) -> StreamInfo:
     """Return a stream's description, after catching up if it seems missing.
 
     Raises UnknownStream; StreamReplaced if its id is not `stream_id`.

@@ -119,15 +119,15 @@ async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
     after, until = query.after, query.until
     for name, moment in (("timestamp", query.timestamp), ("from_time", query.from_time)):
         if not isinstance(moment, UnsetType):
-            after = max(after, await _last_before(context, caller, query, name, moment))
+            after = max(after, await _index_before_time(context, caller, query, name, moment))
     if isinstance(until, UnsetType):
         until = INTEGER_MAX
     elif isinstance(until, str) or query.until_index is None:
-        until = await _last_before(context, caller, query, "until", until)
+        until = await _index_before_time(context, caller, query, "until", until)
     return Range(after, until, query.position_within)
 
 
-async def _last_before(
+async def _index_before_time(
     context: Context, caller: Caller, query: LogQuery, name: str, moment: int | str
 ) -> int:
     """Return the Raft index just before the first record whose timestamp is `moment` or later.
@@ -145,11 +145,11 @@ async def _last_before(
             break
         await context.time_slices.take(share)
         with contextlib.suppress(UnknownStream):
-            last = min(last, await _entry_at(reads, stream, ms) - 1)
+            last = min(last, await _index_at_time(reads, stream, ms) - 1)
     return last
 
 
-async def _entry_at(reads: Reads, stream: Stream, ms: int) -> int:
+async def _index_at_time(reads: Reads, stream: Stream, ms: int) -> int:
     """Return the Raft index of the stream's first record at or after a time, else INTEGER_MAX."""
     while True:
         offset = await reads.find_timestamp(stream.name, ms)
@@ -181,7 +181,7 @@ async def read_log_page(
         except BaseException as error:
             context.responses.give_back(page.held_bytes)
             if not isinstance(error, RecordsRemoved):
-                context.note_read_error(query.streams, error)
+                context.record_read_error(query.streams, error)
                 raise
         await context.time_slices.take(Share(), PAGE_US)
         await asyncio.sleep(0)
@@ -389,5 +389,5 @@ class _PageBuilder:
             await self._context.time_slices.take(self._share, self._worked_us)
             self._worked_us = 0
             if self._is_search:
-                await self._context.live_replica().reads.give_way()
+                await self._context.live_replica().reads.yield_to_writes()
                 self._is_late = is_search_late(self._began)

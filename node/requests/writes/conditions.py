@@ -119,19 +119,21 @@ def no_record_checks(condition: Condition) -> Iterator[NoRecord]:
     if condition.stream_id and all(each.stream_id for each in given):  # none of them inherits it
         yield NoRecord([], -1, is_query=False, stream_id=condition.stream_id)
     for each in given:
-        excluded = _no_key(each) if isinstance(each, Unchanged) else _no_record(each)
+        excluded = (
+            _convert_unchanged(each) if isinstance(each, Unchanged) else _convert_no_match(each)
+        )
         stream_id = each.stream_id or condition.stream_id
         yield replace(excluded, stream_id=stream_id) if stream_id else excluded
 
 
-def _no_key(unchanged: Unchanged) -> NoRecord:
+def _convert_unchanged(unchanged: Unchanged) -> NoRecord:
     if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
         raise invalid("if.unchanged.key", "missing required field")
     key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
     return NoRecord.with_value(key or b"", unchanged.since)
 
 
-def _no_record(no_match: NoMatch) -> NoRecord:
+def _convert_no_match(no_match: NoMatch) -> NoRecord:
     index, eq = no_match.index, no_match.eq
     if no_match.any is not UNSET:
         if not (index is eq is no_match.type is UNSET):

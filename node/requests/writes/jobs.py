@@ -121,7 +121,7 @@ class WorkerCall:
         deadline = asyncio.get_running_loop().time() + wait_s
         returned = [*self._work.returned]
         for each in failed:
-            returned += await self._fail(each)
+            returned += await self._dead_letter_exhausted(each)
         work, lost = replace(self._work, returned=returned), list[int]()
         while True:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
@@ -138,7 +138,7 @@ class WorkerCall:
         if self._dead_letters is not None:
             self._replica.reads.find(self._dead_letters.stream)
 
-    async def _fail(self, failed: Failed) -> list[ReturnedJobs]:
+    async def _dead_letter_exhausted(self, failed: Failed) -> list[ReturnedJobs]:
         """Make dead letters of failed jobs without attempts left; return the jobs to try again."""
         lease, offsets = failed.jobs.lease, failed.jobs.offsets
         stuck: list[int] = []
@@ -369,14 +369,14 @@ def _parse_due_times(records: Sequence[StoredRecord]) -> tuple[list[int], int]:
     """Return the offsets of records with an invalid `cute-not-before`, and the others' size."""
     timeless, size = [], 0
     for record in records:
-        if _has_time(record):
+        if _has_valid_due_time(record):
             size += size_of(record)
         else:
             timeless.append(record.offset)
     return timeless, size
 
 
-def _has_time(record: StoredRecord) -> bool:
+def _has_valid_due_time(record: StoredRecord) -> bool:
     """Return whether the record's `cute-not-before` is absent or a valid time."""
     name = due_header(record.headers)
     try:

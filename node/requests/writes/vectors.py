@@ -18,7 +18,7 @@ Outcome: TypeAlias = Receipt | Exception
 T = TypeVar("T")
 
 
-class Gatherer(Generic[T]):
+class VectorBuilder(Generic[T]):
     """One protocol's next vector. Each append comes with a *call*, which stands for its request.
 
     `respond(calls, outcomes)` gets every call once, with the others that end at the same time.
@@ -62,7 +62,9 @@ class Gatherer(Generic[T]):
             writes.submit_appends(appends, respond, timeout_s=self._timeout_s)
 
 
-def call_all(callbacks: list[Callable[[Outcome], None]], outcomes: Sequence[Outcome]) -> None:
+def respond_to_callbacks(
+    callbacks: list[Callable[[Outcome], None]], outcomes: Sequence[Outcome]
+) -> None:
     """Respond to calls that are callbacks."""
     for callback, outcome in zip(callbacks, outcomes, strict=True):
         callback(outcome)

@@ -71,16 +71,16 @@ class Removals:
         So the deletion of many streams `chat-…` causes no gap for a reader of `orders-*`.
         """
 
-    def note_trim(self, stream: Stream, before: int, index: int) -> None:
+    def record_trim(self, stream: Stream, before: int, index: int) -> None:
         """Record that the Raft entry at `index` is about to trim the stream to offset `before`."""
         row = stream.segments.row_at(before - 1)
         through = stream.segments.last_index if row is None else row.last_index
         self.trims[stream.id] = Removal(stream.name, stream.id, through, index, stream.first_index)
 
-    def note_deletion(self, stream: Stream, index: int, *, by_prefix: bool = False) -> None:
+    def record_deletion(self, stream: Stream, index: int, *, by_prefix: bool = False) -> None:
         """Record that the Raft entry at `index` deletes the stream."""
         if stream.log_start_offset < stream.next_offset:
-            self.note_trim(stream, stream.next_offset, index)
+            self.record_trim(stream, stream.next_offset, index)
         lost = self.trims.pop(stream.id, None)
         if lost is None:
             return
@@ -107,7 +107,7 @@ class Removals:
         )
         return True
 
-    def forgotten_in(self, patterns: Patterns, after: int, until: int) -> Removal | None:
+    def summarize_evicted(self, patterns: Patterns, after: int, until: int) -> Removal | None:
         """Summarize the evicted deletions that may concern a reader of `(after, until]`."""
         found = [
             each

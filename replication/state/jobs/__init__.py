@@ -99,7 +99,7 @@ class JobTable:
         """Number of unfinished jobs in all queues."""
         return sum(len(each.open) for each in self._queues.values())
 
-    def fullest(self) -> tuple[int, tuple[str, str]]:
+    def fullest_queue(self) -> tuple[int, tuple[str, str]]:
         """Return the largest number of open jobs in one queue, with its group and stream."""
         counts = ((len(queue.open), key) for key, queue in self._queues.items())
         return max(counts, default=(0, ("", "")))

@@ -267,9 +267,9 @@ class JobQueue:
         self.read_to = max(self.read_to, log_start_offset)
         if len(self._free) + self._later_count > 2 * len(self.open) + STALE_MAX:
             self._rebuild_heap()
-        self.free_due(now)
+        self.free_due_jobs(now)
 
-    def free_due(self, now: int) -> None:
+    def free_due_jobs(self, now: int) -> None:
         """Make the jobs that are due by `now` available, and pop stale entries from `_later`."""
         while self._later:
             at, offsets = self._later[0]

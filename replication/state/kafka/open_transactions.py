@@ -198,7 +198,7 @@ class OpenTransactionTable:
             append.count + (staged_writes.summary.count if staged_writes else 0)
             > STAGING_RECORDS_MAX
         ):
-            return _too_large("records in one partition", STAGING_RECORDS_MAX)
+            return _too_large_refusal("records in one partition", STAGING_RECORDS_MAX)
         must_stage = self.must_stage(holder[0], append)
         transaction = self._reserve_bytes(holder, size_of(append), now, must_stage=must_stage)
         if isinstance(transaction, Refused):
@@ -332,10 +332,10 @@ class OpenTransactionTable:
             LIMITS["kafka_transaction"].most,
         )
         if in_memory + (transaction.staged_bytes if transaction else 0) > most:
-            return _too_large("bytes", most)
+            return _too_large_refusal("bytes", most)
         if not must_stage:
             if in_memory > TRANSACTION_BYTES_MAX:
-                return _too_large("bytes with its offsets in memory", TRANSACTION_BYTES_MAX)
+                return _too_large_refusal("bytes with its offsets in memory", TRANSACTION_BYTES_MAX)
             if (refused := self._capacity_refusal(size - spare)) is not None:
                 return refused
         transaction = transaction or self._open(holder, now)
@@ -431,7 +431,7 @@ class OpenTransactionTable:
         self.due_at = min(self.due_at, transaction.ends_at)
 
 
-def _too_large(things: str, most: int) -> LimitReached:
+def _too_large_refusal(things: str, most: int) -> LimitReached:
     # Not a batch-too-large error: some clients would split the batch and send it again.
     detail = f"a transaction of more than {most} {things}"
     return LimitReached(detail, limit="kafka_transaction", limit_count=most)

@@ -133,7 +133,7 @@ class Compactor:
         """True while this node, as the leader, runs a compaction pass."""
         return any(isinstance(each.work, PassWork) for each in self._drafts)
 
-    def no_room(self) -> SpaceShortage | None:
+    def describe_space_shortage(self) -> SpaceShortage | None:
         """Describe a segment copy or compaction that waits for disk space; None if none does.
 
         A compaction is reported only if the backlog of runs has paused apply.
@@ -173,7 +173,7 @@ class Compactor:
         if self._machine.backlog.compactions:
             self._step_run()
             return
-        self._forget_work()  # any work left belongs to a deleted stream
+        self._abandon_work()  # any work left belongs to a deleted stream
         if not self._core.is_leader or self._machine.applied_term != self._core.term():
             self._end_leader_work(*self._drafts)
             return
@@ -189,7 +189,7 @@ class Compactor:
         if self._drafts:
             logger.warning("compaction postponed: the disk is full", extra={"for_s": NO_ROOM_S})
             self._check_at = now + NO_ROOM_S
-        self._forget_work()
+        self._abandon_work()
         self._end_leader_work(*self._drafts)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
@@ -256,17 +256,17 @@ class Compactor:
     def _step_run(self) -> None:
         pending = self._next_run()
         if pending is None:
-            self._forget_work()
+            self._abandon_work()
             self._end_leader_work(*self._drafts)
             return
         stream_id, run = pending
         if self._row_of(stream_id, run) is None:
-            self._forget_work()
+            self._abandon_work()
             self._finish(stream_id, lambda each: each is run)
             return
         work = self._work
         if work is None or work.run is not run:
-            self._forget_work()
+            self._abandon_work()
             made = None
             own = next((each for each in self._drafts if each.proposed == run), None)
             if own is None:
@@ -284,13 +284,13 @@ class Compactor:
         result = done.result()
         if isinstance(result, DamagedBatch):
             self._charge_rate_limit(0)
-            self._forget_work()
+            self._abandon_work()
             self._pause_until(clock.now() + AGAIN_S)
             self._repairs.report(work.stream_id, result, partial(self._on_repaired, work))
             return
         if isinstance(result, Exception):
             self._charge_rate_limit(0)
-            self._forget_work()
+            self._abandon_work()
             self._pause_until(clock.now() + AGAIN_S)
             if self._is_next(work.run):
                 streams = self._machine.streams.values()
@@ -301,7 +301,7 @@ class Compactor:
         size, outcome = result
         self._charge_rate_limit(size)
         if not self._is_next(work.run):
-            self._forget_work()
+            self._abandon_work()
         elif outcome is Outcome.DONE:
             self._measures.compactions += 1
             self._measures.compaction_written_bytes += work.bytes_written
@@ -314,7 +314,7 @@ class Compactor:
                 "compaction result differs from the leader's",
                 extra={"stream_id": work.stream_id, "reason": f"offset {work.run.base_offset}"},
             )
-            self._forget_work()
+            self._abandon_work()
             self._begin_fetch(work.stream_id, work.run)
 
     def _is_next(self, run: CompactedRun) -> bool:
@@ -372,7 +372,7 @@ class Compactor:
             self._jobs.run(WorkerThread.STREAMS, segment.abandon)
         self._pause_until(clock.now() + AGAIN_S)
 
-    def _forget_work(self) -> None:
+    def _abandon_work(self) -> None:
         work, self._work = self._work, None
         if work is not None:
             self._jobs.run(WorkerThread.STREAMS, work.abandon)

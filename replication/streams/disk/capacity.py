@@ -102,7 +102,7 @@ class Capacity:
             return None
         return max(0, self._free_bytes - self._spent_bytes)
 
-    def _own_bytes(self) -> float:
+    def _free_with_ballast(self) -> float:
         """Return the free bytes plus the ballast file's, which count towards the reserve."""
         if self._free_bytes is None:
             return float("inf")
@@ -118,7 +118,7 @@ class Capacity:
 
     def room_bytes(self) -> float:
         """Return the bytes that can be appended before the reserve is reached; may be negative."""
-        room_bytes = (self._own_bytes() - self.reserve_bytes) / COPIES
+        room_bytes = (self._free_with_ballast() - self.reserve_bytes) / COPIES
         return min(room_bytes, -1.0) if self._lacks_inodes() else room_bytes
 
     def _lacks_inodes(self, share: float = 1) -> bool:
@@ -129,14 +129,16 @@ class Capacity:
         return self.room_bytes() < 0
 
     def is_full(self) -> bool:
-        return self._own_bytes() < self.reserve_bytes // FULL_SHARE or self._lacks_inodes(FULL)
+        return self._free_with_ballast() < self.reserve_bytes // FULL_SHARE or self._lacks_inodes(
+            FULL
+        )
 
     def is_critical(self, size: int = 0) -> bool:
         """Return whether writing `size` bytes would leave free space critically low.
 
         The remaining space is then needed for the commands that free space, such as trims.
         """
-        is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
+        is_below = self._free_with_ballast() - size < self.reserve_bytes // CRITICAL_SHARE
         is_below = is_below or self._lacks_inodes(CRITICAL)
         return is_below or self.reserve_left_bytes() - size < FLOOR_BYTES // 2
 

@@ -110,7 +110,7 @@ class Persistence:
             self._write_if_due()
         self._persist_cluster_id()
         self._roll_log_if_due()
-        if not self._is_repaired and is_synced and self._is_counted_on():
+        if not self._is_repaired and is_synced and self._is_established_member():
             self._is_repaired = True
             self._jobs.run(WorkerThread.STREAMS, self._folder.end_repair)
         if self._replays_long and is_synced:
@@ -124,7 +124,7 @@ class Persistence:
             self._is_cluster_id_kept = True
             self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_cluster_id, cluster_id))
 
-    def _is_counted_on(self) -> bool:
+    def _is_established_member(self) -> bool:
         """Return whether this node's disk is a member that no longer awaits promotion.
 
         The damaged files that were set aside can then be deleted.
@@ -244,9 +244,9 @@ class Persistence:
         self._write_backlog()
         snapshot = Snapshot(self._machine)
         deleted, self._machine.backlog.deleted = self._machine.backlog.deleted, []
-        steps, index = self._steps(snapshot, deleted), snapshot.meta.applied_index
+        steps, index = self._checkpoint_steps(snapshot, deleted), snapshot.meta.applied_index
 
-        def ended() -> None:
+        def on_done() -> None:
             self._checkpointing = False
             self._machine.backlog.deleted += deleted  # those that were not removed
             then()
@@ -254,12 +254,14 @@ class Persistence:
                 self.checkpoint(self._requested.pop(0))
 
         self._stream_files.queue_capture()
-        self._after_queued(partial(self._step, steps, index, ended))
+        self._after_queued(partial(self._submit_step, steps, index, on_done))
 
-    def _step(self, steps: Iterator[_Step], index: int | None, ended: Callable[[], None]) -> None:
+    def _submit_step(
+        self, steps: Iterator[_Step], index: int | None, ended: Callable[[], None]
+    ) -> None:
         """Submit the next step; `index` is the checkpoint's Raft index, None once it is saved."""
 
-        def stepped(done: Future[_Step]) -> None:
+        def on_step_done(done: Future[_Step]) -> None:
             step = done.result()
             if step is _Step.NO_ROOM:
                 extra = {"again_in_s": CHECKPOINT_AGAIN_S}
@@ -268,13 +270,13 @@ class Persistence:
             elif step is not _Step.SAVING and index is not None:
                 self._on_saved(index)
             if step in (_Step.SAVING, _Step.REMOVING):
-                self._step(steps, index if step is _Step.SAVING else None, ended)
+                self._submit_step(steps, index if step is _Step.SAVING else None, ended)
             else:
                 ended()
 
-        self._jobs.run(WorkerThread.STREAMS, partial(next, steps), stepped)
+        self._jobs.run(WorkerThread.STREAMS, partial(next, steps), on_step_done)
 
-    def _steps(self, snapshot: Snapshot, deleted: list[int]) -> Iterator[_Step]:
+    def _checkpoint_steps(self, snapshot: Snapshot, deleted: list[int]) -> Iterator[_Step]:
         """Take a checkpoint on the streams thread, yielding after each step."""
         states: dict[int, LogState] = {}
         for _ in self._stream_files.capture(states):

@@ -164,15 +164,15 @@ class Holds:
         bytes_max = max(0.0, room_bytes)
         if not self._is_sweeping and (self._has_ended or self.kept_bytes > bytes_max):
             self._is_sweeping, self._has_ended = True, False
-            self._step(self._sweep(bytes_max), jobs)
+            self._submit_step(self._sweep(bytes_max), jobs)
 
-    def _step(self, steps: Iterator[bool], jobs: Jobs) -> None:
-        def stepped(done: Future[bool]) -> None:
+    def _submit_step(self, steps: Iterator[bool], jobs: Jobs) -> None:
+        def on_step_done(done: Future[bool]) -> None:
             self._is_sweeping = done.result()
             if self._is_sweeping:
-                self._step(steps, jobs)
+                self._submit_step(steps, jobs)
 
-        jobs.run(WorkerThread.STREAMS, partial(next, steps, False), stepped)
+        jobs.run(WorkerThread.STREAMS, partial(next, steps, False), on_step_done)
 
     def _sweep(self, bytes_max: float) -> Iterator[bool]:
         """Remove kept segments on the streams thread, yielding True between steps.

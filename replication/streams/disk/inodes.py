@@ -59,9 +59,9 @@ class Inodes:
         files = self._files
         if files is None or self._is_measuring:
             return
-        if clock.now() >= self._check_at or (files.has_new_names and self.is_near()):
+        if clock.now() >= self._check_at or (files.has_new_names and self.is_near_reserve()):
             self._is_measuring, files.has_new_names = True, False
-            self._context.jobs.run(WorkerThread.STREAMS, self._measure, self._note)
+            self._context.jobs.run(WorkerThread.STREAMS, self._measure, self._on_measured)
 
     def _measure(self) -> _Measurement | None:
         assert self._files is not None
@@ -71,7 +71,7 @@ class Inodes:
             return None
         return _Measurement(counts.free - logs.empty_count, counts.reserve, logs.count)
 
-    def _note(self, done: Future[_Measurement | None]) -> None:
+    def _on_measured(self, done: Future[_Measurement | None]) -> None:
         self._is_measuring, self._check_at = False, clock.now() + CHECK_S
         self._measured = done.result()
 
@@ -89,12 +89,12 @@ class Inodes:
         counts = self.counts()
         return counts is not None and counts.free < counts.reserve * share
 
-    def is_near(self) -> bool:
+    def is_near_reserve(self) -> bool:
         counts = self.counts()
         return counts is not None and counts.free < counts.reserve + NEAR
 
     @contextmanager
-    def claiming(self, name: str, partitions: int | None) -> Iterator[None]:
+    def reserve_for_partitions(self, name: str, partitions: int | None) -> Iterator[None]:
         """Hold the inodes for a stream's new partitions while they are proposed. Raises DiskFull.
 
         System streams may use the reserve, so that a backup can still be recorded.

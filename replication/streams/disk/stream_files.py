@@ -208,7 +208,7 @@ class StreamFiles:
         offset = log.find_timestamp(timestamp, start)
         return offset, self.read(stream_id, offset, 1)
 
-    def older_until(self, stream_id: int, timestamp: int, start: int) -> int:
+    def lower_bound_for_time(self, stream_id: int, timestamp: int, start: int) -> int:
         """Like `read_at_time`, but return only an offset, and by the time indexes alone."""
         log = self._logs.get(stream_id)
         if log is None or start >= log.log_end_offset:

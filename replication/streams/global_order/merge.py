@@ -147,7 +147,7 @@ class Merge:
                     source.mark = part.index, source.offset
                 source.offset = part.end if self._sign > 0 else part.start
                 source.head = next(source.parts, None)
-            self._reorder(source)
+            self._restore_heap(source)
             if part is not None:
                 return part
         return None
@@ -182,7 +182,7 @@ class Merge:
             return source.offset < source.stream.next_offset
         return source.offset > source.stream.log_start_offset
 
-    def _reorder(self, source: _Source) -> None:
+    def _restore_heap(self, source: _Source) -> None:
         """Restore the heap order after its first stream has advanced; drop an exhausted one."""
         heap, head, sign = self._heap, source.head, self._sign
         if head is None:

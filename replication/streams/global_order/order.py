@@ -47,7 +47,7 @@ class Reader(Protocol):
 
     async def run(self, job: Callable[[], T]) -> T: ...
 
-    async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T: ...
+    async def read_with_repair(self, stream: Stream, offset: int, job: Callable[[], T]) -> T: ...
 
 
 class RecordsRemoved(Exception):
@@ -141,11 +141,11 @@ class GlobalOrder:
         found = []
         for first in range(0, len(streams), _SEEKS_AT_A_TIME):
             some = streams[first : first + _SEEKS_AT_A_TIME]
-            ends = await self._reader.run(partial(self._older_until, some, timestamp))
+            ends = await self._reader.run(partial(self._lower_bounds_for_time, some, timestamp))
             found += [each for each, end in zip(some, ends, strict=True) if end < each.next_offset]
         return found
 
-    def _older_until(self, streams: Sequence[Stream], timestamp: int) -> list[int]:
+    def _lower_bounds_for_time(self, streams: Sequence[Stream], timestamp: int) -> list[int]:
         """Return, for each stream, an offset below which all records are older; streams thread."""
         ends = []
         for stream in streams:
@@ -221,7 +221,7 @@ class GlobalOrder:
             for (stream, bracket), done in zip(some, found, strict=True):
                 job = partial(self._narrow, stream, bracket, position)
                 brackets[stream] = done or await self._run_with_repair(stream, bracket.low, job)
-        return [(stream, bracket.spot) for stream, bracket in brackets.items()]
+        return [(stream, bracket.stream_offset) for stream, bracket in brackets.items()]
 
     def _narrow_all(
         self, some: list[tuple[Stream, OffsetBounds]], position: GlobalPosition
@@ -253,7 +253,7 @@ class GlobalOrder:
 
     async def _run_with_repair(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         try:
-            return await self._reader.from_files(stream, offset, job)
+            return await self._reader.read_with_repair(stream, offset, job)
         except (OffsetTrimmed, OffsetOutOfRange):
             raise RecordsRemoved from None
 
@@ -283,11 +283,11 @@ class GlobalOrder:
         machine = self._machine
         removals = machine.removals
         found = [
-            self._gap(each)
+            self._gap_of(each)
             for each in removals.deletions_after(after)
             if each.since <= until and patterns.match(each.name)
         ]
-        if (old := removals.forgotten_in(patterns, after, until)) is not None:
+        if (old := removals.summarize_evicted(patterns, after, until)) is not None:
             found.append(LogGap(None, None, old.through, old.at, "forgotten"))
         trims = [
             (stream, trim, stream.log_start_offset)
@@ -298,10 +298,10 @@ class GlobalOrder:
         for stream, trim, start in trims:
             through = await self._trimmed_through(stream, trim, start)
             if through > after:
-                found.append(self._gap(trim)._replace(through=through))
+                found.append(self._gap_of(trim)._replace(through=through))
         return sorted(found, key=lambda gap: gap.through)
 
-    def _gap(self, removal: Removal) -> LogGap:
+    def _gap_of(self, removal: Removal) -> LogGap:
         why: Literal["trim", "deleted"] = "deleted" if removal.at == removal.deleted_at else "trim"
         identity = identity_of(self._machine.cluster_id, removal.stream_id)
         return LogGap(removal.name, identity, removal.through, removal.at, why)
@@ -347,7 +347,7 @@ class GlobalOrder:
 
     def applied(self) -> None:
         """Wake the readers of the streams that the entries just applied have changed."""
-        self._selections.note_changes()
+        self._selections.record_changes()
         if self.waiters and (changed := self._machine.changed):
             self._wake(lambda patterns: any(map(patterns.match, changed)))
 

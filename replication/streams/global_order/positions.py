@@ -49,7 +49,7 @@ class OffsetBounds(NamedTuple):
     """No record from offset `high` on has a smaller Raft index."""
 
     @property
-    def spot(self) -> StreamOffset:
+    def stream_offset(self) -> StreamOffset:
         assert self.low >= self.high
         return StreamOffset(self.low, self.index_below, self.index_above)
 

@@ -97,7 +97,7 @@ class Selections:
 
         `chars` is the length of its patterns, which the cache keeps too.
         """
-        self.note_changes()
+        self.record_changes()
         selection = self._selections.get(key)
         if selection is None:
             selection = self._selections[key] = Selection(self._machine, match, chars)
@@ -120,7 +120,7 @@ class Selections:
             self._chars -= oldest.chars
         return selection
 
-    def note_changes(self) -> None:
+    def record_changes(self) -> None:
         """Record the names in `StateMachine.changed`; call it before that is cleared."""
         machine, changed = self._machine, self._changed
         if not (self._selections and machine.changed):

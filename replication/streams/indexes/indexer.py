@@ -249,13 +249,13 @@ class Indexer:
     def _discard(self, content: Content) -> None:
         """Delete an index's files; if the index is still defined, it is rebuilt."""
 
-        def removed(done: Future[None]) -> None:
+        def on_removed(done: Future[None]) -> None:
             if isinstance(error := done.exception(), Exception):
                 self._report(content, error)
 
         content.forget()
         self._pending_bytes.pop(content.ref, None)
-        self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), removed)
+        self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), on_removed)
 
     def _next_index(self) -> Content:
         """Return the next index to work on, round-robin.
@@ -340,7 +340,7 @@ class Indexer:
             self._pause(CHECK_S)
 
     def _process_batches(self, content: Content, read: ReadStep, batches: Sequence[Batch]) -> None:
-        def digested(result: object) -> None:
+        def on_processed(result: object) -> None:
             content.on_processed(result, read, clock.now())
             for offset, reason in read.undecodable.items():
                 self._measures.derived_work_errors["index"] += 1
@@ -350,12 +350,12 @@ class Indexer:
                     extra={"stream": content.stream.name, "index": content.name},
                 )
 
-        self._run(content, partial(content.process_batches, batches, read), digested)
+        self._run(content, partial(content.process_batches, batches, read), on_processed)
 
     def _run(
         self, content: Content, job: Callable[[], object], then: Callable[[object], None]
     ) -> None:
-        def timed() -> tuple[object, float]:
+        def run_timed() -> tuple[object, float]:
             began = clock.now()
             try:
                 result = job()
@@ -363,7 +363,7 @@ class Indexer:
                 result = error
             return result, clock.now() - began
 
-        self._jobs.run(WorkerThread.INDEX, timed, partial(self._on_job_done, content, then))
+        self._jobs.run(WorkerThread.INDEX, run_timed, partial(self._on_job_done, content, then))
 
     def _on_job_done(
         self,

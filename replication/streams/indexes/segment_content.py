@@ -96,12 +96,12 @@ class SegmentContent(ABC):
             self._obsolete = self.built - wanted.keys()
 
     def _remove(self, names: frozenset[FilterName]) -> JobStep:
-        def done(_: object) -> None:
+        def on_done(_: object) -> None:
             assert self.built is not None
             self.built -= names
             self._obsolete -= names
 
-        return JobStep(partial(self._files.remove_filters, self.ref, names), done)
+        return JobStep(partial(self._files.remove_filters, self.ref, names), on_done)
 
     def _on_saved(self, _: object) -> None:
         assert self.built is not None

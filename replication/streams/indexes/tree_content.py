@@ -149,9 +149,9 @@ class TreeContent:
             self.on_replaced()
         if self.reached < start:
             self.reached = start
-        self._note_pending(now)
+        self._update_pending_since(now)
         if self._is_commit_due(now, end):
-            return self._commit(end)
+            return self._commit_step(end)
         if self.tree.is_backfilling and end - self.through < NEAR_RECORDS:
             return JobStep(partial(_end_backfill, self.tree))
         if self.reached < end:
@@ -166,7 +166,7 @@ class TreeContent:
             self.newest = self.newest or UncommittedEntries(self.source, self.through)
             self.is_hurried = False
 
-    def _note_pending(self, now: float) -> None:
+    def _update_pending_since(self, now: float) -> None:
         if self.reached > self.through and self._pending_since is None:
             self._pending_since = now
 
@@ -275,7 +275,7 @@ class TreeContent:
         else:
             self.tree = self._opened
 
-    def _commit(self, end: int) -> JobStep:
+    def _commit_step(self, end: int) -> JobStep:
         """Return a step that writes the next part of the buffered entries to the tree.
 
         Only the last part advances `through`.
@@ -301,7 +301,7 @@ class TreeContent:
                     memory.release_free_memory()
             return is_last
 
-        def done(is_last: object) -> None:
+        def on_done(is_last: object) -> None:
             if is_last:
                 self.through = reached
                 self.records += count
@@ -311,7 +311,7 @@ class TreeContent:
                 self._pending_since, self._must_commit = None, False
                 self._has_caught_up(end)
 
-        return JobStep(job, done)
+        return JobStep(job, on_done)
 
     # ---- integrity check
 
@@ -331,12 +331,12 @@ class TreeContent:
                 self._check = tree.begin_check()
             return tree.check(self._check, CHECK_VISITS)
 
-        def done(is_whole: object) -> None:
+        def on_done(is_whole: object) -> None:
             if is_whole:
                 self._check = None
                 self._check_at = now + CHECK_PAUSE_S
 
-        return JobStep(job, done)
+        return JobStep(job, on_done)
 
 
 def split_entries(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:

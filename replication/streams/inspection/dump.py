@@ -80,7 +80,7 @@ class Dump:
         """Resolve the selection's streams. Raises UnknownName, OSError."""
         self._folder = folder
         self._selection = selection
-        self._rows = self._stream_rows()
+        self._rows = self._streams_by_id()
         self._numbers = self._stream_numbers()
 
     def rows(self) -> Iterator[Row]:
@@ -90,16 +90,16 @@ class Dump:
             yield from self._node_file_rows()
         if selection.is_everything or selection.checkpoint:
             for suffix in ("", FETCHING, FETCHED):
-                yield from self._checkpoint(checkpoint.path_in(self._folder.path) + suffix)
+                yield from self._checkpoint_rows(checkpoint.path_in(self._folder.path) + suffix)
         if selection.is_everything or selection.wal:
-            yield from self._wal()
+            yield from self._wal_rows()
         for number in self._numbers:
-            yield from self._stream(number)
+            yield from self._rows_of_stream(number)
 
     def _row(self, path: str, position: int, kind: str, **fields: object) -> Row:
         return {"file": self._folder.relative(path), "position": position, "kind": kind} | fields
 
-    def _finding(self, finding: Finding) -> Row:
+    def _finding_row(self, finding: Finding) -> Row:
         kind = "damage" if finding.is_damage else "remark"
         fields = {"offset": finding.offset, "index": finding.index}
         known = {name: number for name, number in fields.items() if number is not None}
@@ -109,24 +109,24 @@ class Dump:
         folder = self._folder
         if folder.mark is not None:
             yield self._row(f"{folder.path}/node", 0, "mark", **_struct_row(folder.mark))
-        yield from map(self._finding, folder.findings)
+        yield from map(self._finding_row, folder.findings)
 
     # ---- checkpoints
 
-    def _checkpoint(self, path: str) -> Iterator[Row]:
+    def _checkpoint_rows(self, path: str) -> Iterator[Row]:
         files = self._folder.files
         if not files.exists(path):
             return
         try:
             sections = checkpoint.read_with_positions(files, path)
         except Damaged as error:
-            yield self._finding(Finding.of(error, path))
+            yield self._finding_row(Finding.of(error, path))
             return
         for position, section in sections:
             try:
                 decoded = decode_section(section)
             except BadCheckpoint as error:
-                yield self._finding(Finding(path, position, str(error)))
+                yield self._finding_row(Finding(path, position, str(error)))
                 continue
             kind = _RELEASED_KINDS.get(type(decoded)) or _snake_case(type(decoded).__name__)
             fields = _struct_row(decoded)
@@ -134,13 +134,13 @@ class Dump:
 
     # ---- the write-ahead log
 
-    def _wal(self) -> Iterator[Row]:
+    def _wal_rows(self) -> Iterator[Row]:
         folder = self._folder
         for seen in WalScan(folder.files, folder.wal_folder).run():
             if isinstance(seen, Finding):
-                yield self._finding(seen)
+                yield self._finding_row(seen)
             elif self._is_wanted(seen.frame):
-                yield self._frame(seen)
+                yield self._frame_row(seen)
 
     def _is_wanted(self, frame: WalFrame) -> bool:
         """Return whether a WAL frame is selected; with a range, only entry frames can be."""
@@ -149,19 +149,19 @@ class Dump:
             return True
         return frame.kind == FrameKind.ENTRY and selection.holds(frame.index, frame.index + 1)
 
-    def _frame(self, placed: LocatedFrame) -> Row:
+    def _frame_row(self, placed: LocatedFrame) -> Row:
         frame = placed.frame
         kind = FrameKind(frame.kind).name.lower()
         fields: Row = {"index": frame.index, "term": frame.term, "size": placed.size}
         if frame.kind == FrameKind.HARD_STATE:
             fields = {"term": frame.term, "vote": decode_vote(frame.payload), "size": placed.size}
         elif frame.kind == FrameKind.ENTRY:
-            fields |= summary(frame.payload)
+            fields |= summarize_entry(frame.payload)
         return self._row(placed.path, placed.position, kind, **fields)
 
     # ---- the streams' segments
 
-    def _stream_rows(self) -> dict[int, StreamRow]:
+    def _streams_by_id(self) -> dict[int, StreamRow]:
         """Return the streams of the current checkpoint, by stream id."""
         files, path = self._folder.files, checkpoint.path_in(self._folder.path)
         try:
@@ -185,7 +185,7 @@ class Dump:
                 raise UnknownName(f"unknown stream {name}; known streams: {', '.join(known)}")
         return sorted({by_name[name] for name in selection.streams})
 
-    def _stream(self, number: int) -> Iterator[Row]:
+    def _rows_of_stream(self, number: int) -> Iterator[Row]:
         folder, scan = self._folder, LogScan(self._folder.files)
         stream_folder = folder.stream_folder(number)
         row = self._rows.get(number)
@@ -206,14 +206,14 @@ class Dump:
                 # This follows a segment that compaction replaced, or will, which is shown too.
                 scan = LogScan(folder.files)
             seam = seams.get(base_offset) if durable else None
-            for seen in scan.segment(base_offset, [part], known_durable=durable, seam=seam):
+            for seen in scan.scan_segment(base_offset, [part], known_durable=durable, seam=seam):
                 if isinstance(seen, Finding):
-                    yield self._finding(seen)
+                    yield self._finding_row(seen)
                 elif self._selection.holds(seen.batch.base_offset, seen.batch.next_offset):
                     stream = row.name if row is not None else None
-                    yield self._batch(seen, stream, is_durable=seen.position < durable)
+                    yield self._batch_row(seen, stream, is_durable=seen.position < durable)
 
-    def _batch(self, placed: LocatedBatch, stream: str | None, *, is_durable: bool) -> Row:
+    def _batch_row(self, placed: LocatedBatch, stream: str | None, *, is_durable: bool) -> Row:
         batch = placed.batch
         producer: Row = {}
         if batch.producer_id != NO_PRODUCER:
@@ -237,7 +237,7 @@ class Dump:
         )
 
 
-def summary(payload: bytes) -> Row:
+def summarize_entry(payload: bytes) -> Row:
     """Summarise the commands of a Raft entry."""
     kind, body = payload[:1], memoryview(payload)[1:]
     if kind == NOOP:
@@ -247,31 +247,31 @@ def summary(payload: bytes) -> Row:
             members = decode_config(body).members
             return {"commands": ["members"], "members": [_struct_row(member) for member in members]}
         if kind == COMMAND:
-            return {"commands": [_command(command) for command in decode_commands(body)]}
+            return {"commands": [_summarize_command(command) for command in decode_commands(body)]}
     except BadEntry as error:
         return {"commands": [f"cannot decode: {error}"]}
     return {"commands": [f"unknown kind {kind.hex()}"]}
 
 
-def _command(command: msgspec.Struct) -> Row:
+def _summarize_command(command: msgspec.Struct) -> Row:
     return {"command": _snake_case(type(command).__name__)} | _struct_row(command)
 
 
 def _struct_row(struct: msgspec.Struct) -> Row:
     fields = zip(struct.__struct_encode_fields__, msgspec.structs.astuple(struct), strict=True)
-    return {name: _value(value) for name, value in fields if value is not msgspec.UNSET}
+    return {name: _json_value(value) for name, value in fields if value is not msgspec.UNSET}
 
 
-def _value(value: Any) -> Any:
+def _json_value(value: Any) -> Any:
     if isinstance(value, bytes):
         return value.hex() if len(value) <= ITEMS_SHOWN else f"{len(value)} bytes"
     if isinstance(value, msgspec.Struct):
         return _struct_row(value)
     if isinstance(value, Mapping):
-        return {str(name): _value(each) for name, each in value.items()}
+        return {str(name): _json_value(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
         shown = len(value) <= ITEMS_SHOWN
-        return [_value(each) for each in value] if shown else f"{len(value)} items"
+        return [_json_value(each) for each in value] if shown else f"{len(value)} items"
     return value
 
 

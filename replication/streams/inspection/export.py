@@ -113,7 +113,7 @@ def _batches_in_files(
             continue
         part = FilePart(store_path(folder.stream_folder(stream_id), *name), 0, size)
         seam = seams.get(base_offset)
-        for seen in scan.segment(base_offset, [part], known_durable=size, seam=seam):
+        for seen in scan.scan_segment(base_offset, [part], known_durable=size, seam=seam):
             if isinstance(seen, Finding):
                 raise Damaged(seen.path, seen.position, seen.reason)
             yield seen.batch

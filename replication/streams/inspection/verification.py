@@ -72,7 +72,9 @@ class Verification:
         self._folder = folder
         self._advance = advance
         self._checkpointed = self._read_checkpoints()
-        segments = [size for row in self._checkpointed.streams for _, size in _state(row).segments]
+        segments = [
+            size for row in self._checkpointed.streams for _, size in _log_state(row).segments
+        ]
         self.bytes_total = self.tally.bytes + sum(segments) + self._wal_bytes()
 
     def run(self) -> Iterator[Finding]:
@@ -87,7 +89,7 @@ class Verification:
         yield from self._check_staging()
         yield from self._report_surplus()
 
-    def _count(self, size: int) -> None:
+    def _count_bytes(self, size: int) -> None:
         self.tally.bytes += size
         self._advance(size)
 
@@ -152,7 +154,7 @@ class Verification:
                 yield seen
             else:
                 self.tally.frames += 1
-                self._count(seen.size)
+                self._count_bytes(seen.size)
         image = scan.image
         if image is None or not is_whole or not self._checkpointed.is_readable:
             return
@@ -167,7 +169,7 @@ class Verification:
     # ---- the streams' segments
 
     def _verify_stream(self, row: StreamRow) -> Iterator[Finding]:
-        state, scan = _state(row), LogScan(self._folder.files)
+        state, scan = _log_state(row), LogScan(self._folder.files)
         damaged = False
         seams = {each.base_offset: each for each in state.compacted}
         for name, (base_offset, size) in zip(state.names(), state.segments, strict=True):
@@ -200,15 +202,15 @@ class Verification:
         folder = self._folder
         stream_folder = folder.stream_folder(row.id)
         index = IndexCheck(folder.files, index_path(stream_folder, *name), name.base_offset)
-        parts = self._parts(stream_folder, name, size)
-        for seen in scan.segment(name.base_offset, parts, known_durable=size, seam=seam):
+        parts = self._segment_parts(stream_folder, name, size)
+        for seen in scan.scan_segment(name.base_offset, parts, known_durable=size, seam=seam):
             if isinstance(seen, Finding):
                 yield seen
                 return
             index.check_batch(seen)
             self.tally.batches += 1
             self.tally.records += seen.batch.count
-            self._count(seen.batch.size)
+            self._count_bytes(seen.batch.size)
         if is_sealed:
             index.end()
         if index.fault is not None:
@@ -216,7 +218,7 @@ class Verification:
             reason = f"{index.fault}; the index is rebuilt automatically"
             yield Finding(index.path, index.position, reason, is_damage=is_sealed)
 
-    def _parts(self, stream_folder: str, wanted: SegmentName, size: int) -> list[FilePart]:
+    def _segment_parts(self, stream_folder: str, wanted: SegmentName, size: int) -> list[FilePart]:
         """Return where a segment's bytes are: in its file, or partly in a staged piece."""
         store = store_path(stream_folder, *wanted)
         if self._checkpointed.is_fetched:
@@ -252,11 +254,11 @@ class Verification:
         size, good = self._folder.size_of(path), 0
         scan, part = LogScan(self._folder.files), FilePart(path, 0, size)
         segment, start = parse_piece_name(path.rpartition("/")[2])
-        first = scan.segment(segment.base_offset, [part], known_durable=0)
-        for seen in scan.continuation(part) if start else first:
+        first = scan.scan_segment(segment.base_offset, [part], known_durable=0)
+        for seen in scan.scan_continuation(part) if start else first:
             if not isinstance(seen, Finding):
                 good = seen.position + seen.batch.size
-                self._count(seen.batch.size)
+                self._count_bytes(seen.batch.size)
         reason = f"staged: {good} of {size} bytes are whole batches"
         return Finding(path, good, reason, is_damage=False)
 
@@ -270,7 +272,7 @@ class Verification:
         checkpointed = {
             store_path(folder.stream_folder(row.id), *name): size
             for row in self._checkpointed.streams
-            for name, size in segment_sizes(_state(row)).items()
+            for name, size in segment_sizes(_log_state(row)).items()
         }
         surplus = [
             folder.size_of(path) - checkpointed.get(path, 0)
@@ -292,5 +294,5 @@ class Verification:
                 yield stream_folder, name
 
 
-def _state(row: StreamRow) -> LogState:
+def _log_state(row: StreamRow) -> LogState:
     return LogState.from_list(row.log)

@@ -289,10 +289,10 @@ class Repairs:
 
     def on_read(self, peer: str, request: RepairRead) -> None:
         """Send the batches that another node lacks, if they are intact here."""
-        job = partial(self._copy, request)
+        job = partial(self._read_for_peer, request)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._on_copied, peer, request))
 
-    def _copy(self, request: RepairRead) -> bytes | DamagedBatch | None:
+    def _read_for_peer(self, request: RepairRead) -> bytes | DamagedBatch | None:
         bytes_max = min(request.bytes_max, COPY_BYTES_MAX)
         try:
             return self._stream_files.copy(

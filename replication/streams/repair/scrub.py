@@ -111,7 +111,7 @@ class Scrub:
             self._jobs.run(WorkerThread.STREAMS, step, self._on_checkpoint_step)
             return
         skips, self._waits_for = self._waits_for, None
-        job = partial(self._steps, self._streams[-JOB_STEPS:], self._cursor, skips)
+        job = partial(self._verify_streams, self._streams[-JOB_STEPS:], self._cursor, skips)
         self._jobs.run(WorkerThread.STREAMS, job, self._on_step)
 
     def _on_checkpoint_step(self, done: Future[checkpoint.SectionCursor | Damaged | None]) -> None:
@@ -141,13 +141,13 @@ class Scrub:
         self._waits_for = None
         return False
 
-    def _steps(
+    def _verify_streams(
         self, streams: list[_Extent], at: VerifyCursor, skips: DamagedBatch | None
     ) -> list[_Found]:
         """Verify about `PIECE_BYTES` of these streams, the last one first."""
         results, size = list[_Found](), 0
         while streams and len(results) < JOB_STEPS and size < PIECE_BYTES // 2:
-            found = self._step(streams[-1], at, None if results else skips)
+            found = self._verify_stream(streams[-1], at, None if results else skips)
             results.append(found)
             if isinstance(found, DamagedBatch):
                 break
@@ -158,7 +158,9 @@ class Scrub:
                 at, size = found[0], size + found[1]
         return results
 
-    def _step(self, stream: _Extent, at: VerifyCursor, skips: DamagedBatch | None) -> _Found:
+    def _verify_stream(
+        self, stream: _Extent, at: VerifyCursor, skips: DamagedBatch | None
+    ) -> _Found:
         if skips is not None:
             return self._stream_files.skip_segment(stream.stream_id, skips.offset), 0
         if at.offset >= stream.end_offset:

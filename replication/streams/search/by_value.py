@@ -21,7 +21,7 @@ from cute_logger.storage.indexes.values import encode
 from ...errors import NotReady
 from ...state.stream import Stream
 from ..indexes.tree_content import TreeContent
-from .parts import Page, index_newest
+from .parts import Page, index_cached_records
 from .scan import ON_LOOP_HITS, ROUNDS, SCAN_BYTES, VISITS_MAX, Scan, SearchContext
 from .terms import Terms
 
@@ -83,7 +83,7 @@ class ValueSearch(Scan):
         await self._catch_up()
         # The last round skips the remaining elements of large arrays.
         for least in (*ROUNDS, VISITS_MAX):
-            hits, stop = await self._hits(after, max(least, self.page.room + 1))
+            hits, stop = await self._next_hits(after, max(least, self.page.room + 1))
             done = await self._add_hits(
                 [hit.offset for hit in hits], [hash(hit.value) for hit in hits]
             )
@@ -94,14 +94,14 @@ class ValueSearch(Scan):
                 break
         return after
 
-    async def _hits(self, after: Hit | None, count: int) -> tuple[list[Hit], Hit | None]:
+    async def _next_hits(self, after: Hit | None, count: int) -> tuple[list[Hit], Hit | None]:
         """Return about `count` hits past `after`, and the last entry visited (None at the end)."""
         is_reverse = self._terms.is_descending
         low, high = self._terms.span()
         if after is not None and is_reverse:
-            high = _key(after)
+            high = _entry_key(after)
         elif after is not None:
-            low = _key(after) + b"\0"
+            low = _entry_key(after) + b"\0"
         uncommitted, covered = self._uncommitted_entries(low, high)
         through, hits, stop = await self._look_up(low, high, count)
         newer: list[Hit] = []
@@ -111,17 +111,21 @@ class ValueSearch(Scan):
         newer += await self._unindexed_hits(max(through, self.stream.log_start_offset), low, high)
         if not newer:
             return hits, stop
-        hits = sorted(hits + newer, key=_key, reverse=is_reverse)
+        hits = sorted(hits + newer, key=_entry_key, reverse=is_reverse)
         if stop is not None:
-            end = _key(stop)
-            hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
+            end = _entry_key(stop)
+            hits = [
+                hit
+                for hit in hits
+                if (_entry_key(hit) >= end if is_reverse else _entry_key(hit) <= end)
+            ]
         return hits, stop
 
     def _uncommitted_entries(self, low: bytes, high: bytes) -> tuple[list[bytes], range]:
         """Return the range's entries that are not in the tree yet, and the offsets they cover."""
         if self._tree is None:
             return [], range(0)
-        index_newest([self._tree], self._reader, self._end)
+        index_cached_records([self._tree], self._reader, self._end)
         if (view := self._tree.view()) is None:
             return [], range(0)
         found: list[bytes] = []
@@ -197,5 +201,5 @@ class ValueSearch(Scan):
         return hits
 
 
-def _key(hit: Hit) -> bytes:
+def _entry_key(hit: Hit) -> bytes:
     return entry(*hit)

@@ -67,10 +67,10 @@ class Reader(Protocol):
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
-    async def run_apart(self, job: Callable[[], T]) -> T:
+    async def run_cpu_bound(self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files, on a thread that no write waits for."""
 
-    async def give_way(self) -> None:
+    async def yield_to_writes(self) -> None:
         """Pause a long scan between two of its steps, so that it delays no write."""
 
     def scan_slot(self) -> AbstractAsyncContextManager[None]:
@@ -132,7 +132,7 @@ class Page:
         return True
 
 
-def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> None:
+def index_cached_records(trees: Collection[TreeContent], reader: Reader, end: int) -> None:
     """Add the cached records below offset `end` to the trees' in-memory entries, up to a limit."""
     for tree in trees:
         if (newest := tree.newest) is not None and newest.end < end:

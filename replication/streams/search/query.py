@@ -12,7 +12,7 @@ from cute_logger.storage.indexes.values import TEXT, UNKNOWN, UNKNOWN_NEEDLE, So
 
 from ..indexes.filter_content import FilterContent
 from ..indexes.tree_content import TreeContent
-from .parts import Reader, index_newest, is_match
+from .parts import Reader, index_cached_records, is_match
 from .sieve import Sieve, SieveTerm
 
 _NEEDLES_MAX: Final = 8
@@ -141,14 +141,14 @@ class Query:
                 return True
         return False
 
-    def indexed(self, reader: Reader, end: int) -> tuple[Items, int]:
+    def indexed_terms(self, reader: Reader, end: int) -> tuple[Items, int]:
         """Return the terms that btree indexes can evaluate, and the offset that they cover up to.
 
         These terms find a superset of the matches. The offset is 0 if an item has no such term. The
         indexes are first extended with the newest records below `end`.
         """
         used = {term.tree: None for item in self._items for term in item if term.tree is not None}
-        index_newest(used, reader, end)
+        index_cached_records(used, reader, end)
         items = []
         for item in self._items:
             trees = [(term.tree, term.points) for term in item if term.tree is not None]
@@ -160,7 +160,7 @@ class Query:
             items.append(terms)
         return items, min(view.end for terms in items for view, _ in terms)
 
-    def filtered(self) -> Term | None:
+    def bloom_term(self) -> Term | None:
         """Return a term with Bloom filters that every match must satisfy, if there is one."""
         terms = self._items[0] if len(self._items) == 1 else ()
         return next((term for term in terms if term.filters is not None), None)

@@ -161,7 +161,7 @@ class Scan:
                     return
 
         size = sum([found[1] for found in due.values() if found is not None])
-        await self._parse(job, size)
+        await self._run_parse_job(job, size)
         self.page.scanned_bytes += size
         self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
         if marks and self._identity is not None:
@@ -176,7 +176,7 @@ class Scan:
         except OffsetTrimmed:
             return Part([], max(start + 1, self.stream.log_start_offset))
         offsets = range(start, min(end, batches[-1].next_offset))
-        records, reached = await self._matches(batches, offsets)
+        records, reached = await self._find_matches(batches, offsets)
         return Part(records, reached if reached < end else None)
 
     async def _read(self, offset: int, bytes_max: int) -> Sequence[Batch]:
@@ -185,12 +185,12 @@ class Scan:
             raise unknown_stream(self.stream.name)
         return batches
 
-    async def _matches(
+    async def _find_matches(
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
     ) -> tuple[list[StoredRecord], int]:
         found = await self._step(batches, offsets, is_down=is_down)
         if self._hints.contains is not None:
-            await self._reader.give_way()
+            await self._reader.yield_to_writes()
         return found
 
     async def _step(
@@ -199,7 +199,7 @@ class Scan:
         size = sum(batch.size for batch in batches)
         job = partial(self._scan_batches, batches, offsets, is_down=is_down)
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
-        records, reached, cost = await (self._parse if is_small else self._run)(job, size)
+        records, reached, cost = await (self._run_parse_job if is_small else self._run)(job, size)
         self._left_bytes -= cost
         self.page.scanned_bytes += cost
         return records, reached
@@ -213,7 +213,7 @@ class Scan:
     def _sources(self) -> Collection[Source]:
         return self._wanted.sources
 
-    async def _parse(self, job: Callable[[], T], size: int) -> T:
+    async def _run_parse_job(self, job: Callable[[], T], size: int) -> T:
         """Run a job that parses `size` bytes: on the event loop, or on a thread if over budget."""
         weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._sources)
         self._parsed_on_loop += size * (sum(weights) + (self._hints.contains is not None))
@@ -225,4 +225,4 @@ class Scan:
     async def _run(self, job: Callable[[], T], size: int) -> T:
         """Run a job on the streams thread, or on another thread if it may parse a large array."""
         is_long = size > DECODED_BYTES_MAX and any(each.is_array for each in self._sources)
-        return await (self._reader.run_apart if is_long else self._reader.run)(job)
+        return await (self._reader.run_cpu_bound if is_long else self._reader.run)(job)

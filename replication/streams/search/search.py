@@ -67,14 +67,14 @@ class Search(Scan):
         self._files = files
         self._counts = counts
         self._skip = skip
-        self._filter_term = query.filtered()
+        self._filter_term = query.bloom_term()
         self._maybe: set[int] = set()
         """Base offsets of segments that no filter could rule out."""
 
     async def fill_ascending(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`, ascending; return the next `start`, None if done."""
         start = max(start, self.stream.log_start_offset)
-        items, covered = self._query.indexed(self._reader, end)
+        items, covered = self._query.indexed_terms(self._reader, end)
         if offsets := range(start, min(covered, end)):
             rest, needs_scan = await self._add_index_matches(items, offsets, is_reverse=False)
             if rest and not needs_scan:
@@ -85,7 +85,7 @@ class Search(Scan):
     async def fill_descending(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`, descending; return the next `end`, None if done."""
         start = max(start, self.stream.log_start_offset)
-        items, covered = self._query.indexed(self._reader, end)
+        items, covered = self._query.indexed_terms(self._reader, end)
         if end > covered:
             if (top := await self._scan_descending(max(covered, start), end)) is not None:
                 return top
@@ -162,12 +162,12 @@ class Search(Scan):
 
     # ---- scans
 
-    async def _matches(
+    async def _find_matches(
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
     ) -> tuple[list[StoredRecord], int]:
         """Scan by fields, and count, in steps of about a millisecond that take turns."""
         if self._late_at is None:
-            return await super()._matches(batches, offsets, is_down=is_down)
+            return await super()._find_matches(batches, offsets, is_down=is_down)
         found: list[StoredRecord] = []
         reached, last = (offsets.stop, offsets.start) if is_down else (offsets.start, offsets.stop)
         for step in _split_batches(batches):
@@ -227,7 +227,7 @@ class Search(Scan):
                 start = max(start + 1, self.stream.log_start_offset)
                 continue
             offsets = range(max(bottom, descent.at), top)
-            records, descent.at = await self._matches(batches, offsets, is_down=True)
+            records, descent.at = await self._find_matches(batches, offsets, is_down=True)
             for record in records:
                 if not self.page.take(record, size_of(record)):
                     return self.page.records[-1].offset

@@ -140,7 +140,7 @@ class Searches:
             term = self._key_term(stream, [text(key)])
             if term.tree is None:
                 self._warn_of_scan(stream, 0, stream.next_offset)
-            search = self.of(stream, Query([[term]]), _one_record())
+            search = self.of(stream, Query([[term]]), _single_record_page())
             top = await search.fill_descending(0, top)
             if search.page.records:
                 return search.page.records[0]
@@ -187,7 +187,7 @@ class Searches:
         """
         at: int | None = self.skip_on_loop(stream, query, offsets)
         while at is not None and at < offsets.stop:
-            search = self.of(stream, query, _one_record())
+            search = self.of(stream, query, _single_record_page())
             start, at = at, await search.fill_ascending(at, offsets.stop)
             if search.page.records:
                 return search.page.records[0].offset
@@ -201,16 +201,16 @@ class Searches:
         other nodes elect a new leader, as they would have done anyway. Raises OffsetTrimmed.
         """
         check_retained(stream, offsets.start)
-        items, covered = query.indexed(self._reader, 0)
+        items, covered = query.indexed_terms(self._reader, 0)
         if self._bytes_rule_out(stream, query, range(max(covered, offsets.start), offsets.stop)):
             at = self._seek(items, range(offsets.start, min(covered, offsets.stop)))
             return at if at < covered else offsets.stop
-        items, covered = query.indexed(self._reader, offsets.stop)
+        items, covered = query.indexed_terms(self._reader, offsets.stop)
         return self._seek(items, range(offsets.start, min(covered, offsets.stop)))
 
-    def covered(self, query: Query) -> int:
+    def covered_offset(self, query: Query) -> int:
         """Return the offset below which btree indexes answer the query."""
-        return query.indexed(self._reader, 0)[1]
+        return query.indexed_terms(self._reader, 0)[1]
 
     def _bytes_rule_out(self, stream: Stream, query: Query, offsets: range) -> bool:
         """Return True if a byte search of a few cached batches proves that no record matches."""
@@ -311,7 +311,7 @@ class Searches:
 
     def _key_search(self, stream: Stream, key: bytes, page: Page | None = None) -> Search:
         query = Query([[self._key_term(stream, [text(key)])]])
-        return self.of(stream, query, page or _one_record())
+        return self.of(stream, query, page or _single_record_page())
 
     def _key_term(self, stream: Stream, keys: list[Value]) -> Term:
         tree = self._key_tree(stream)
@@ -371,7 +371,7 @@ def require_live_record(record: StoredRecord | None) -> StoredRecord:
     return record
 
 
-def _one_record() -> Page:
+def _single_record_page() -> Page:
     return Page(1, 1, looks_ahead=False)
 
 

@@ -107,7 +107,7 @@ def _combined(
     return second if first is None else map(operator, first, second)
 
 
-def pieces(numbers: range, record_bytes: float) -> list[slice]:
+def split_into_steps(numbers: range, record_bytes: float) -> list[slice]:
     """Split a batch's records of this average size into steps of less than a millisecond."""
     step = max(1, int(_PIECE_BYTES / max(record_bytes, 200)))
     return [slice(first, min(first + step, numbers.stop)) for first in numbers[::step]]

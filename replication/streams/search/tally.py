@@ -19,7 +19,7 @@ from cute_logger.storage.indexes.values import Source, Value
 
 from .parts import JOB_COST, VALUE_COST, Page, ScanResult, is_match
 from .query import Query
-from .sieve import pieces
+from .sieve import split_into_steps
 
 ENTRIES_MAX: Final = 10_000
 VALUE_BYTES_MAX: Final = 1 << 20
@@ -74,7 +74,7 @@ class CountingPage(Page):
                 continue  # these are the bytes as appended, so no node can decode them
             size += BATCH_HEADER_SIZE + len(body)
             numbers = range(bisect_left(stored, offsets.start), bisect_left(stored, offsets.stop))
-            parts = pieces(numbers, len(body) / max(1, len(rows)))
+            parts = split_into_steps(numbers, len(body) / max(1, len(rows)))
             for part in reversed(parts) if is_down else parts:
                 self._add(batch, rows[part], query)
                 if self.is_full or VALUE_COST * (query.values_seen - seen) >= JOB_COST:
@@ -82,10 +82,10 @@ class CountingPage(Page):
         return result(offsets.start if is_down else offsets.stop)
 
     def _add(self, batch: Batch, rows: list[Row], query: Query) -> None:
-        rows = _matching(batch, rows, query)
+        rows = _matching_rows(batch, rows, query)
         if not rows:
             return
-        buckets, counts = self._buckets(_times(batch, rows)), self.counts
+        buckets, counts = self._buckets(_timestamps(batch, rows)), self.counts
         before = len(counts)
         if self.by is None:
             counts.update(zip(buckets, repeat(UNSET, len(rows)), strict=False))
@@ -109,9 +109,9 @@ class CountingPage(Page):
         return [time // step for time in times]
 
 
-def _matching(batch: Batch, rows: list[Row], query: Query) -> list[Row]:
+def _matching_rows(batch: Batch, rows: list[Row], query: Query) -> list[Row]:
     if (wanted := query.times) is not None:
-        times = _times(batch, rows)
+        times = _timestamps(batch, rows)
         if min(times) not in wanted or max(times) not in wanted:
             rows = [*compress(rows, map(wanted.__contains__, times))]
     if (sieve := query.sieve) is not None:
@@ -123,7 +123,7 @@ def _matching(batch: Batch, rows: list[Row], query: Query) -> list[Row]:
     return rows
 
 
-def _times(batch: Batch, rows: list[Row]) -> list[int]:
+def _timestamps(batch: Batch, rows: list[Row]) -> list[int]:
     times: list[Any] = [*map(_timestamp, rows)]
     if None in times:
         return [batch.timestamp if own is None else own for own in times]

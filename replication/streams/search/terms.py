@@ -20,7 +20,7 @@ from cute_logger.storage.indexes.values import (
     Value,
     encode,
     escaped,
-    is_cut,
+    may_be_truncated,
     parse_literal,
     text,
 )
@@ -65,7 +65,7 @@ class Terms:
 
     def __init__(self, asked: SearchRequest, source: Source) -> None:
         """Parse `asked`. Raises BadSearch."""
-        _check(asked)
+        _check_request(asked)
         self.is_descending = asked.is_descending
         self.source = source
         self._prefix = asked.prefix
@@ -92,7 +92,7 @@ class Terms:
         if self._lt is None:
             return low, bytes([self._ranks.stop])
         high = encode(self._lt)
-        return low, high + _LAST if is_cut(self._lt) else high
+        return low, high + _LAST if may_be_truncated(self._lt) else high
 
     def accepted(self, values: Iterable[Value]) -> Iterator[Value]:
         """Yield those of a record's values that match."""
@@ -124,7 +124,7 @@ def parse_term(term: bytes, type_: TermType, source: Source) -> Value:
     return value
 
 
-def _check(asked: SearchRequest) -> None:
+def _check_request(asked: SearchRequest) -> None:
     ranges = asked.ge is not None or asked.lt is not None
     given = [asked.eq is not None, asked.prefix is not None, ranges]
     if not any(given):

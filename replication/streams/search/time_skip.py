@@ -86,7 +86,7 @@ class TimeSkip:
         self._left -= _STEP_COST
         self._steps += 1
         if not self._steps % _STEPS_AT_A_TIME:
-            await self._reader.give_way()
+            await self._reader.yield_to_writes()
         name = filter_name(row)
         content = self._indexer.time_files(stream) if _is_saved(stream) else None
         known = self._indexer.blocks.of(stream, name)
@@ -141,7 +141,7 @@ class TimeSkip:
 
         try:
             if is_down:
-                descent = ReverseReader(read, offset + 1, _offset_bytes(row))
+                descent = ReverseReader(read, offset + 1, _bytes_per_offset(row))
                 batches = await descent.next(gap.start, _PIECE_BLOCKS * BLOCK_BYTES)
             else:
                 batches = await read(offset, _PIECE_BLOCKS * BLOCK_BYTES)
@@ -150,9 +150,9 @@ class TimeSkip:
             return []  # the caller's read finds out
         if not batches:
             return []
-        blocks, cost = await self._reader.run_apart(partial(blocks_of, batches))
+        blocks, cost = await self._reader.run_cpu_bound(partial(blocks_of, batches))
         self._left -= max(cost, BLOCK_BYTES)
-        await self._reader.give_way()
+        await self._reader.yield_to_writes()
         return blocks
 
 
@@ -162,8 +162,8 @@ def _is_saved(stream: Stream) -> bool:
 
 def _is_newest(stream: Stream, row: SegmentRow, gap: range) -> bool:
     """Return whether `gap` is a short end of the stream, as a subscriber finds at every append."""
-    return gap.stop >= stream.next_offset and len(gap) * _offset_bytes(row) < NEWEST_BYTES
+    return gap.stop >= stream.next_offset and len(gap) * _bytes_per_offset(row) < NEWEST_BYTES
 
 
-def _offset_bytes(row: SegmentRow) -> float:
+def _bytes_per_offset(row: SegmentRow) -> float:
     return row.size_bytes / (row.end_offset - row.base_offset)

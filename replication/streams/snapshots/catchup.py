@@ -161,7 +161,7 @@ class Catchup:
             yield partial(staging.make_durable, path, UNSYNCED_BYTES_MAX)
         checkpoint = _byte_ranges(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
-        pieces, local = yield from self._run_or_give_up(self._compare)
+        pieces, local = yield from self._run_or_give_up(self._compare_with_local)
         starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
@@ -240,7 +240,7 @@ class Catchup:
         self.fetched_bytes += size
         return size
 
-    def _compare(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
+    def _compare_with_local(self) -> tuple[list[Piece], dict[int, LocalExtent]]:
         """Compare the fetched checkpoint with the local files. Raises BadSnapshot.
 
         Return the segment ranges to fetch, and the extents of the local logs, which are now synced.
@@ -257,13 +257,13 @@ class Catchup:
     def _run_or_give_up(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
         """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""
 
-        def checked() -> Any:
+        def run_checked() -> Any:
             try:
                 return job()
             except BadSnapshot as error:
                 return error
 
-        result = yield checked
+        result = yield run_checked
         if isinstance(result, BadSnapshot):
             logger.error("fetched snapshot is invalid", extra={"reason": str(result)})
             self._neighbours = None  # one of them may be the cause

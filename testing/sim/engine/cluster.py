@@ -31,7 +31,7 @@ class Cluster(World):
         self.checks = checks or Checks(self, self.nodes)
         self.is_healing = False
 
-    def copied_checks(self) -> Checks:
+    def snapshot_checks(self) -> Checks:
         """Return a snapshot of the checks, to resume from when a backup taken now is restored."""
         return deepcopy(self.checks, {id(each): each for each in (self, self.nodes)})
 

@@ -40,7 +40,7 @@ class ErrorLog(logging.Handler):
 
 
 @contextmanager
-def captured_errors(world: Cluster) -> Iterator[None]:
+def capture_errors(world: Cluster) -> Iterator[None]:
     """Route the nodes' logged errors to `ErrorLog`, and suppress all other log output."""
     logger, handler = logging.getLogger(PACKAGE), ErrorLog(world)
     level, propagate = logger.level, logger.propagate

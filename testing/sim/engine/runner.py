@@ -32,7 +32,7 @@ from .clients.stream_recreators import StreamRecreator
 from .clients.transactors import Transactor
 from .clients.workers import Worker
 from .cluster import Cluster
-from .error_log import captured_errors
+from .error_log import capture_errors
 from .faults.faults import Faults
 from .modes import MODES, Mode
 from .patching import gc_disabled, patched
@@ -80,7 +80,7 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
     with TemporaryDirectory(prefix="cute-sim-") as scratch:
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
-        listening = captured_errors(world)
+        listening = capture_errors(world)
         with closing(simulation), patched(world.monotonic, seed), listening, gc_disabled():
             simulation.run()
     return simulation.result()
@@ -106,7 +106,7 @@ class Simulation:
         world = self._world
         for node in world.nodes.values():
             node.start_after(world.rng.uniform(0.0, 0.3))
-        clients = [*self._clients()]
+        clients = [*self._create_clients()]
         self._begin(clients)
         self._faults.begin()
         world.scheduler.run_until(world.mode.duration_s)
@@ -132,7 +132,7 @@ class Simulation:
             if node.process is not None:
                 node.process.close()
 
-    def _clients(self) -> Iterator[Client]:
+    def _create_clients(self) -> Iterator[Client]:
         world, seed = self._world, self._world.seed
         yield StreamOwner(world, Random(f"owner {seed}"))
         for number in range(world.mode.appenders):
@@ -185,7 +185,7 @@ class Simulation:
             node.empty_disk()
         world.reset()
         self._history = History()
-        self._resume([*self._clients()], AGAIN_S)
+        self._resume([*self._create_clients()], AGAIN_S)
         world.is_healing = True
         self._converge_and_check()
 
@@ -208,7 +208,11 @@ class Simulation:
         world.trace.add(f"a copy of {source.id} is taken")
         for node in world.nodes.values():
             node.kill(power=False)
-        copy, checks, copied_at = deepcopy(source.disk), world.copied_checks(), world.scheduler.now
+        copy, checks, copied_at = (
+            deepcopy(source.disk),
+            world.snapshot_checks(),
+            world.scheduler.now,
+        )
         world.is_set_back = True
         world.reset(world.checks)
         self._resume(clients, SINCE_COPY_S)
@@ -234,7 +238,7 @@ class Simulation:
         while not scheduler.is_over:
             scheduler.run_until(scheduler.now + 0.25)
             if not scheduler.is_over and self._has_converged():
-                self._check_end()
+                self._check_final_state()
                 return True
             if scheduler.now >= end:
                 text = "; ".join([*map(_describe, self._nodes()), *self._faults.rot.describe()])
@@ -283,14 +287,14 @@ class Simulation:
         faults = self._faults
         return is_converged and faults.rot.is_repaired() and faults.folder_rot.is_repaired()
 
-    def _check_end(self) -> None:
+    def _check_final_state(self) -> None:
         checks = self._world.checks
         first, *others = self._members()
-        batches = self._batches(first)
+        batches = self._read_batches(first)
         self._check_keyed(first, batches)
-        state = self._state(first, batches)
+        state = self._comparable_state(first, batches)
         for other in others:
-            if self._state(other, self._batches(other)) != state:
+            if self._comparable_state(other, self._read_batches(other)) != state:
                 checks.violate("nodes differ in the end", f"{first.id} and {other.id}")
         self._history.check(
             checks.violate, {name: _by_offset(batches.get(name, [])) for name in STREAMS}
@@ -312,7 +316,7 @@ class Simulation:
         for name, stream in node.process.recovered.machine.streams.items():
             self._world.checks.keyed.check_end(node.id, stream, batches.get(name, []))
 
-    def _state(self, node: SimNode, batches: dict[str, list[Batch]]) -> object:
+    def _comparable_state(self, node: SimNode, batches: dict[str, list[Batch]]) -> object:
         """Return a node's replicated state in comparable form, with the bytes of its streams."""
         process = node.process
         assert process is not None
@@ -351,7 +355,7 @@ class Simulation:
             [each.dump() for each in tables],
         )
 
-    def _batches(self, node: SimNode) -> dict[str, list[Batch]]:
+    def _read_batches(self, node: SimNode) -> dict[str, list[Batch]]:
         """Read and check all batches of all streams from a node's files."""
         assert node.process is not None
         recovered = node.process.recovered

@@ -82,7 +82,7 @@ class SiteFailover:
             node.kill(power=True)
         self._checks.replaced = None if is_rehearsal else self._old
         successors = [successor, other] if has_sibling else [successor]
-        new = [self._force(node, is_rehearsal=is_rehearsal) for node in successors]
+        new = [self._force_recovery(node, is_rehearsal=is_rehearsal) for node in successors]
         self._run_for(1.0)
         met_at, is_whole = self._world.scheduler.now, rng.random() < 0.6
         self._world.network.heal()
@@ -115,7 +115,7 @@ class SiteFailover:
     def _lift_fences(self, old: list[SimNode], new: str) -> None:
         """Lift the fence on each old node; the running new cluster must not fence it again."""
         for node in old:
-            with _stopped(node) as disk:
+            with _while_stopped(node) as disk:
                 fenced_folder.overrule(DATA, new, files=disk)
             self._checks.fenced.remove(node.id)
             self._run_for(0.5)
@@ -126,7 +126,7 @@ class SiteFailover:
     def _fail_back(self, old: list[SimNode], new: str) -> None:
         """Add the old nodes to the new cluster, by rejoin or on empty disks; compare the data."""
         for node in old:
-            with _stopped(node) as disk:
+            with _while_stopped(node) as disk:
                 if self._rng.random() < 0.5:
                     fenced_folder.rejoin(DATA, discards=True, files=disk)
                 else:
@@ -141,7 +141,7 @@ class SiteFailover:
         acked = {each.receipt.first_offset: each.value for each in self._checks.acks_of(new)}
         nodes = list(self._world.nodes.values())
         self._run_until(lambda: all(_has_written(node, max(acked)) for node in nodes), "a rest")
-        values = [_values(node)[: max(acked) + 1] for node in nodes]
+        values = [_read_values(node)[: max(acked) + 1] for node in nodes]
         if any(each != values[0] for each in values):
             self._fail("nodes differ in the end", "after the way back")
         if any(values[0][offset] != value for offset, value in acked.items()):
@@ -202,9 +202,9 @@ class SiteFailover:
         )
         self._run_for(1.0)
 
-    def _force(self, node: SimNode, *, is_rehearsal: bool) -> str:
+    def _force_recovery(self, node: SimNode, *, is_rehearsal: bool) -> str:
         self._world.trace.add(f"{node.id} takes over")
-        with _stopped(node) as disk:
+        with _while_stopped(node) as disk:
             cluster, old = {node.id: (node.id, 0)}, self._old or ""
             done = forced_recovery.force(
                 DATA, node.id, cluster, old, is_rehearsal=is_rehearsal, files=disk
@@ -245,7 +245,7 @@ class SiteFailover:
 
 
 @contextmanager
-def _stopped(node: SimNode) -> Iterator[SimDisk]:
+def _while_stopped(node: SimNode) -> Iterator[SimDisk]:
     """Kill the node, yield its disk for offline operations, and then restart the node."""
     node.kill(power=False)
     disk, node.disk.is_usable = node.disk, True
@@ -266,7 +266,7 @@ def _has_written(node: SimNode, offset: int) -> bool:
     return machine.streams[STREAM].next_offset > offset
 
 
-def _values(node: SimNode) -> list[bytes | None]:
+def _read_values(node: SimNode) -> list[bytes | None]:
     assert node.process is not None
     recovered, node.disk.is_usable = node.process.recovered, True
     batches = recovered.stream_files.read(recovered.machine.streams[STREAM].id, 0, 1 << 30)

@@ -98,11 +98,11 @@ def connect(database: Any, timeout: float = 5.0, *args: Any, **options: Any) -> 
     connection.timeout_s, connection.cursors = timeout, weakref.WeakSet()
     with suppress(sqlite3.OperationalError):  # locked: then it is only slower
         sqlite3.Cursor(connection).execute("PRAGMA synchronous = OFF")  # it never loses power
-    kernel.process.held[_closer(connection)] = None
+    kernel.process.held[_make_closer(connection)] = None
     return connection
 
 
-def _closer(connection: Connection) -> Callable[[], None]:
+def _make_closer(connection: Connection) -> Callable[[], None]:
     """Return a function that releases the connection's locks, unless it was collected."""
     reference = weakref.ref(connection)
 

@@ -190,14 +190,14 @@ class Endpoint:
             del _listeners[self._machine.name, self.local[1]]
             for endpoint in self.accepted:
                 endpoint.close()
-        elif state == State.CONNECTING or (state == State.OPEN and self._aborts()):
+        elif state == State.CONNECTING or (state == State.OPEN and self._sends_reset()):
             self._emit(Flag.RST)
         elif state == State.OPEN:
             self.shut()
         self.received.clear()
         self._notify()
 
-    def _aborts(self) -> bool:
+    def _sends_reset(self) -> bool:
         """Return whether `close` sends RST: data is unread, or `SO_LINGER` is on with time 0."""
         linger = self.options.get((socket.SOL_SOCKET, socket.SO_LINGER))
         is_rude = isinstance(linger, bytes) and any(linger[:4]) and not any(linger[4:])

@@ -86,7 +86,7 @@ def simulate(sim: Sim) -> None:
         readers.append(reader := READERS[name](ledger, name))
         sim.run(name, _run_or_fail, ledger, replaced, reader.run, reader, copies=reader.copies)
     if ledger.may_be_replaced:
-        sim.run("watch", _watch, sim, ledger, replaced, crashes=False)
+        sim.run("watch", _watch_for_replacement, sim, ledger, replaced, crashes=False)
 
     async def check_acknowledged_writes(log: AsyncClient) -> None:
         stuck = [writer.name for writer in writers if not writer.is_done]
@@ -116,7 +116,7 @@ def _set_up(ledger: Ledger, replaced: threading.Event) -> None:
         replaced.wait()
 
 
-def _watch(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
+def _watch_for_replacement(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
     """Set `replaced` once the cluster is replaced, before the new one serves requests."""
     while not ledger.is_replaced:
         replicas = [node.replica for node in sim._cluster.nodes if node.replica is not None]

@@ -17,7 +17,7 @@ from campaigns.drills.drilled import Figures, note_drill
 from cute_logger import AsyncClient, Record
 from cute_logger.testing.drill.client import ObservedClient
 from cute_logger.testing.drill.drill import Report
-from cute_logger.testing.drill.observations import Append, Violation, mark_of
+from cute_logger.testing.drill.observations import Append, Violation, record_digest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 STREAMS = ("orders", "invoices", "spent", "lines", "places", "jobs", "results")
@@ -89,15 +89,15 @@ def _customer(text: bytes) -> bytes:
 
 
 def _due(count: int) -> dict[str, list[bytes]]:
-    """Return the fingerprints (`mark_of`) of the records expected in each output stream."""
+    """Return the fingerprints (`record_digest`) of the records expected in each output stream."""
     due, spent = defaultdict[str, list[bytes]](list), Counter[bytes]()
     for text in (b"%d" % number for number in range(count)):
         who = _customer(text)
         spent[who] += int(text)
-        due["invoices"].append(mark_of(text, who))
-        due["spent"].append(mark_of(b"%d" % spent[who], who))
-        due["lines"].append(mark_of(text))
-        due["results"].append(mark_of(sha256(text).digest(), text))
+        due["invoices"].append(record_digest(text, who))
+        due["spent"].append(record_digest(b"%d" % spent[who], who))
+        due["lines"].append(record_digest(text))
+        due["results"].append(record_digest(sha256(text).digest(), text))
     return due
 
 
@@ -116,7 +116,7 @@ async def _note_due(log: AsyncClient, report: Report, stream: str, due: list[byt
     Any other record in the stream is reported as a violation.
     """
     records = log.read_iter(stream, consistency="linearizable")
-    found = {mark_of(each.value, each.key): each.offset async for each in records}
+    found = {record_digest(each.value, each.key): each.offset async for each in records}
     for offset, mark in enumerate(due):
         # Many workers have no order: a result is right wherever it is.
         right = found.get(mark, offset) if stream == "results" else offset

@@ -17,7 +17,7 @@ from benchmarks.tools.trial import Trial
 from campaigns.drills.drilled import Figures, note_drill
 from cute_logger import AsyncClient
 from cute_logger.testing.drill.drill import Report
-from cute_logger.testing.drill.observations import Append, Violation, mark_of
+from cute_logger.testing.drill.observations import Append, Violation, record_digest
 from support.command import CUTE
 
 STREAM = "demo"
@@ -48,7 +48,7 @@ async def _stream_text(
     async with AsyncClient(urls) as log:
         await log.create_stream(STREAM)
         await log.produce(STREAM, TITLE)
-    whole = report.seen.append(STREAM, Append([mark_of(TITLE)], report.seen.now()))
+    whole = report.seen.append(STREAM, Append([record_digest(TITLE)], report.seen.now()))
     whole.acknowledged(0, report.seen.now())
     sent, lines, began = [TITLE], cycle(_lines()), time.monotonic()
     produce = await _cute(",".join(urls), "produce", STREAM, stdin=PIPE)
@@ -62,7 +62,7 @@ async def _stream_text(
     if await produce.wait():
         raise RuntimeError("cute produce failed")
     seconds, text = time.monotonic() - began, b"\n".join(sent) + b"\n"
-    whole.marks = [*map(mark_of, sent)]
+    whole.marks = [*map(record_digest, sent)]
     for url in urls:
         read = await _cute(url, "read", STREAM, "--consistency", "linearizable", stdout=PIPE)
         if (await read.communicate())[0] != text or read.returncode:

@@ -26,7 +26,7 @@ from campaigns.drills.drilled import Figures, note_drill
 from cute_logger import AsyncClient, Client, Record
 from cute_logger.testing.drill.checks import check_history
 from cute_logger.testing.drill.drill import Report
-from cute_logger.testing.drill.observations import Append, ServedRecords, Violation, mark_of
+from cute_logger.testing.drill.observations import Append, ServedRecords, Violation, record_digest
 
 STREAM = "numbers"
 AT_ONCE = 50
@@ -61,7 +61,7 @@ async def numbers(client: str, urls: list[str], report: Report, is_over: asyncio
     async for line in process.stdout:
         word, sender, number, place = line.split()
         if word == b"sent":
-            append = seen.append(STREAM, Append([mark_of(number, sender)], -inf))
+            append = seen.append(STREAM, Append([record_digest(number, sender)], -inf))
             append.acknowledged(int(place), seen.now())
         else:
             if len(consumed) % 1000 == 0 and not is_over.is_set():
@@ -70,7 +70,7 @@ async def numbers(client: str, urls: list[str], report: Report, is_over: asyncio
             times.append(float(place))
     if code := await process.wait():
         raise RuntimeError(f"{client} ended with exit code {code}")
-    marks = [mark_of(number, sender) for sender, number in consumed]
+    marks = [record_digest(number, sender) for sender, number in consumed]
     report.violations += check_history(
         seen, {STREAM: {"the consumer": ServedRecords(0, marks)}}, STREAM
     )

@@ -46,7 +46,7 @@ KEYS = [*map(str.encode, [*RECEIPT_KEYS, "a b", "é", "a\n", "/" * 4000]), b"\0\
 @pytest.fixture(autouse=True)
 def only_given_urls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep clients from bypassing the proxy by using the addresses that nodes advertise."""
-    monkeypatch.setattr(Endpoints, "_discover", lambda *_: None)
+    monkeypatch.setattr(Endpoints, "_add_endpoint", lambda *_: None)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ async def remove_during_a_copy(run: Run) -> None:
         for remove in (trim, delete_stream):
             await remove(run)
             # The holder writes a checkpoint for this, and then removes what is not held.
-            await calls._checkpoint(None, calls._holder)
+            await calls._fetch_checkpoint(None, calls._holder)
         require(await _segments(calls, state) == before, "held segments have changed")
 
 

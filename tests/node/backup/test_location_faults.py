@@ -349,7 +349,7 @@ async def test_archiver_backs_off_while_the_location_refuses_reads(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archiver, "RETRY_S_MAX", 0.01)
-    resume, attempts = archiver.Archiver._resume, []
+    resume, attempts = archiver.Archiver._find_resume_piece, []
 
     async def count(self: archiver.Archiver, cluster_id: str):
         attempts.append(len(site.archive().backups))
@@ -357,7 +357,7 @@ async def test_archiver_backs_off_while_the_location_refuses_reads(
             denied.undo()
         return await resume(self, cluster_id)
 
-    monkeypatch.setattr(archiver.Archiver, "_resume", count)
+    monkeypatch.setattr(archiver.Archiver, "_find_resume_piece", count)
     with monkeypatch.context() as denied:
         refuse_reads(denied, "")
         async with site.following():

@@ -64,7 +64,7 @@ async def test_up_exits_if_a_node_cannot_bind_its_port(
         nodes = [await start_node(place, places) for place in places]
         try:
             async with asyncio.timeout(60):
-                assert await up_command._watch(nodes, asyncio.Event(), as_json=True) == 1
+                assert await up_command._supervise(nodes, asyncio.Event(), as_json=True) == 1
         finally:
             for node in nodes:
                 node.signal(signal.SIGKILL)

@@ -314,14 +314,14 @@ async def test_requests_in_flight_are_bounded(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.frames.connection.REQUESTS_MAX", 4)
     await node.create("orders")
     largest = 0
-    began = node.context.begin
+    began = node.context.begin_request
 
     def counted() -> None:
         nonlocal largest
         began()
         largest = max(largest, node.context.in_flight)
 
-    monkeypatch.setattr(node.context, "begin", counted)
+    monkeypatch.setattr(node.context, "begin_request", counted)
     async with door(node.config.http) as end:
         assert (await end.frame()).body()["requests_max"] == 4
         end.send(*(append(n, batch(b"%d" % n)) for n in range(1, 101)))

@@ -43,7 +43,7 @@ def numbered(values: object, generation: int = 1, start: int = 0) -> list[tuple[
 
 async def copy_directly(site: Site, progress: Callable = lambda *_: None) -> copying.CopyResult:
     done = copying.CopyResult("logs")
-    (found,) = await copying.sources_of(site.log, "logs", Folder(str(site.path)), "history")
+    (found,) = await copying.prepare_sources(site.log, "logs", Folder(str(site.path)), "history")
     await copying.copy(found, done, progress)
     return done
 

@@ -27,7 +27,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 mutation(
-    "files go before the checkpoint that forgets them", "Persistence._steps", STOPS_IN_THE_MIDDLE
+    "files go before the checkpoint that forgets them",
+    "Persistence._checkpoint_steps",
+    STOPS_IN_THE_MIDDLE,
 )(trimmed_files_go_first)
 
 

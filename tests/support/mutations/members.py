@@ -34,7 +34,10 @@ def a_majority_founds(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "the members in the log are not read at the start", "recovery._members", "members", is_rare=True
+    "the members in the log are not read at the start",
+    "recovery._collect_members",
+    "members",
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(recovery, "MEMBERS", b"never")

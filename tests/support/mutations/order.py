@@ -40,14 +40,14 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(BatchRewriter, "__init__", lambda *args, keeps_positions: original(*args))
 
 
-@mutation("a deleted stream is no gap", "Removals.note_deletion", ORDER)
+@mutation("a deleted stream is no gap", "Removals.record_deletion", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Removals, "note_deletion", lambda *_: None)
+    patch.setattr(Removals, "record_deletion", lambda *_: None)
 
 
-@mutation("a trim is no gap", "Removals.note_trim", ORDER)
+@mutation("a trim is no gap", "Removals.record_trim", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Removals, "note_trim", lambda *_: None)
+    patch.setattr(Removals, "record_trim", lambda *_: None)
 
 
 @mutation("a trim's gap reaches to the end of its segment", "Order._trimmed_through", ORDER)

@@ -60,7 +60,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 def trimmed_files_go_first(patch: pytest.MonkeyPatch) -> None:
-    original = Persistence._steps
+    original = Persistence._checkpoint_steps
 
     def steps(self: Persistence, snapshot: Snapshot, deleted: list[int]) -> Iterator[Any]:
         self._stream_files.sync()
@@ -68,7 +68,7 @@ def trimmed_files_go_first(patch: pytest.MonkeyPatch) -> None:
             self._stream_files.remove([])
         yield from original(self, snapshot, deleted)
 
-    patch.setattr(Persistence, "_steps", steps)
+    patch.setattr(Persistence, "_checkpoint_steps", steps)
 
 
 @mutation("a snapshot is put in place by half", "install.finish_install", "snapshots")

@@ -107,7 +107,7 @@ class LogEvents(StreamingRead):
         else:
             try:
                 await self._send_gaps(wanted)
-                await self._write_all(self._records(page), encoding_cost(page))
+                await self._write_all(self._encode_records(page), encoding_cost(page))
             finally:
                 context.responses.give_back(page.held_bytes)
             self.position, self._within = page.next, page.within
@@ -122,20 +122,20 @@ class LogEvents(StreamingRead):
         gaps = await gaps_of(self._context, self.request.caller, self._query, wanted)
         reported, self._reported = self._reported, {(gap.id, gap.through) for gap in gaps}
         await self._write_all(
-            self._event("gap", LogGap(*gap))
+            self._encode_event("gap", LogGap(*gap))
             for gap in gaps
             if gap.at > self._began and (gap.id, gap.through) not in reported
         )
 
-    def _records(self, page: LogPage) -> Iterator[bytes]:
+    def _encode_records(self, page: LogPage) -> Iterator[bytes]:
         indexes = [piece.part.index for piece in page.pieces]
         indexes.append(-1 if page.within is None else page.within.entry)
         for piece, following in zip(page.pieces, indexes[1:], strict=True):
             for number, record in enumerate(text_records(piece), 1):
                 ends_entry = number == len(piece.records) and following != record.index
-                yield self._event("record", record, record.index if ends_entry else None)
+                yield self._encode_event("record", record, record.index if ends_entry else None)
 
-    def _event(self, kind: str, fields: msgspec.Struct, index: int | None = None) -> bytes:
+    def _encode_event(self, kind: str, fields: msgspec.Struct, index: int | None = None) -> bytes:
         if not self._is_sse:
             return b'{"event":"%b",%b\n' % (kind.encode(), _to_json(fields)[1:])
         event = b"event: %b\ndata: %b\n\n" % (kind.encode(), _to_json(fields))
@@ -144,7 +144,7 @@ class LogEvents(StreamingRead):
     # ---- as the source of a feed
 
     def heartbeat(self, position: int) -> bytes:
-        return self._event("heartbeat", LogHeartbeat(position), position)
+        return self._encode_event("heartbeat", LogHeartbeat(position), position)
 
     async def wait(self, position: int, timeout_s: float) -> None:
         await self._context.live_replica().reads.order.wait(
@@ -155,7 +155,11 @@ class LogEvents(StreamingRead):
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
         page = await read_log_page(context, caller, self._query, wanted)
         context.responses.give_back(page.held_bytes)
-        events = await self._encode_page(self._records(page), page) if page.within is None else None
+        events = (
+            await self._encode_page(self._encode_records(page), page)
+            if page.within is None
+            else None
+        )
         if events is None or await gaps_of(context, caller, self._query, wanted):
             return None
         return events, page.next

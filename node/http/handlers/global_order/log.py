@@ -33,7 +33,7 @@ from cute_logger.replication.errors import NotReady
 from ...bodies import JSON, MSGPACK
 from ...request import Request, long_poll, wait_for_consistency
 from ...responses import accepted_types, deliver, deliver_records, prefers_msgpack
-from ..events import stream_type
+from ..events import streaming_media_type
 from ..records import SLICE_RECORDS
 from .events import follow_log, with_last_event_id
 from .forms import LOG, LogGap, LogPage, encode_log_page, packed_records, text_records
@@ -46,7 +46,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     so a transaction is never split. With `Accept: text/event-stream` or `application/x-ndjson` the
     response stays open, with the events `record`, `gap`, `heartbeat` and, as the last one, `error`.
     """
-    context, media_type = request.context, stream_type(request)
+    context, media_type = request.context, streaming_media_type(request)
     for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
         request.caller.check("read", stream=name)
     if media_type is not None:
@@ -64,7 +64,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     as_bodies = _prefers_bodies(request)
     page = await _page_or_wait(request, query, wanted, as_bodies)
     try:
-        described = _describe(request, page, wanted)
+        described = _page_metadata(request, page, wanted)
         described.shared_index = UNSET if shared is None else shared
         check_lag(query, described.lag_ms)
         # Delivered here, so that its bytes count against the budget until they are sent.
@@ -75,7 +75,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
             await deliver(request, response)
         else:
             with context.track_read_errors(query.streams):
-                described.records = await _records(request, query, page)
+                described.records = await _convert_records(request, query, page)
             response = await deliver_records(request, described, page.held_bytes)
     finally:
         context.responses.give_back(page.held_bytes)
@@ -124,7 +124,7 @@ async def _page_or_wait(
             await context.live_replica().reads.order.wait(query.patterns, page.next, left_s)
 
 
-def _describe(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPage[Any]:
+def _page_metadata(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPage[Any]:
     status = request.context.live_replica().status
     return LogPage(
         records=[],
@@ -142,7 +142,7 @@ def _describe(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPa
     )
 
 
-async def _records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
+async def _convert_records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
     convert = packed_records if prefers_msgpack(request) else text_records
     is_down, decoder = query.order == "desc", request.context.live_replica().reads.decoder
     converted = (each for piece in page.pieces for each in convert(piece, is_down=is_down))

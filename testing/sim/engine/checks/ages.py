@@ -33,7 +33,7 @@ class AgeChecks:
         self._kept: list[tuple[int, float]] = []
         """(end offset, time sent) of each batch that is still in `AGED_STREAM`."""
 
-    def offered(self, digest: bytes) -> None:
+    def record_offer(self, digest: bytes) -> None:
         self._offered_at.setdefault(digest, self._world.scheduler.now)
 
     def check_timestamp(self, leader: str, wall_ms: int) -> None:
@@ -58,7 +58,7 @@ class AgeChecks:
         stream = machine.streams.get(AGED_STREAM)
         return stream is None or not len(stream.segments)
 
-    def trimmed(self, command: TrimStream, log_start_offset: int) -> None:
+    def check_trim(self, command: TrimStream, log_start_offset: int) -> None:
         """Check that a trim removed no record that is younger than the retention time."""
         if command.name != AGED_STREAM:
             return

@@ -223,7 +223,7 @@ class Checks:
             if isinstance(item, AppendBatch):
                 self._record_body(item, result, machine)
             elif isinstance(item, TrimStream) and isinstance(result, int):
-                self.ages.trimmed(item, result)
+                self.ages.check_trim(item, result)
             elif isinstance(item, Transact) and isinstance(result, TransactionReceipt):
                 for append, receipt in zip(item.appends, result.appends, strict=True):
                     self._record_body(append, receipt, machine)
@@ -268,12 +268,14 @@ class Checks:
 
     def _check_durable(self, index: int, term: int) -> None:
         self.checked_durable += 1
-        holders = [node.id for node in self._nodes.values() if self._survives(node, index, term)]
+        holders = [
+            node.id for node in self._nodes.values() if self._survives_power_loss(node, index, term)
+        ]
         if 2 * len(holders) <= len(self._nodes):
             text = f"entry {index} of term {term} is on the disks of {holders}"
             self.violate("acknowledged before it was durable", text)
 
-    def _survives(self, node: SimNode, index: int, term: int) -> bool:
+    def _survives_power_loss(self, node: SimNode, index: int, term: int) -> bool:
         """Return whether the entry is in the node's synced files, so it survives power loss."""
         disk = node.disk.synced_only(without="streams")
         if not disk.exists(f"{DATA}/wal"):

@@ -122,7 +122,7 @@ class GroupModel:
     def continue_after(self, lost: GroupModel) -> None:
         """Continue after a restore: clients still hold the `lost` cluster's leases and ids."""
         self._lease, self._producer = lost._lease, lost._producer
-        self.kafka.restored()
+        self.kafka.on_restored()
         self._transactions = dict.fromkeys(self._transactions, TransactionState.OPEN)
 
     def check_node(self, where: str, index: int, table: GroupTable) -> None:
@@ -205,7 +205,7 @@ class GroupModel:
         elif isinstance(command, ReleaseLease):
             self._release(command, result)
         elif isinstance(command, OfferJobs):
-            self.jobs.offered(self._index, command, result, self._time_ms)
+            self.jobs.on_offered(self._index, command, result, self._time_ms)
             self._put((GROUP, STREAM), ModelPosition(self.jobs.offset))
         else:
             self.jobs.check_work(self._index, command, result, self._time_ms)

@@ -82,7 +82,7 @@ class JobModel:
         if command.stream == STREAM:
             self._keys += [key for key, _, _, _ in decode_rows(command.body)]
 
-    def offered(self, index: int, command: OfferJobs, result: Any, now: int) -> None:
+    def on_offered(self, index: int, command: OfferJobs, result: Any, now: int) -> None:
         if isinstance(result, Refused):
             self._violate("refused for no reason", f"entry {index}: {result!r}")
             return

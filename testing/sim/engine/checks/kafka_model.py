@@ -81,7 +81,7 @@ class KafkaModel:
         """Generation and members by group."""
         self._open: dict[tuple[int, int], ModelTransaction] = {}
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         self._group_metadata.clear()
         self._open.clear()
 

@@ -32,12 +32,12 @@ class AgingAppender(Caller):
             self._attempt(self.rng.randbytes(self.rng.choice((10, 400))))
 
     def _attempt(self, value: bytes) -> None:
-        self.call(partial(self._command, value), partial(self._on_outcome, value))
+        self.call(partial(self._build_command, value), partial(self._on_outcome, value))
 
-    def _command(self, value: bytes, node: SimNode) -> Command:
+    def _build_command(self, value: bytes, node: SimNode) -> Command:
         body = encode_records([Record(value)])
         command = append_of(AGED_STREAM, body, len(value), node, key=f"aging {self._count}")
-        self.world.checks.ages.offered(command.digest)
+        self.world.checks.ages.record_offer(command.digest)
         return command
 
     def _on_outcome(self, value: bytes, outcome: Any) -> None:

@@ -109,13 +109,13 @@ class Caller:
     def create(self, name: str, config: dict[str, int | str | bool], then: Step) -> None:
         """Create a stream, retrying until that is acknowledged, and then call `then`."""
 
-        def created(outcome: Any) -> None:
+        def on_created(outcome: Any) -> None:
             if isinstance(outcome, tuple):
                 then()
             else:
                 self.later(0.1, partial(self.create, name, config, then))
 
-        self.call(lambda node: CreateStream(name, config, node.wall_ms()), created)
+        self.call(lambda node: CreateStream(name, config, node.wall_ms()), on_created)
 
     def _arrive(
         self, node: SimNode, life: int, make: Callable[[SimNode], Command], callback: Then
@@ -157,36 +157,36 @@ class Appender(Caller):
         if self._is_kafka and not supports_kafka(self.world.leader()):
             self.later(0.1, self.begin)
         elif self._kind == "producer" and self._producer is None:
-            self.call(self._register, self._on_registered)
+            self.call(self._register_command, self._on_registered)
         else:
-            self._next()
+            self._send_next()
 
-    def _register(self, node: SimNode) -> Command:
+    def _register_command(self, node: SimNode) -> Command:
         return RegisterProducer(f"p{self._number}", node.wall_ms())
 
     def _on_registered(self, outcome: Any) -> None:
         if isinstance(outcome, tuple):
             self._producer = outcome
-            self._next()
+            self._send_next()
         else:
             self.later(0.1, self.begin)
 
-    def _next(self) -> None:
+    def _send_next(self) -> None:
         """Send the next append, or sometimes a burst of appends if their order is irrelevant."""
         if self.world.is_healing:
             return
         burst = self.rng.choice((1, 1, 1, 6)) if self._kind in ("key", "plain") else 1
         waiting = [burst]
 
-        def one_ended() -> None:
+        def on_append_done() -> None:
             waiting[0] -= 1
             if not waiting[0]:
-                self.later(self.rng.expovariate(1 / self.world.mode.think_s), self._next)
+                self.later(self.rng.expovariate(1 / self.world.mode.think_s), self._send_next)
 
         for _ in range(burst):
-            self._attempt(self._operation(), one_ended)
+            self._attempt(self._new_operation(), on_append_done)
 
-    def _operation(self) -> Operation:
+    def _new_operation(self) -> Operation:
         number = len(self._history.operations)
         streams = (OWN_STREAM,) if self._kind == "condition" else SHARED_STREAMS
         stream = self.rng.choice(streams)
@@ -210,9 +210,11 @@ class Appender(Caller):
 
     def _attempt(self, operation: Operation, then: Callable[[], None]) -> None:
         operation.attempts += 1
-        self.call(partial(self._command, operation), partial(self._on_outcome, operation, then))
+        self.call(
+            partial(self._build_command, operation), partial(self._on_outcome, operation, then)
+        )
 
-    def _command(self, operation: Operation, node: SimNode) -> Command:
+    def _build_command(self, operation: Operation, node: SimNode) -> Command:
         if self._is_kafka:
             return batch_of(operation, node.wall_ms(), CODEC_KAFKA)
         wanted = (operation.number + operation.attempts) % 3 if self._compresses else CODEC_NONE
@@ -228,9 +230,9 @@ class Appender(Caller):
                 self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, operation, then))
                 return
         elif isinstance(outcome, OutcomeUnknown) and not operation.is_retryable:
-            self._end(operation, Outcome.UNKNOWN)
+            self._record_outcome(operation, Outcome.UNKNOWN)
         elif self.world.is_set_back and isinstance(outcome, STALE):
-            self._end(operation, Outcome.REFUSED)
+            self._record_outcome(operation, Outcome.REFUSED)
             self._producer, self._sequences = None, dict.fromkeys(STREAMS, 0)
             self.begin()
             return
@@ -239,7 +241,7 @@ class Appender(Caller):
             if is_retry or not isinstance(outcome, ConditionFailed):
                 text = f"append {operation.number}: {outcome!r}"
                 self.world.checks.violate("refused for no reason", text)
-            self._end(operation, Outcome.REFUSED)
+            self._record_outcome(operation, Outcome.REFUSED)
         else:
             self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, operation, then))
             return
@@ -251,10 +253,10 @@ class Appender(Caller):
             text = f"append {operation.number}: {first}, then {receipt}"
             self.world.checks.violate("another receipt for a repeat", text)
         if operation.outcome == Outcome.PENDING:
-            self._end(operation, Outcome.ACKED)
+            self._record_outcome(operation, Outcome.ACKED)
         self.world.checks.acknowledged(receipt)
 
-    def _end(self, operation: Operation, outcome: Outcome) -> None:
+    def _record_outcome(self, operation: Operation, outcome: Outcome) -> None:
         operation.outcome = outcome
         operation.ended_at = self.world.scheduler.now
         self.world.trace.add(f"append {operation.number}: {outcome.value} {operation.receipt}")
@@ -280,7 +282,7 @@ class StreamOwner(Caller):
             self._next_step()
             return
 
-        def created(outcome: Any) -> None:
+        def on_created(outcome: Any) -> None:
             if isinstance(outcome, tuple):
                 self.world.checks.created.add(names[0])
                 self._create_all(names[1:])
@@ -289,7 +291,7 @@ class StreamOwner(Caller):
             else:
                 self.later(0.05, partial(self._create_all, names))
 
-        self.call(partial(self._create_command, names[0]), created)
+        self.call(partial(self._create_command, names[0]), on_created)
 
     def _create_command(self, name: str, node: SimNode) -> Command:
         config = CONFIGS.get(name, CONFIG)
@@ -298,7 +300,7 @@ class StreamOwner(Caller):
     def _delete_command(self, name: str, node: SimNode) -> Command:
         return DeleteStream(name, node.wall_ms())
 
-    def _trim(self, name: str, node: SimNode) -> Command:
+    def _trim_command(self, name: str, node: SimNode) -> Command:
         stream = node.process.recovered.machine.streams.get(name) if node.process else None
         near = (stream.log_start_offset if stream else 0) + self.rng.randrange(4)
         return TrimStream(name, self.rng.choice((near, self.rng.randrange(20))), node.wall_ms())
@@ -313,7 +315,7 @@ class StreamOwner(Caller):
             return
         name = self.rng.choice(PASSING_STREAMS)
         (make,) = self.rng.choices(
-            (self._create_command, self._fill_command, self._trim, self._delete_command),
+            (self._create_command, self._fill_command, self._trim_command, self._delete_command),
             (2, 10, 1, 1),
         )
         self.call(partial(make, name), self._on_step_done)

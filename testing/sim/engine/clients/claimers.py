@@ -50,9 +50,9 @@ class Claimer(Caller):
         self._claims: list[Claim] = []
 
     def begin(self) -> None:
-        self.create(STREAM, CONFIG, self._next)
+        self.create(STREAM, CONFIG, self._schedule_next)
 
-    def _next(self) -> None:
+    def _schedule_next(self) -> None:
         self.later(self.rng.expovariate(1 / CLAIM_EVERY_S), self._claim)
 
     def _claim(self) -> None:
@@ -66,9 +66,9 @@ class Claimer(Caller):
         self._attempt(claim)
 
     def _attempt(self, claim: Claim) -> None:
-        self.call(partial(self._command, claim), partial(self._on_outcome, claim))
+        self.call(partial(self._build_command, claim), partial(self._on_outcome, claim))
 
-    def _command(self, claim: Claim, node: SimNode) -> Command:
+    def _build_command(self, claim: Claim, node: SimNode) -> Command:
         body = encode_records([Record(claim.value, claim.key)])
         return append_of(STREAM, body, 10, node, key=claim.once)
 
@@ -115,11 +115,11 @@ class Claimer(Caller):
             if not self.world.is_healing:
                 self.later(0.05, partial(self._attempt, claim))
             return
-        self._next()
+        self._schedule_next()
 
     def _check(self, claim: Claim, receipt: Receipt) -> None:
         """Check that the condition held, and that the claim is in the stream once."""
-        for offset, key, value in self._records():
+        for offset, key, value in self._applied_records():
             text = f"{claim.value!r} at {receipt.first_offset}, unchanged since {claim.since}"
             if value == claim.value and offset != receipt.first_offset:
                 self.world.checks.violate("claimed twice", f"{text}, and at {offset}")
@@ -130,7 +130,7 @@ class Claimer(Caller):
 
     def _check_refusal(self, claim: Claim, in_the_way: int) -> None:
         """Check that the condition really failed: the key has a record after the one seen."""
-        keys = {offset: key for offset, key, _ in self._records()}
+        keys = {offset: key for offset, key, _ in self._applied_records()}
         is_behind = claim.since is not None and in_the_way > claim.since
         if in_the_way == -1 and claim.since not in (None, -1) and claim.since not in keys:
             return  # a restore or a forced recovery has lost the record that was seen
@@ -138,7 +138,7 @@ class Claimer(Caller):
             text = f"{claim}: {in_the_way} is said to be in the way"
             self.world.checks.violate("a condition that holds was refused", text)
 
-    def _records(self) -> Iterator[tuple[int, bytes | None, bytes | None]]:
+    def _applied_records(self) -> Iterator[tuple[int, bytes | None, bytes | None]]:
         """Yield the offset, key and value of every record that was ever applied."""
         nodes = (node for node in self.world.nodes.values() if node.process is not None)
         machines = (node.process.recovered.machine for node in nodes if node.process is not None)

@@ -99,10 +99,17 @@ class Consumer(Caller):
     def _commit_without_lease(self) -> None:
         group, stream = self._pick_group_and_stream()
         offset = self.rng.randint(0, self.world.checks.acked_ends.get(stream, 0))
-        make = partial(self._commit, group, stream, offset, None, stream_id=self._read_in(stream))
+        make = partial(
+            self._commit_command,
+            group,
+            stream,
+            offset,
+            None,
+            stream_id=self._last_read_stream_id(stream),
+        )
         self._retry_until_decided(make, self._on_committed)
 
-    def _read_in(self, stream: str) -> int | None:
+    def _last_read_stream_id(self, stream: str) -> int | None:
         """Return the id of the stream that this client last read under that name, if any."""
         node = self.world.nodes[self.rng.choice(self.world.node_ids)]
         if node.process is not None and self.rng.random() < 0.3:
@@ -122,10 +129,10 @@ class Consumer(Caller):
         group, stream = self._pick_group_and_stream()
         ttl_ms = self.rng.choice(TTLS_MS)
 
-        def make(node: SimNode) -> Command:
+        def make_command(node: SimNode) -> Command:
             return AcquireLease(group, stream, self._member, ttl_ms, node.wall_ms())
 
-        def granted(outcome: Any) -> None:
+        def on_granted(outcome: Any) -> None:
             if not isinstance(outcome, LeaseGrant):
                 self.begin()
                 return
@@ -133,7 +140,7 @@ class Consumer(Caller):
             left = self.rng.randint(1, 6)
             self._resume(Work(group, stream, outcome.lease, ttl_ms, outcome.offset or 0, left))
 
-        self.call(make, granted)
+        self.call(make_command, on_granted)
 
     def _resume(self, work: Work) -> None:
         """Pause a little, or until the lease has expired; then take the next step."""
@@ -152,7 +159,7 @@ class Consumer(Caller):
         offset = self._next_offset(work)
         if work.committed and self.rng.random() < LATE_SHARE:
             offset = self.rng.choice(work.committed)
-        make = partial(self._commit, work.group, work.stream, offset, work.lease)
+        make = partial(self._commit_command, work.group, work.stream, offset, work.lease)
         self._retry_until_decided(make, partial(self._on_step, work))
 
     def _next_offset(self, work: Work) -> int:
@@ -174,12 +181,12 @@ class Consumer(Caller):
             self.begin()
             return
 
-        def make(node: SimNode) -> Command:
+        def make_command(node: SimNode) -> Command:
             return ReleaseLease(work.group, work.stream, work.lease, None, node.wall_ms())
 
-        self.call(make, lambda outcome: self.begin())
+        self.call(make_command, lambda outcome: self.begin())
 
-    def _commit(
+    def _commit_command(
         self,
         group: str,
         stream: str,
@@ -206,7 +213,7 @@ class Consumer(Caller):
     ) -> None:
         """Retry an idempotent command until its outcome is certain, then pass that to `then`."""
 
-        def ended(outcome: Any) -> None:
+        def on_outcome(outcome: Any) -> None:
             if not isinstance(outcome, (Refused, OutcomeUnknown)) or is_decided(outcome):
                 then(outcome)
             elif self.world.is_healing:
@@ -215,15 +222,15 @@ class Consumer(Caller):
                 again = partial(self._retry_until_decided, make, then)
                 self.later(self.rng.uniform(0.01, 0.1), again)
 
-        self.call(make, ended)
+        self.call(make, on_outcome)
 
     def _transact(self, work: Work) -> None:
         self._transactions += 1
-        operations = [self._operation() for _ in range(self.rng.choice((1, 2)))]
+        operations = [self._new_operation() for _ in range(self.rng.choice((1, 2)))]
         key = f"{self._member} {self._transactions}" if self.rng.random() < 0.75 else None
         self._attempt(RetriedTransaction(operations, work, self._next_offset(work), key))
 
-    def _operation(self) -> Operation:
+    def _new_operation(self) -> Operation:
         number = len(self._history.operations)
         stream = self.rng.choice(SHARED_STREAMS)
         filler = self.rng.randbytes(self.rng.choice((10, 300)))
@@ -236,9 +243,9 @@ class Consumer(Caller):
         return operation
 
     def _attempt(self, whole: RetriedTransaction) -> None:
-        self.call(partial(self._command, whole), partial(self._on_outcome, whole))
+        self.call(partial(self._build_command, whole), partial(self._on_outcome, whole))
 
-    def _command(self, whole: RetriedTransaction, node: SimNode) -> Transact:
+    def _build_command(self, whole: RetriedTransaction, node: SimNode) -> Transact:
         wall_ms, work = node.wall_ms(), whole.work
         appends = [batch_of(operation, wall_ms) for operation in whole.operations]
         commits = [CommitOffset(work.group, work.stream, whole.offset, work.lease, wall_ms)]
@@ -257,10 +264,10 @@ class Consumer(Caller):
             if whole.receipt is not None:
                 text = f"{self._member}, transaction {whole.key}: {outcome!r}"
                 self.world.checks.violate("refused for no reason", text)
-            self._end(whole, Outcome.REFUSED)
+            self._record_outcome(whole, Outcome.REFUSED)
             self.begin()
         elif isinstance(outcome, OutcomeUnknown) and whole.key is None:
-            self._end(whole, Outcome.UNKNOWN)
+            self._record_outcome(whole, Outcome.UNKNOWN)
             self.begin()
         elif not self.world.is_healing:
             self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, whole))
@@ -275,9 +282,9 @@ class Consumer(Caller):
             self.world.checks.acknowledged(part)
         for commit in receipt.commits:
             self._check_commit(commit)
-        self._end(whole, Outcome.ACKED)
+        self._record_outcome(whole, Outcome.ACKED)
 
-    def _end(self, whole: RetriedTransaction, outcome: Outcome) -> None:
+    def _record_outcome(self, whole: RetriedTransaction, outcome: Outcome) -> None:
         for operation in whole.operations:
             if operation.outcome == Outcome.PENDING:
                 operation.outcome = outcome

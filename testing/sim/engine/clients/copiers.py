@@ -86,7 +86,7 @@ class Copier(Caller):
 
     def _on_registered(self, holder: Any) -> None:
         self._holder, self._sequences = holder, Counter()
-        self._send(self._rebalance(), lambda _: self._next())
+        self._send(self._rebalance_factory(), lambda _: self._next())
 
     def _send(self, make: Make, then: Then) -> None:
         """Retry a command until its outcome is certain; sometimes resend it after success."""
@@ -94,7 +94,7 @@ class Copier(Caller):
         def command(node: SimNode) -> Command:
             return make(node.wall_ms())
 
-        def completed(outcome: Any) -> None:
+        def on_outcome(outcome: Any) -> None:
             is_unsure = isinstance(outcome, Exception) and not is_decided(outcome)
             if is_unsure or (outcome is None and self.rng.random() < AGAIN_SHARE):
                 self.later(self.rng.uniform(0.01, 0.1), partial(self._send, make, then))
@@ -102,9 +102,9 @@ class Copier(Caller):
                 then(outcome)
 
         if not self.world.is_healing:
-            self.call(command, completed)
+            self.call(command, on_outcome)
 
-    def _rebalance(self) -> Make:
+    def _rebalance_factory(self) -> Make:
         self._generation += 1
         member = f"member-{self._generation // 2}"
         rows = {member: MemberRow(member, None, "", "", 1, 1, {"range": b""})}
@@ -118,13 +118,13 @@ class Copier(Caller):
         ]
         others = [self._keyed_operation() for _ in range(rng.choice((0, 0, 4)))]
         self._sent = [*self._operations, *others]
-        steps = list(map(self._batch, self._sent))
+        steps = list(map(self._batch_factory, self._sent))
         member = Committer(f"member-{self._generation // 2}", None, self._generation)
         offset, stream = len(self._history.operations), rng.choice(SHARED_STREAMS)
         commit = CommitOffset(GROUP, stream, offset, None, 0, may_be_ahead=True, committer=member)
         steps.append(partial(HoldOffsets, holder, [commit]))
         if rng.random() < MISHAP_SHARE:
-            steps.insert(rng.randrange(len(steps) + 1), self._rebalance())
+            steps.insert(rng.randrange(len(steps) + 1), self._rebalance_factory())
         if rng.random() < MISHAP_SHARE:
             refusal = partial(RefuseParts, holder, [(stream, -1)], (3, ""), rng.random() < 0.5)
             steps.insert(rng.randrange(len(steps) + 1), refusal)
@@ -142,7 +142,7 @@ class Copier(Caller):
         stream = rng.choice((KEYED_STREAM, KEYED_STREAM, *PASSING_STREAMS))
         return Operation(-1, stream, values, body, now)
 
-    def _batch(self, operation: Operation) -> Make:
+    def _batch_factory(self, operation: Operation) -> Make:
         holder, sequence = self._holder, self._sequences[operation.stream]
         self._sequences[operation.stream] += len(operation.values)
         return lambda now: HoldBatch(holder, sequence, batch_of(operation, now, CODEC_KAFKA), now)
@@ -166,21 +166,21 @@ class Copier(Caller):
                 operation.receipt = receipt
                 self.world.checks.acknowledged(receipt)
         if isinstance(outcome, TransactionReceipt | None):
-            self._end(Outcome.ACKED)
+            self._record_outcome(Outcome.ACKED)
             self._next()
         else:
             self._abort()
 
     def _abort(self) -> None:
-        def aborted(outcome: Any) -> None:
+        def on_aborted(outcome: Any) -> None:
             if isinstance(outcome, TransactionEnded):
                 self.world.checks.violate("a transaction ends twice", repr(outcome))
-            self._end(Outcome.REFUSED)
-            self._send(self._rebalance(), lambda _: self._next())
+            self._record_outcome(Outcome.REFUSED)
+            self._send(self._rebalance_factory(), lambda _: self._next())
 
-        self._send(partial(EndTransaction, self._holder, False, True), aborted)
+        self._send(partial(EndTransaction, self._holder, False, True), on_aborted)
 
-    def _end(self, outcome: Outcome) -> None:
+    def _record_outcome(self, outcome: Outcome) -> None:
         for operation in self._operations:
             operation.outcome, operation.ended_at = outcome, self.world.scheduler.now
         numbers = [operation.number for operation in self._operations]

@@ -95,7 +95,7 @@ class Decider(Caller):
         else:
             node.run(self._search(node, stream))
 
-    def _items(self) -> Items:
+    def _random_items(self) -> Items:
         rng = self.rng
         shapes = (("tag",), ("type", "tag"), ("type", "tag", "tag"), ("tag", "tag"), ())
         return [
@@ -105,7 +105,7 @@ class Decider(Caller):
 
     async def _search(self, node: SimNode, stream: Stream) -> None:
         assert node.process is not None
-        reads, items, limit = node.process.reads, self._items(), self.rng.choice((2, 50))
+        reads, items, limit = node.process.reads, self._random_items(), self.rng.choice((2, 50))
         after = max(-1, stream.next_offset - self.rng.randrange(1, LOOKED_BACK_MAX))
         asked = QueryRequest(_to_query_items(items), after, is_descending=self.rng.random() < 0.3)
         found: list[tuple[int, bytes | None]] = []
@@ -128,7 +128,7 @@ class Decider(Caller):
             self.world.trace.add(f"{node.id} gives up a query: {error.code}")
             return
         self.world.checks.reads += 1
-        expected = [each for each in self._matches(items, after) if each[0] < end]
+        expected = [each for each in self._matching_events(items, after) if each[0] < end]
         if found != sorted(expected, reverse=asked.is_descending):
             text = f"{node.id}: {items} from {after} to {end} finds {found}, not {expected}"
             self.world.checks.violate("wrong search", text)
@@ -152,9 +152,9 @@ class Decider(Caller):
 
     def _attempt(self, decision: Decision) -> None:
         if not self.world.is_healing:
-            self.call(partial(self._command, decision), partial(self._on_outcome, decision))
+            self.call(partial(self._build_command, decision), partial(self._on_outcome, decision))
 
-    def _command(self, decision: Decision, node: SimNode) -> Command:
+    def _build_command(self, decision: Decision, node: SimNode) -> Command:
         headers = [{"type": e["type"][0], "tags": json.dumps(e["tag"])} for e in decision.events]
         body = encode_records([Record(decision.name.encode(), None, each) for each in headers])
         return append_of(STREAM, body, 50, node, count=len(headers), key=decision.once)
@@ -184,12 +184,12 @@ class Decider(Caller):
 
     def _on_outcome(self, decision: Decision, outcome: Any) -> None:
         violate = self.world.checks.violate
-        newer = [offset for offset, _ in self._matches(decision.items, decision.after)]
+        newer = [offset for offset, _ in self._matching_events(decision.items, decision.after)]
         if isinstance(outcome, Receipt):
             decision.is_done = True
             if in_the_way := [offset for offset in newer if offset < outcome.first_offset]:
                 violate("condition did not hold", f"{decision} at {outcome}: {in_the_way} match")
-            later = self._matches([[]], decision.after)
+            later = self._matching_events([[]], decision.after)
             own = [offset for offset, name in later if name == decision.name.encode()]
             if own != [*range(outcome.first_offset, outcome.last_offset + 1)]:
                 violate("claimed twice", f"{decision} at {outcome} is at {own}")
@@ -199,13 +199,15 @@ class Decider(Caller):
             if decision.is_done:
                 violate("another answer to a repeat", f"{decision}: {outcome!r}")
             # A restore or a forced recovery may have lost the record that was seen.
-            is_lost = decision.after >= 0 and not any(self._matches([[]], decision.after - 1))
+            is_lost = decision.after >= 0 and not any(
+                self._matching_events([[]], decision.after - 1)
+            )
             if ([-1] if is_lost else newer[:1]) != [outcome.facts["actual"]]:
                 violate("a condition that holds was refused", f"{decision}: {outcome!r}, {newer}")
         elif decision.once is not None or not isinstance(outcome, OutcomeUnknown):
             self.later(0.1, partial(self._attempt, decision))
 
-    def _matches(self, items: Items, after: int) -> Iterator[tuple[int, bytes | None]]:
+    def _matching_events(self, items: Items, after: int) -> Iterator[tuple[int, bytes | None]]:
         """Yield the offset and value of every event after `after` that was applied and matches."""
         assert self._stream_id is not None
         for first, body in self.world.checks.bodies_of(self._stream_id):

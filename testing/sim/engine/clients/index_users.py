@@ -78,8 +78,8 @@ class IndexUser(Caller):
                 self._create_command,
                 self._fill_command,
                 self._define_command,
-                self._drop,
-                self._trim,
+                self._drop_command,
+                self._trim_command,
             )
             (make,) = self.rng.choices(makes, (2, 20, 4, 1, 1))
             self.call(make, self._on_written)
@@ -96,20 +96,20 @@ class IndexUser(Caller):
         name, on = rng.choice(NAMES), rng.choice(tuple(TERMS))
         return CreateIndex(STREAM, name, kind, on, node.wall_ms())
 
-    def _drop(self, node: SimNode) -> Command:
+    def _drop_command(self, node: SimNode) -> Command:
         return DropIndex(STREAM, self.rng.choice(NAMES), node.wall_ms())
 
-    def _trim(self, node: SimNode) -> Command:
+    def _trim_command(self, node: SimNode) -> Command:
         return TrimStream(STREAM, self.rng.randrange(200), node.wall_ms())
 
     def _fill_command(self, node: SimNode) -> Command:
-        records = [self._record() for _ in range(self.rng.choice((1, 3, 10)))]
+        records = [self._random_record() for _ in range(self.rng.choice((1, 3, 10)))]
         codec, body = CODEC_NONE, encode_records(records)
         if self.rng.random() < 0.5 and supports_kafka(node):
             codec, body = CODEC_KAFKA, kafka_body(records)
         return append_of(STREAM, body, 200, node, count=len(records), codec=codec)
 
-    def _record(self) -> Record:
+    def _random_record(self) -> Record:
         rng = self.rng
         value = {"n": rng.choice((1, 2.5, 2**60 + rng.randrange(3))), "t": "t" * rng.randrange(4)}
         listed = {"l": rng.choices(range(4), k=rng.randrange(4))}
@@ -145,7 +145,7 @@ class Searcher:
         definition = stream.indexes.get(name)
         if definition is None or self._rng.random() < 0.2:
             key = b"k%d" % self._rng.randrange(KEYS + 1)
-            node.run(self._newest(node, process, stream, key))
+            node.run(self._check_newest(node, process, stream, key))
             return
         asked = self._random_search(definition.on)
         if definition.kind == "btree" or asked.eq is not None:
@@ -225,7 +225,9 @@ class Searcher:
                 self._world.checks.violate("search misses", f"{text} lacks {record.offset}")
                 return
 
-    async def _newest(self, node: SimNode, process: Process, stream: Stream, key: bytes) -> None:
+    async def _check_newest(
+        self, node: SimNode, process: Process, stream: Stream, key: bytes
+    ) -> None:
         end = stream.next_offset
         searches = process.reads.searches
         found: int | None = None

@@ -39,12 +39,12 @@ class KeyedAppender(Caller):
         if self.world.is_healing:
             return
         self._count += 1
-        records = [self._record(each) for each in range(self.rng.choice((1, 1, 2, 5)))]
+        records = [self._random_record(each) for each in range(self.rng.choice((1, 1, 2, 5)))]
         self._attempt(
             records, f"keyed {self._number} {self._count}", self.rng.choice((0, 1, 2, CODEC_KAFKA))
         )
 
-    def _record(self, number: int) -> Record:
+    def _random_record(self, number: int) -> Record:
         oldest = int(self.world.scheduler.now / KEY_LASTS_S)
         key = b"key %d" % (oldest + self.rng.randrange(KEYS))
         key = LONG_KEY if self.rng.random() < 0.1 else key
@@ -56,10 +56,10 @@ class KeyedAppender(Caller):
         return Record(value, key, headers, self.rng.choice((None, None, 1, 10**13)))
 
     def _attempt(self, records: list[Record], key: str, codec: int) -> None:
-        make = partial(self._command, records, key, codec)
+        make = partial(self._build_command, records, key, codec)
         self.call(make, partial(self._on_outcome, records, key, codec))
 
-    def _command(self, records: list[Record], key: str, codec: int, node: SimNode) -> Command:
+    def _build_command(self, records: list[Record], key: str, codec: int, node: SimNode) -> Command:
         body = encode_records(records)
         if codec == CODEC_KAFKA and supports_kafka(node):
             packed = kafka_body(records)

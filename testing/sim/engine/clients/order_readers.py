@@ -55,14 +55,14 @@ class OrderReader:
         after = min(self._after, applied) if follows else rng.randint(0, applied)
         until = applied if follows else rng.randint(after, applied)
         with suppress(NotReady, RecordsRemoved, Unreadable):
-            found, after, until = await self._page(process, after, until, is_down=is_down)
+            found, after, until = await self._read_page(process, after, until, is_down=is_down)
             gaps = await process.reads.order.gaps(self._patterns, after, until)
             self._check_gaps(node, process, after, gaps)
             await self._check_page(node, process, found, gaps, after, until)
             if follows:
                 self._after = until
 
-    async def _page(
+    async def _read_page(
         self, process: Process, after: int, until: int, *, is_down: bool
     ) -> tuple[list[OrderedRecord], int, int]:
         """Read whole entries from one end of `(after, until]`; return their records and range."""

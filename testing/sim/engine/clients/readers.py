@@ -56,7 +56,7 @@ class Reader:
         assert node.process is not None
         with suppress(NoLeader, NotCaughtUp):
             await node.process.reads.barrier(timeout_s=PATIENCE_S)
-            await self._expect(node, floor, "linearizable")
+            await self._check_floor(node, floor, "linearizable")
 
     def _read_after_token(self, node: SimNode) -> None:
         """Wait for the Raft index of a receipt, then read: that append must be there."""
@@ -69,12 +69,12 @@ class Reader:
         assert node.process is not None
         with suppress(NotCaughtUp):
             await node.process.reads.wait_applied(receipt.index, timeout_s=PATIENCE_S)
-            await self._expect(node, {receipt.stream: receipt.last_offset + 1}, "token")
+            await self._check_floor(node, {receipt.stream: receipt.last_offset + 1}, "token")
 
     def _read_local(self, node: SimNode) -> None:
-        node.run(self._expect(node, {}, "local"))
+        node.run(self._check_floor(node, {}, "local"))
 
-    async def _expect(self, node: SimNode, floor: dict[str, int], kind: str) -> None:
+    async def _check_floor(self, node: SimNode, floor: dict[str, int], kind: str) -> None:
         """If the node has caught up, check that each stream reaches its offset in `floor`."""
         process = node.process
         assert process is not None
@@ -88,7 +88,7 @@ class Reader:
                 text = f"{node.id} shows {end} of stream {name}, {floor[name]} are acknowledged"
                 self._world.checks.violate(f"stale {kind} read", text)
             self._check_monotonic(node, name, end)
-        await self._read_somewhere(node, process)
+        await self._read_random_offset(node, process)
 
     def _check_monotonic(self, node: SimNode, name: str, end: int) -> None:
         key = (f"{node.id}/{node.disks}", name)
@@ -97,7 +97,7 @@ class Reader:
             self._world.checks.violate("a read goes back", text)
         self._shown[key] = end
 
-    async def _read_somewhere(self, node: SimNode, process: Process) -> None:
+    async def _read_random_offset(self, node: SimNode, process: Process) -> None:
         names = STREAMS + PASSING_STREAMS
         stream = process.recovered.machine.streams.get(self._rng.choice(names))
         if stream is not None and stream.next_offset > stream.log_start_offset:

@@ -64,7 +64,7 @@ class StreamRecreator(Caller):
     ) -> None:
         """Retry an idempotent command until its outcome is certain, then pass that to `then`."""
 
-        def ended(outcome: Any) -> None:
+        def on_outcome(outcome: Any) -> None:
             if isinstance(outcome, OutcomeUnknown) or (
                 isinstance(outcome, ReplicationError) and not is_decided(outcome)
             ):
@@ -74,7 +74,7 @@ class StreamRecreator(Caller):
             else:
                 then(outcome)
 
-        self.call(make, ended)
+        self.call(make, on_outcome)
 
     def _append(self) -> None:
         number = len(self._values)
@@ -82,11 +82,11 @@ class StreamRecreator(Caller):
         body = encode_records([Record(value)])
         digest = xxhash.xxh3_128_digest(b"%d" % number)  # equal in each stream, like the key
 
-        def make(node: SimNode) -> Command:
+        def make_command(node: SimNode) -> Command:
             once, now_ms = f"key {number}", node.wall_ms()
             return AppendBatch(STREAM, body, 1, len(value), now_ms, None, None, None, once, digest)
 
-        self._retry_until_decided(make, partial(self._on_appended, value))
+        self._retry_until_decided(make_command, partial(self._on_appended, value))
 
     def _on_appended(self, value: bytes, outcome: Any) -> None:
         if not isinstance(outcome, Receipt) or outcome.first_offset != len(self._values):
@@ -96,12 +96,12 @@ class StreamRecreator(Caller):
         self._next()
 
     def _delete(self) -> None:
-        def deleted(outcome: Any) -> None:
+        def on_deleted(outcome: Any) -> None:
             if not isinstance(outcome, UnknownStream | None):
                 self.world.checks.violate("refused for no reason", repr(outcome))
             self.begin()
 
-        self._retry_until_decided(lambda node: DeleteStream(STREAM, node.wall_ms()), deleted)
+        self._retry_until_decided(lambda node: DeleteStream(STREAM, node.wall_ms()), on_deleted)
 
     def _read(self) -> None:
         """Read the whole stream on a random node, and compare it with the values appended.
@@ -110,13 +110,13 @@ class StreamRecreator(Caller):
         """
         going_on = [self._next]
 
-        def go_on() -> None:
+        def resume_once() -> None:
             if going_on:
                 going_on.pop()()
 
-        self.later(self.rng.choice((0.0, PATIENCE_S)), go_on)
+        self.later(self.rng.choice((0.0, PATIENCE_S)), resume_once)
         node = self.world.nodes[self.rng.choice(self.world.node_ids)]
-        node.enter(lambda: node.run(self._compare(node, go_on)))
+        node.enter(lambda: node.run(self._compare(node, resume_once)))
 
     async def _compare(self, node: SimNode, go_on: Callable[[], None]) -> None:
         assert node.process is not None

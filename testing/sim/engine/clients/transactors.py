@@ -52,15 +52,15 @@ class Transactor(Caller):
     def _on_registered(self, outcome: Any) -> None:
         if isinstance(outcome, tuple):
             self._holder = outcome
-            self._next()
+            self._schedule_next()
         else:
             self.later(0.1, self.begin)
 
-    def _next(self) -> None:
+    def _schedule_next(self) -> None:
         think_s = self.rng.expovariate(1 / self.world.mode.think_s)
-        self.later(think_s, partial(self._mark, True, self._on_opened))
+        self.later(think_s, partial(self._mark_transaction, True, self._on_opened))
 
-    def _mark(self, is_open: bool, then: Any) -> None:
+    def _mark_transaction(self, is_open: bool, then: Any) -> None:
         if not self.world.is_healing:
             holder = self._holder
             self.call(lambda node: MarkTransaction(holder, is_open, node.wall_ms()), then)
@@ -76,7 +76,7 @@ class Transactor(Caller):
             else:
                 self._commit(operations, self._holder)
         elif isinstance(outcome, TransactionEnded):  # it was opened, and the response was lost
-            self._mark(False, lambda _: self._next())
+            self._mark_transaction(False, lambda _: self._schedule_next())
         else:
             self.begin()
 
@@ -90,7 +90,8 @@ class Transactor(Caller):
         for operation in operations:
             operation.attempts += 1
         self.call(
-            partial(_command, operations, holder), partial(self._on_outcome, operations, holder)
+            partial(_commit_command, operations, holder),
+            partial(self._on_outcome, operations, holder),
         )
 
     def _on_outcome(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
@@ -102,36 +103,36 @@ class Transactor(Caller):
             if self.rng.random() < AGAIN_SHARE:
                 self._commit(operations, holder)
             else:
-                self._end(operations, Outcome.ACKED)
+                self._record_outcome(operations, Outcome.ACKED)
         elif isinstance(outcome, TransactionEnded):
-            self._end(operations, _implied_outcome(outcome))
+            self._record_outcome(operations, _implied_outcome(outcome))
         elif isinstance(outcome, ProducerFenced):
             is_first = operations[0].attempts == 1
-            self._end(operations, Outcome.REFUSED if is_first else Outcome.UNKNOWN)
+            self._record_outcome(operations, Outcome.REFUSED if is_first else Outcome.UNKNOWN)
         elif is_decided(outcome) or self.rng.random() < 0.5:
             self._give_up(operations, holder)
         elif not self.world.is_healing:
             self.later(self.rng.uniform(0.01, 0.1), partial(self._commit, operations, holder))
 
     def _give_up(self, operations: list[Operation], holder: Holder) -> None:
-        def ended(outcome: Any) -> None:
+        def on_outcome(outcome: Any) -> None:
             if outcome is None:
-                self._end(operations, Outcome.REFUSED)
+                self._record_outcome(operations, Outcome.REFUSED)
             elif isinstance(outcome, TransactionEnded):
-                self._end(operations, _implied_outcome(outcome))
+                self._record_outcome(operations, _implied_outcome(outcome))
             elif is_decided(outcome):
-                self._end(operations, Outcome.UNKNOWN)
+                self._record_outcome(operations, Outcome.UNKNOWN)
             elif not self.world.is_healing:
                 self.later(0.05, partial(self._give_up, operations, holder))
 
-        self.call(lambda node: MarkTransaction(holder, False, node.wall_ms()), ended)
+        self.call(lambda node: MarkTransaction(holder, False, node.wall_ms()), on_outcome)
 
-    def _end(self, operations: list[Operation], outcome: Outcome) -> None:
+    def _record_outcome(self, operations: list[Operation], outcome: Outcome) -> None:
         for operation in operations:
             operation.outcome, operation.ended_at = outcome, self.world.scheduler.now
         numbers = [operation.number for operation in operations]
         self.world.trace.add(f"Kafka's transaction of appends {numbers}: {outcome.value}")
-        self._next()
+        self._schedule_next()
 
 
 def transactional_operation(world: Cluster, rng: Random, history: History) -> Operation:
@@ -148,7 +149,7 @@ def _register_command(node: SimNode) -> Command:
     return RegisterProducer("till", node.wall_ms())
 
 
-def _command(operations: list[Operation], holder: Holder, node: SimNode) -> Command:
+def _commit_command(operations: list[Operation], holder: Holder, node: SimNode) -> Command:
     wall_ms = node.wall_ms()
     appends = [batch_of(operation, wall_ms, CODEC_KAFKA) for operation in operations]
     digest = transaction_digest(appends, [])

@@ -53,21 +53,22 @@ class Worker(Caller):
             for _ in range(self.rng.choice((1, 3, 8)))
         ]
         self._retry_until_acked(
-            partial(self._batch, records, f"{self._member} {self._count}"), lambda outcome: None
+            partial(self._append_command, records, f"{self._member} {self._count}"),
+            lambda outcome: None,
         )
 
-    def _batch(self, records: list[Record], key: str, node: SimNode) -> Command:
+    def _append_command(self, records: list[Record], key: str, node: SimNode) -> Command:
         return append_of(STREAM, encode_records(records), 10, node, count=len(records), key=key)
 
     def _take(self) -> None:
-        command = self._work(
+        command = self._work_command(
             take=self.rng.choice((1, 2, 10)),
             ttl_ms=self.rng.choice(TTLS_MS),
             is_ahead=self.rng.random() < 0.5,
         )
         self.call(lambda node: command, partial(self._on_taken, command.ttl_ms))
 
-    def _work(self, **parts: Any) -> WorkJobs:
+    def _work_command(self, **parts: Any) -> WorkJobs:
         given: dict[str, Any] = {"done": [], "kept": [], "returned": [], "take": 0, "ttl_ms": 1}
         return WorkJobs(GROUP, STREAM, self._member, **(given | parts), timestamp=0)
 
@@ -92,7 +93,8 @@ class Worker(Caller):
 
     def _finish(self, leased: LeasedJobs) -> None:
         self._retry_until_acked(
-            partial(_constant_command, self._work(done=[leased])), partial(self._check_done, leased)
+            partial(_constant_command, self._work_command(done=[leased])),
+            partial(self._check_done, leased),
         )
 
     def _check_done(self, leased: LeasedJobs, outcome: Any) -> None:
@@ -106,7 +108,7 @@ class Worker(Caller):
         """Extend the lease, report some of its jobs as started, and finish those shortly after."""
         some = [offset for offset in leased.offsets if self.rng.random() < 0.7]
         begun = [LeasedJobs(leased.lease, some)]
-        command = self._work(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
+        command = self._work_command(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
         finish = partial(self._finish, LeasedJobs(leased.lease, some))
         self.call(partial(_constant_command, command), lambda outcome: self.later(0.1, finish))
 
@@ -114,7 +116,8 @@ class Worker(Caller):
         delay_ms, is_tried = self.rng.choice((0, 0, 200)), self.rng.random() < 0.5
         returned = ReturnedJobs(leased.lease, leased.offsets, delay_ms, is_tried)
         self._retry_until_acked(
-            partial(_constant_command, self._work(returned=[returned])), lambda outcome: None
+            partial(_constant_command, self._work_command(returned=[returned])),
+            lambda outcome: None,
         )
 
     def _transact(self, leased: LeasedJobs) -> None:
@@ -132,7 +135,7 @@ class Worker(Caller):
     ) -> None:
         """Retry a command until it is acknowledged, then pass its result to `then`."""
 
-        def ended(outcome: Any) -> None:
+        def on_outcome(outcome: Any) -> None:
             if isinstance(outcome, (TakenJobs, Receipt)):
                 self.world.checks.record_committed(outcome.index, outcome.term)
                 then(outcome)
@@ -144,7 +147,7 @@ class Worker(Caller):
                     self.rng.uniform(0.01, 0.1), partial(self._retry_until_acked, make, then)
                 )
 
-        self.call(make, ended)
+        self.call(make, on_outcome)
 
     def _submit(
         self, node: SimNode, make: Callable[[SimNode], Command], callback: Callable[[Any], None]

@@ -85,16 +85,16 @@ class Faults:
 
     def begin(self) -> None:
         if self._kinds:
-            self._world.scheduler.after(FIRST_FAULT_S, self._next)
+            self._world.scheduler.after(FIRST_FAULT_S, self._inject_next)
         if "other_build" in self._kinds:
             for node in self._world.nodes.values():
                 node.level = self._rng.choice((FIRST_LEVEL, NEWEST_LEVEL))
 
-    def _next(self) -> None:
+    def _inject_next(self) -> None:
         if self._world.is_healing:
             return
         every_s = self._world.mode.fault_every_s
-        self._world.scheduler.after(self._rng.expovariate(1 / every_s), self._next)
+        self._world.scheduler.after(self._rng.expovariate(1 / every_s), self._inject_next)
         (kind,) = self._rng.choices(self._kinds, self._weights)
         node = self._world.nodes[self._rng.choice(self._world.node_ids)]
         if self._rng.random() < 0.4:
@@ -175,10 +175,10 @@ class Faults:
     def _slow_disk(self, node: SimNode) -> None:
         node.set_disk_slow(self._random_duration((0.05, 0.3, 1.5)))
 
-        def ended() -> None:
+        def end_fault() -> None:
             node.set_disk_slow(0.0)
 
-        self._world.scheduler.after(self._random_duration((1.0, 3.0)), ended)
+        self._world.scheduler.after(self._random_duration((1.0, 3.0)), end_fault)
 
     def _disk_error(self, node: SimNode) -> None:
         node.disk.failure_errno = self._rng.choice((errno.EIO, errno.ENOSPC))
@@ -188,23 +188,23 @@ class Faults:
     def _disk_full(self, node: SimNode) -> None:
         node.disk.is_full = True
 
-        def ended() -> None:
+        def end_fault() -> None:
             node.disk.is_full = False
 
-        self._world.scheduler.after(self._random_duration((0.5, 2.0)), ended)
+        self._world.scheduler.after(self._random_duration((0.5, 2.0)), end_fault)
 
     def _disk_short(self, node: SimNode) -> None:
         """Put the free space below the reserve, sometimes far below, on one node or on all."""
         nodes = [node] if self._rng.random() < 0.3 else list(self._world.nodes.values())
         room_bytes = LIMITS.disk_reserve_bytes // self._rng.choice((2, 2, 20))
 
-        def ended() -> None:
+        def end_fault() -> None:
             for each in nodes:
                 each.disk.room_bytes = ROOM_BYTES
 
         for each in nodes:
             each.disk.room_bytes = room_bytes
-        self._world.scheduler.after(self._random_duration((2.0, 5.0)), ended)
+        self._world.scheduler.after(self._random_duration((2.0, 5.0)), end_fault)
 
     def _add(self, node: SimNode) -> None:
         as_voter = self._rng.random() < 0.8
@@ -219,11 +219,11 @@ class Faults:
     def _drain(self, node: SimNode) -> None:
         """Drain the node, or undrain it if it is drained."""
 
-        def turned(old: Config) -> Config:
+        def toggle_drained(old: Config) -> Config:
             member = old.get(node.id)
             return with_drained(old, node.id, is_drained=member is None or not member.is_drained)
 
-        self._change_members(self._world.leader(), turned)
+        self._change_members(self._world.leader(), toggle_drained)
 
     def _remove_several(self, node: SimNode) -> None:
         """Remove several members at once, through a leader that may soon be deposed."""
@@ -250,7 +250,7 @@ class Faults:
         if leader is None or leader.process is None or self._world.is_healing:
             return
 
-        def safe(old: Config) -> Config:
+        def change_if_safe(old: Config) -> Config:
             new = plan(old)
             fewer = len(new.voters()) < len(old.voters())
             if fewer and len(self._intact_voters(new)) <= len(new.voters()) // 2:
@@ -259,7 +259,9 @@ class Faults:
 
         if leader.is_leader:
             engine = leader.process.engine
-            leader.enter(lambda: None if engine.stopped else _propose_members(engine, safe))
+            leader.enter(
+                lambda: None if engine.stopped else _propose_members(engine, change_if_safe)
+            )
 
     def _wipe(self, node: SimNode) -> None:
         """Replace the node's disk by an empty one, if that leaves a majority of intact voters."""

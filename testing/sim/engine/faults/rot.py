@@ -40,7 +40,7 @@ class CorruptedRange:
         now, synced = file.contents()
         return not (_is_intact(now) and (_is_intact(synced) or not synced_too))
 
-    def is_wanted(self) -> bool:
+    def is_in_use(self) -> bool:
         """Return whether the segment is in use: files of deleted and trimmed ones linger."""
         process = self.node.process
         if process is None:
@@ -120,7 +120,7 @@ class Rot:
         for node in self._world.nodes.values():
             for path, _ in node.disk.files_below(f"{DATA}/streams"):
                 each = CorruptedRange(node, path, 0)
-                if path.endswith(".log") and each.is_corrupt(synced_too=False) and each.is_wanted():
+                if path.endswith(".log") and each.is_corrupt(synced_too=False) and each.is_in_use():
                     yield f"{node.id}{path} is rotten"
 
     def _pick_byte(self, node: SimNode, suffix: str) -> tuple[str, FileNode, int] | None:

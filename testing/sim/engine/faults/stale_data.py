@@ -75,9 +75,9 @@ class StaleDataFaults:
             self._world.scheduler.after(self._rng.uniform(0.0, 0.1), again)
             return
         restore: dict[str, Restore] = {
-            "old_disk": partial(_put_back, DATA),
-            "old_log": partial(_put_back, f"{DATA}/wal"),
-            "old_checkpoint": partial(_put_back, f"{DATA}/checkpoint"),
+            "old_disk": partial(_revert_path, DATA),
+            "old_log": partial(_revert_path, f"{DATA}/wal"),
+            "old_checkpoint": partial(_revert_path, f"{DATA}/checkpoint"),
             "old_file": self._revert_file,
             "old_sector": self._revert_sector,
         }
@@ -114,8 +114,8 @@ class StaleDataFaults:
         kept = [path for path in files if node.disk.find_file(path) is not None]
         if kept:
             path = self._rng.choice(kept)
-            _put_back(path, node, old)
-            self._changed(node, path, 0)
+            _revert_path(path, node, old)
+            self._on_file_changed(node, path, 0)
 
     def _revert_sector(self, node: SimNode, old: SimDisk) -> None:
         """Revert one sector that has changed to its contents on the disk `old`."""
@@ -134,12 +134,12 @@ class StaleDataFaults:
             struck = node.disk.find_file(path)
             assert struck is not None
             struck.rot(start, mask)
-            self._changed(node, path, start)
+            self._on_file_changed(node, path, start)
 
-    def _changed(self, node: SimNode, path: str, position: int) -> None:
+    def _on_file_changed(self, node: SimNode, path: str, position: int) -> None:
         if path.endswith(".log"):
             self._rot.watch(node, path, position)
 
 
-def _put_back(path: str, node: SimNode, old: SimDisk) -> None:
+def _revert_path(path: str, node: SimNode, old: SimDisk) -> None:
     node.disk.revert(path, old)

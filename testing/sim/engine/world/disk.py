@@ -83,14 +83,14 @@ class SimDisk:
             self.fail_after -= 1
             if self.fail_after < 0:
                 self.fail_after = None
-                raise self._failure(self.failure_errno, path)
+                raise self._make_error(self.failure_errno, path)
         if takes_space and self.is_full:
-            raise self._failure(errno.ENOSPC, path)
+            raise self._make_error(errno.ENOSPC, path)
 
     def before_access(self) -> None:
         assert self.is_usable, "the event loop waits for the disk"
 
-    def _failure(self, number: int, path: str) -> OSError:
+    def _make_error(self, number: int, path: str) -> OSError:
         failure = OSError(number, os.strerror(number), path)
         self.failures.append(failure)
         return failure
@@ -101,7 +101,7 @@ class SimDisk:
 
     def open(self, path: str, *, create: bool = False) -> File:
         self.before_access()
-        folder, name = self._folder_of(path)
+        folder, name = self._parent_and_name(path)
         found = folder.names.get(name)
         if create:
             if found is not None:
@@ -136,9 +136,9 @@ class SimDisk:
             folder = found
 
     def rename(self, source: str, target: str) -> None:
-        folder, name = self._folder_of(source)
-        target_folder, target_name = self._folder_of(target)
-        found = self._existing(source)
+        folder, name = self._parent_and_name(source)
+        target_folder, target_name = self._parent_and_name(target)
+        found = self._find_existing(source)
         self.before_change(target)
         if folder is target_folder:
             folder.change({target_name: found, name: None})
@@ -147,8 +147,8 @@ class SimDisk:
             folder.change({name: None})
 
     def remove(self, path: str) -> None:
-        folder, name = self._folder_of(path)
-        self._existing(path)
+        folder, name = self._parent_and_name(path)
+        self._find_existing(path)
         self.before_change(path)
         folder.change({name: None})
 
@@ -159,7 +159,7 @@ class SimDisk:
                 self.remove_folder(f"{path}/{name}")
             else:
                 self.remove(f"{path}/{name}")
-        folder, name = self._folder_of(path)
+        folder, name = self._parent_and_name(path)
         self.before_change(path)
         folder.change({name: None})
 
@@ -187,7 +187,7 @@ class SimDisk:
         """Replace `path` by its durable state on the disk `old`, if it existed there."""
         found = old._find(path)
         if found is not None:
-            folder, name = self._folder_of(path)
+            folder, name = self._parent_and_name(path)
             folder.revert(name, found.synced_only())
 
     def find_file(self, path: str) -> FileNode | None:
@@ -210,19 +210,19 @@ class SimDisk:
             node = node.names.get(name)
         return node
 
-    def _existing(self, path: str) -> FileNode | FolderNode:
+    def _find_existing(self, path: str) -> FileNode | FolderNode:
         found = self._find(path)
         if found is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return found
 
     def _folder(self, path: str) -> FolderNode:
-        found = self._existing(path)
+        found = self._find_existing(path)
         if not isinstance(found, FolderNode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
         return found
 
-    def _folder_of(self, path: str) -> tuple[FolderNode, str]:
+    def _parent_and_name(self, path: str) -> tuple[FolderNode, str]:
         head, _, name = path.rpartition("/")
         return self._folder(head), name
 

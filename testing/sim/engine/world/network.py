@@ -28,7 +28,7 @@ from cute_logger.replication.raft.messages import (
     decode_message,
     encode_frame,
 )
-from cute_logger.replication.transport.admission import why_refused
+from cute_logger.replication.transport.admission import admission_refusal
 from cute_logger.replication.transport.links import SILENT_LINK_MS, Inbox
 from cute_logger.replication.transport.peers import DIAL_TIMEOUT_S, REDIAL_S, REFUSED_REDIAL_S
 
@@ -140,7 +140,7 @@ class Network:
         if connection is not None and connection.source_life == source.life:
             self._send(connection, message)
 
-    def process_died(self, node: Endpoint, *, silently: bool) -> None:
+    def on_process_death(self, node: Endpoint, *, silently: bool) -> None:
         """Break a dead node's connections; if `silently`, peers notice only after a timeout."""
         for (source, target), connection in list(self._outbound.items()):
             if source == node.id:
@@ -282,7 +282,7 @@ class Network:
         _, digest = FRAME_HEAD.unpack(head)
         message = decode_message(memoryview(body), digest)
         if isinstance(message, Hello):
-            if (refusal := why_refused(message, target.members)) is not None:
+            if (refusal := admission_refusal(message, target.members)) is not None:
                 connection.is_refused = True
                 refused = partial(self._deliver_refusal, connection, refusal)
                 self._scheduler.after(self._delay_on(connection), refused)

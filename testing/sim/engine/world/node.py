@@ -195,7 +195,7 @@ class SimNode(Machine):
             process.close()
         self._paused_until = 0.0
         self._held.clear()
-        self._world.network.process_died(self, silently=power)
+        self._world.network.on_process_death(self, silently=power)
         if power:
             self.disk.lose_power()
             self._lose_indexes()
@@ -293,12 +293,12 @@ class SimNode(Machine):
         if self.process is not None:
             world.checks.check(self.id, self.process.core)
 
-    def stopped_writing(self) -> None:
+    def on_crash_in_write(self) -> None:
         self._world.trace.add(f"{self.id} stopped while it wrote")
         self._end(power=self._world.rng.random() < 0.5)
         self.start_after(self._world.rng.uniform(0.05, 2.0))
 
-    def job_failed(self, error: BaseException) -> None:
+    def on_job_failed(self, error: BaseException) -> None:
         _raise_if_interrupted(error)
         if isinstance(error, DamagedBatch):
             return  # a reader has it repaired
@@ -333,7 +333,7 @@ class SimNode(Machine):
         bodies = [command.append] if isinstance(command, HoldBatch) else bodies
         size = sum(len(each.body) for each in bodies if isinstance(each, AppendBatch))
 
-        def resolved(outcome: Any) -> None:
+        def on_resolved(outcome: Any) -> None:
             if self.process is None or life != self.life:
                 self._world.checks.violate("answers after its end", f"{self.id}: {outcome!r}")
             if isinstance(outcome, DiskFull) and not size:
@@ -341,9 +341,9 @@ class SimNode(Machine):
             on_outcome(outcome)
 
         try:
-            process.writes.submit(command, size, resolved)
+            process.writes.submit(command, size, on_resolved)
         except Refused as refusal:
-            resolved(refusal)
+            on_resolved(refusal)
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the running process, which may end before it is done."""

@@ -32,10 +32,10 @@ class Host(Protocol):
     def enter(self, step: Step, life: int) -> None:
         """Run `step` in the node's process number `life`; drop it if ended, defer it if paused."""
 
-    def stopped_writing(self) -> None:
+    def on_crash_in_write(self) -> None:
         """End the process, because the disk injected a crash in the middle of a job."""
 
-    def job_failed(self, error: BaseException) -> None:
+    def on_job_failed(self, error: BaseException) -> None:
         """Check an error that a job raised, after the loop was notified of it."""
 
 
@@ -103,7 +103,7 @@ class SimRuntime:
         if self._threads[thread] or not is_quick or self._rng.random() >= QUICK_SHARE:
             self.run(thread, job, done)
             return None
-        return self._done(job)
+        return self._run_job(job)
 
     def token(self) -> str:
         return f"{self._rng.getrandbits(128):032x}"
@@ -120,14 +120,14 @@ class SimRuntime:
     def _execute(
         self, thread: WorkerThread, job: Callable[[], Any], done: Callable[[Future[Any]], None]
     ) -> None:
-        future = self._done(job)
+        future = self._run_job(job)
         if isinstance(future.exception(), Stopped):
-            self._host.stopped_writing()
+            self._host.on_crash_in_write()
             return
         deliver = partial(self._host.enter, partial(self._finish, thread, future, done), self._life)
         self._scheduler.after(self._latency(), deliver)
 
-    def _done(self, job: Callable[[], Any]) -> Future[Any]:
+    def _run_job(self, job: Callable[[], Any]) -> Future[Any]:
         self._disk.is_usable = True
         try:
             return FinishedFuture.of(job)
@@ -144,4 +144,4 @@ class SimRuntime:
         done(future)
         error = future.exception()
         if error is not None:
-            self._host.job_failed(error)
+            self._host.on_job_failed(error)

@@ -217,7 +217,7 @@ async def test_temporary_failures_have_statuses_that_senders_retry(node, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(node.context.bodies, "taken", node.context.bodies.bytes_max)
         await post(node, PROTOBUF, body, 429)
-    node.context.stop_intake()
+    node.context.stop_accepting()
     await post(node, PROTOBUF, body, 503)
 
 

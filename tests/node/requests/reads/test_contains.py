@@ -114,7 +114,7 @@ async def test_page_is_bounded_and_says_that_there_is_more(node, log, order: str
 
 
 async def test_search_pauses_only_while_a_write_is_in_flight(node, log, monkeypatch) -> None:
-    pauses, give_way = [], Reads.give_way
+    pauses, give_way = [], Reads.yield_to_writes
 
     async def counted(reads: Reads) -> None:
         with monkeypatch.context() as patch:
@@ -122,7 +122,7 @@ async def test_search_pauses_only_while_a_write_is_in_flight(node, log, monkeypa
             patch.setattr(reads._core, "applied_index", lambda: applied)
             await give_way(reads)
 
-    monkeypatch.setattr(Reads, "give_way", counted)
+    monkeypatch.setattr(Reads, "yield_to_writes", counted)
     for module in (pages, log_pages):
         monkeypatch.setattr(module, "SEARCH_SLICE_US", 0)
     for applied, search in product([0, 2**62], [log.read, log.read_log, log.query]):

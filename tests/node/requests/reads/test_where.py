@@ -248,8 +248,8 @@ async def test_compacted_and_trimmed_records_do_not_count(start_node) -> None:
 
 
 async def test_scans_give_way_to_writes_and_end_a_late_page(node, log, monkeypatch) -> None:
-    turns, give_way = [], Reads.give_way
-    monkeypatch.setattr(Reads, "give_way", lambda reads: turns.append(1) or give_way(reads))
+    turns, give_way = [], Reads.yield_to_writes
+    monkeypatch.setattr(Reads, "yield_to_writes", lambda reads: turns.append(1) or give_way(reads))
     monkeypatch.setattr(search, "PIECE_BYTES", 1)
     assert (await log.count("logs")).total == COUNT
     assert len(turns) == COUNT // 8

@@ -45,7 +45,7 @@ def found(body: bytes, count: int, max_timestamp: int = 0) -> BatchSummary | Non
     except Problem:
         assert single is None
         return None
-    assert single in (None, appends._append(sent, batch, contents))
+    assert single in (None, appends._build_append(sent, batch, contents))
     return contents
 
 
@@ -67,7 +67,9 @@ def test_single_record_is_accepted_only_with_a_header_that_the_general_checks_ac
         if (single := appends._single_append(sent)) is not None:
             batch = appends._parse_batch(sent.raw)
             appends._check_header(batch)
-            assert single == appends._append(sent, batch, summarize_batch(batch, 1 << 24)), bit
+            assert single == appends._build_append(sent, batch, summarize_batch(batch, 1 << 24)), (
+                bit
+            )
 
 
 # ---- every way to write a record in msgpack

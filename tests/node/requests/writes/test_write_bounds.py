@@ -23,7 +23,7 @@ from cute_logger.replication.api import sizes
 from cute_logger.replication.state.settings import APPEND_BYTES
 from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX
-from cute_logger.storage.batches.kafka_batch import _varint
+from cute_logger.storage.batches.kafka_batch import _encode_varint
 from cute_logger.storage.batches.record import decode_rows
 from support.door import RECEIPT, append, door
 from support.kafka import kafka as connected
@@ -191,9 +191,9 @@ async def test_a_produce_of_many_batches_yields_to_the_loop(
 def test_a_kafka_batch_is_decoded_only_until_its_headers_exceed_the_limit(
     monkeypatch: pytest.MonkeyPatch, number: int, headers: int
 ) -> None:
-    tail = b"\1\1" + _varint(headers) + b"\0\0" * headers
-    parts = [b"\0\0" + _varint(delta) + tail for delta in range(number)]
-    plain = b"".join(_varint(len(part)) + part for part in parts)
+    tail = b"\1\1" + _encode_varint(headers) + b"\0\0" * headers
+    parts = [b"\0\0" + _encode_varint(delta) + tail for delta in range(number)]
+    plain = b"".join(_encode_varint(len(part)) + part for part in parts)
     data = kafka.build_kafka_batch(
         PACKED[4](plain),
         count=number,

@@ -39,7 +39,7 @@ from cute_logger.replication.raft.messages import (
 from cute_logger.replication.raft.read_barrier import ASK_AGAIN_S, ReadBarrier
 from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.transport.admission import why_refused
+from cute_logger.replication.transport.admission import admission_refusal
 from cute_logger.storage.wal.wal import Entry, Wal
 from cute_logger.testing.sim.engine.patching import patched
 from cute_logger.testing.sim.engine.world.clock import NodeClock
@@ -606,7 +606,7 @@ def a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bo
     members.add(7, members.newest.without("n1"))
     members.record_peer_config("n2", 2, ("n0", "n1", "n2"))
     hello = Hello(PROTOCOL, "n1", None, None, "", ("n1", 0), 0, "n0")
-    return why_refused(hello, members) is None
+    return admission_refusal(hello, members) is None
 
 
 def a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bool:
@@ -615,9 +615,9 @@ def a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) ->
     members.add(7, members.newest.without("n1"))
     members.is_leaderless = True
     hello = Hello(PROTOCOL, "n1", None, None, "", ("n1", 0), 0, "n0")
-    is_heard = why_refused(hello, members) is None
+    is_heard = admission_refusal(hello, members) is None
     members.mark_applied(7)
-    assert why_refused(hello, members) is not None
+    assert admission_refusal(hello, members) is not None
     return is_heard
 
 
@@ -640,14 +640,14 @@ def _unchecked_vote(patch: pytest.MonkeyPatch) -> None:
 
 
 def _timer_not_shortened(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_expect_leader", lambda self: None)
+    patch.setattr(RaftCore, "_campaign_soon_if_leaderless", lambda self: None)
 
 
 def _anybody_is_enough(patch: pytest.MonkeyPatch) -> None:
     def expect_leader(self: RaftCore) -> None:
         self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
 
-    patch.setattr(RaftCore, "_expect_leader", expect_leader)
+    patch.setattr(RaftCore, "_campaign_soon_if_leaderless", expect_leader)
 
 
 def _nobody_looks_for_data(patch: pytest.MonkeyPatch) -> None:
@@ -807,7 +807,7 @@ def _only_what_is_known_to_be_committed(patch: pytest.MonkeyPatch) -> None:
 
 
 def _only_commits_are_known(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_agreed_index", RaftCore.commit_index)
+    patch.setattr(RaftCore, "_matching_index", RaftCore.commit_index)
 
 
 def _nobody_says_so(patch: pytest.MonkeyPatch) -> None:
