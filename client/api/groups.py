@@ -169,7 +169,7 @@ class GroupCalls(TermCalls):
         With `uncommitted`, also Kafka groups that have members but no committed offset. Nodes
         before 0.5.0 refuse that with InvalidRequest.
         """
-        query = self._consistency_params() | ({"uncommitted": "true"} if uncommitted else {})
+        query = self._consistency_params() | ({"uncommitted": 1} if uncommitted else {})
         call = Call("GET", wire.path_of("v1", "groups"), query=query, wait_s=LIST_S)
         return await self._caller.call(call, self._new_attempts(timeout), groups_from)
 
