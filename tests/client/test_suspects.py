@@ -81,7 +81,7 @@ class Process:
         )
         self.loops = loops
 
-    async def say(
+    async def send_reports(
         self, said: Iterable[Report], *, take: int = 0, is_ahead: bool = False, **_: Any
     ) -> WorkResponse:
         """Stand in for `Exchange.send_reports`."""

@@ -55,7 +55,7 @@ class LogQuery(Query, frozen=True, kw_only=True):
     """1 to also return a digest of the entry before `first`, to compare with a copy of it."""
 
 
-class ArchiveBody(msgspec.Struct, forbid_unknown_fields=True):
+class ArchiveBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """A report of `cute backup follow`."""
 
     url: Annotated[str, Meta(max_length=2000)]

@@ -42,7 +42,7 @@ class MsgpackPart(MsgpackAppend, kw_only=True):
     stream: str
 
 
-class CommitPart(msgspec.Struct, forbid_unknown_fields=True):
+class CommitPart(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     group: str
     stream: str
     offset: Count

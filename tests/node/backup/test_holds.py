@@ -214,7 +214,8 @@ async def test_daily_removal_of_leftovers_spares_kept_segments(
 ) -> None:
     async with calls.held_checkpoint() as state:
         await remove(node)
-        await node.replica.backups.run(node.replica._engine.background.leftovers._remove)
+        leftovers = node.replica._engine.background.leftovers
+        await node.replica.backups.run(lambda: leftovers._remove(set()))
         assert all(await copy(calls, state))
 
 
