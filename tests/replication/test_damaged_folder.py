@@ -104,7 +104,7 @@ async def test_nodes_that_lost_their_logs_do_not_outvote_the_intact_one(
         lose_log(cluster.folder_of(name))
     await cluster.start("n2")
     await cluster.start("n3")
-    with pytest.raises(pytest.fail.Exception):
+    with pytest.raises(AssertionError, match="a leader"):
         await until(
             lambda: any(n.status.leader_id for n in cluster.running.values()), "a leader", 1.5
         )
@@ -119,7 +119,7 @@ async def test_nodes_all_damaged_at_once_wait_and_keep_their_data(
     for name in cluster.addresses:
         flip_checkpoint(cluster.folder_of(name))
     await cluster.start()
-    with pytest.raises(pytest.fail.Exception):
+    with pytest.raises(AssertionError, match="a leader"):
         await until(
             lambda: any(n.status.leader_id for n in cluster.running.values()), "a leader", 1.5
         )

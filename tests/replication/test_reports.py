@@ -46,6 +46,7 @@ class World:
         capacity: Any = SimpleNamespace(
             free_bytes=disk_free_bytes,
             disk_bytes=100,
+            inodes=None,
             is_short=lambda: False,
             full_in_ms=lambda: None,
         )

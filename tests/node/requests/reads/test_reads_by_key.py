@@ -118,8 +118,8 @@ async def test_condition_needs_a_task_only_if_it_cannot_be_checked_immediately(
     async with AsyncClient([node.config.http_url]) as log:
         await filled(log)
         await indexed(node, log)
-        in_task = Mock(wraps=node.replica.writes.append)
-        monkeypatch.setattr(node.replica.writes, "append", in_task)
+        in_task = Mock(wraps=node.replica.writes.call_if)
+        monkeypatch.setattr(node.replica.writes, "call_if", in_task)
         await log.produce("s", "v", key="k7", only_if=Unchanged("k7", MINE[-1]))
         assert in_task.call_count == 0
         with pytest.raises(ConditionFailed):
