@@ -21,6 +21,7 @@ from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.global_order import selections
 from support.applied import lower
 from support.command import cute
+from support.waiting import until
 
 
 @pytest.fixture
@@ -240,5 +241,6 @@ async def test_worker_keeps_its_empty_stream_of_dead_letters(node, log):
     async with log.work("mails", group="g", attempts=3, dead_letters="dead") as jobs:
         await anext(jobs)
         due_ms = engine.machine.streams["unused"].idle_since + 601_000
-        commands = engine.background.idle_deletions.due(due_ms)
+        # Nothing is due until the engine's periodic poll has noticed that the node leads.
+        commands = await until(lambda: engine.background.idle_deletions.due(due_ms), "a deletion")
     assert [each.name for each in commands if isinstance(each, DeleteStream)] == ["unused"]
