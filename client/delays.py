@@ -6,7 +6,7 @@ from datetime import timedelta
 from math import ceil
 from time import time
 
-from ..common.headers import mapping_of, pairs_of
+from ..common.headers import to_mapping, to_pairs
 from ..common.moments import NOT_BEFORE, is_not_before
 from .record import Record
 
@@ -26,8 +26,8 @@ def due_after(delay: float | timedelta) -> str:
     return str(ceil(1000 * (time() + max(seconds, 0))))
 
 
-def due_at(record: Record, due: str) -> Record:
+def with_due_time(record: Record, due: str) -> Record:
     """Return a copy of a validated record with its `cute-not-before` header set to `due`."""
-    others = [pair for pair in pairs_of(record.headers) if not is_not_before(pair[0])]
-    headers = mapping_of([*others, (NOT_BEFORE, due)])
+    others = [pair for pair in to_pairs(record.headers) if not is_not_before(pair[0])]
+    headers = to_mapping([*others, (NOT_BEFORE, due)])
     return Record(record.value, record.key, headers, record.timestamp)

@@ -89,7 +89,7 @@ def is_pydantic(kind: object) -> bool:
 
 
 @lru_cache(maxsize=256)
-def decoder_for(kind: Any) -> Callable[[bytes | str], Any]:
+def json_decoder(kind: Any) -> Callable[[bytes | str], Any]:
     """Return a function that parses JSON, and validates it as the type `kind`.
 
     The function raises ValueError or msgspec.DecodeError.
@@ -109,12 +109,12 @@ def _convert_json(kind: Any, value: Any) -> object:
             return value
         raise TypeError(f"cannot decode a value of type {kind.__name__}")
     if not _contains_struct(kind):
-        return decoder_for(kind)(_encoder.encode(value))
+        return json_decoder(kind)(_encoder.encode(value))
     # Pydantic accepts a msgspec struct only as an instance.
     for name, field in kind.model_fields.items():
         key = field.alias or name
         if isinstance(value, dict) and key in value and _contains_struct(field.annotation):
-            value[key] = decoder_for(field.annotation)(_encoder.encode(value[key]))
+            value[key] = json_decoder(field.annotation)(_encoder.encode(value[key]))
     return kind.model_validate(value)
 
 

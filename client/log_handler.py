@@ -28,7 +28,7 @@ from .blocking.waiting import Latch
 from .errors import ClientUnusable
 from .json_values import to_json
 from .lazy import LazyAttribute
-from .native import thread_id, unpatched
+from .native import thread_id, unpatched_attribute
 from .producer.producer import BatchingProducer, ProducerConfig
 from .record import Record
 from .sync_client import Client
@@ -78,7 +78,7 @@ class _JsonFormatter(logging.Formatter):
         try:
             return to_json(line).decode()
         except Exception:  # encoding runs the code of proxies and mappings
-            return to_json({_as_text(k): _encodable(v) for k, v in line.items()}).decode()
+            return to_json({_as_text(k): _to_encodable(v) for k, v in line.items()}).decode()
 
 
 _STATELESS_FORMATTERS = (type(None), logging.Formatter, _JsonFormatter)
@@ -97,7 +97,7 @@ def _span_ids(record: logging.LogRecord) -> dict[str, str]:
     return {"trace_id": f"{context.trace_id:032x}", "span_id": f"{context.span_id:016x}"}
 
 
-def _encodable(value: object) -> object:
+def _to_encodable(value: object) -> object:
     """Return `value` if JSON can represent it, else its text."""
     try:
         to_json(value)
@@ -196,7 +196,7 @@ class LogHandler(logging.Handler):
         if json or service is not None:
             self.setFormatter(_JsonFormatter(service or os.environ.get("OTEL_SERVICE_NAME")))
         _handlers.add(self)
-        _process_end.watch()
+        _process_end.install_hooks()
 
     def _open(self) -> _HandlerResources:
         client, stream, config = self._new_client(), self._stream, self._config
@@ -278,7 +278,7 @@ class LogHandler(logging.Handler):
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
-        entry = self._entry_of(record)
+        entry = self._build_entry(record)
         if entry is None:
             return
         if self._client._thread.is_current or _is_from_new_loop(record):
@@ -291,15 +291,15 @@ class LogHandler(logging.Handler):
         if self._producer._pending_bytes > self._config.buffer_bytes // 4:
             # Threads that log in a loop starve the client's thread of the interpreter lock, and
             # would fill the buffer although the cluster is idle.
-            unpatched("time", "sleep")(0)
+            unpatched_attribute("time", "sleep")(0)
 
-    def _entry_of(self, record: logging.LogRecord) -> Record | None:
+    def _build_entry(self, record: logging.LogRecord) -> Record | None:
         try:
             text = self.format(record)
             if self._is_abandoned or sys.is_finalizing():  # the client's thread runs no more
                 self._report_to_stderr(f"log record dropped for stream {self._stream}: {text}")
                 return None
-            _process_end.watch()
+            _process_end.install_hooks()
             headers = {"level": record.levelname, "logger": record.name}
             if not isinstance(self.formatter, _JsonFormatter):
                 headers |= _span_ids(record)

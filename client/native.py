@@ -45,7 +45,7 @@ def threads_share_id() -> bool:
     return patcher is not None and patcher.is_monkey_patched("thread")
 
 
-def unpatched(module: str, name: str) -> Any:
+def unpatched_attribute(module: str, name: str) -> Any:
     """Return an attribute of a standard module as it was before gevent patched it."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None:
@@ -53,7 +53,7 @@ def unpatched(module: str, name: str) -> Any:
     return monkey.get_original(module, name)
 
 
-thread_id: Final[Callable[[], int]] = unpatched("threading", "get_ident")
+thread_id: Final[Callable[[], int]] = unpatched_attribute("threading", "get_ident")
 """A function that returns the id of the current real thread."""
 
 
@@ -65,7 +65,7 @@ def thread_rlock() -> threading.RLock:
 def start_thread(target: Callable[[], object]) -> None:
     """Run `target` on a real daemon thread, which under gevent `threading` does not know."""
     if threads_are_greenlets():
-        unpatched("_thread", "start_new_thread")(target, ())
+        unpatched_attribute("_thread", "start_new_thread")(target, ())
     else:
         threading.Thread(target=target, name="cute-client-helper", daemon=True).start()
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, overload
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from ..common.headers import HeaderList, HeadersView, mapping_of, merge_headers, pairs_of
+from ..common.headers import HeaderList, HeadersView, merge_headers, to_mapping, to_pairs
 from ..common.moments import due_header, due_ms, is_ambiguous_number, moment_ms
-from .json_values import decoder_for, to_json
+from .json_values import json_decoder, to_json
 
 T = TypeVar("T")
 Data: TypeAlias = bytes | bytearray | memoryview | str
@@ -100,7 +100,7 @@ class Record(_RecordFields, frozen=True, gc=False):
         Kafka's clients may repeat a name, and may send None or bytes that are not UTF-8 as a value.
         """
         pairs = super().header_list
-        return pairs_of(self.headers) if pairs is None else pairs
+        return to_pairs(self.headers) if pairs is None else pairs
 
     @staticmethod
     def with_json(
@@ -113,7 +113,7 @@ class Record(_RecordFields, frozen=True, gc=False):
 
         Raises TypeError or ValueError for a value that JSON cannot represent.
         """
-        return record_of(json=value, key=key, headers=headers, timestamp=timestamp)
+        return build_record(json=value, key=key, headers=headers, timestamp=timestamp)
 
     @overload
     def json(self, kind: type[T]) -> T: ...
@@ -130,7 +130,7 @@ class Record(_RecordFields, frozen=True, gc=False):
             raise ValueError(
                 f"{self._description()}: expected JSON, got a tombstone (its value is None)"
             )
-        decode = decoder_for(kind)
+        decode = json_decoder(kind)
         try:
             return decode(self.value)
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
@@ -151,7 +151,7 @@ class Record(_RecordFields, frozen=True, gc=False):
         return f"Record({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 
-def record_of(
+def build_record(
     value: Record | Data | UnsetType | None = UNSET,
     *,
     json: object = UNSET,
@@ -178,14 +178,14 @@ def record_of(
         if header_list is not None:
             headers = merge_headers(headers, header_list)
     return Record(
-        value=_bytes_of("value", value),
-        key=_bytes_of("key", key),
+        value=_to_bytes("value", value),
+        key=_to_bytes("key", key),
         headers=_checked_headers(headers, is_copy=is_copy) if headers else NO_HEADERS,
         timestamp=_checked_timestamp(timestamp) if timestamp is not None else None,
     )
 
 
-def records_of(
+def build_records(
     value: Record | Data | Sequence[Record | Data] | UnsetType | None,
     *,
     json: object = UNSET,
@@ -196,13 +196,13 @@ def records_of(
     """Return the validated records of one batch, given a single value or a list whose items carry
     their own keys and headers.
 
-    Raises TypeError and ValueError as `record_of` does, and ValueError for an empty list.
+    Raises TypeError and ValueError as `build_record` does, and ValueError for an empty list.
     """
     is_bare = key is None and headers is None and timestamp is None
     if is_bare and type(value) is bytes and json is UNSET:
         return [Record(value, None, NO_HEADERS)]
     if isinstance(value, Data) or not isinstance(value, Sequence):
-        return [record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)]
+        return [build_record(value, json=json, key=key, headers=headers, timestamp=timestamp)]
     check_one_source("a value", value, json)
     if not value:
         raise ValueError("a batch needs at least one record")
@@ -210,7 +210,7 @@ def records_of(
         raise ValueError("with a list, set key, headers and timestamp in each Record")
     if any(item is None for item in value):
         raise TypeError("the list contains None; for a tombstone use Record(None, key=…)")
-    return [record_of(item) for item in value]  # type: ignore[arg-type]  # mypy expects bytes here
+    return [build_record(item) for item in value]  # type: ignore[arg-type]  # mypy expects bytes here
 
 
 def check_one_source(name: str, value: object, json: object) -> None:
@@ -219,7 +219,7 @@ def check_one_source(name: str, value: object, json: object) -> None:
         raise TypeError(f"expected {name} or json=, got {'neither' if json is UNSET else 'both'}")
 
 
-def _bytes_of(name: str, value: object) -> bytes | None:
+def _to_bytes(name: str, value: object) -> bytes | None:
     if value is None or type(value) is bytes:
         return value
     if isinstance(value, str):
@@ -249,7 +249,7 @@ def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
     if isinstance(headers, HeadersView):
         if not is_copy:
             _due_ms(headers)
-        return mapping_of(pairs_of(headers))
+        return to_mapping(to_pairs(headers))
     if not isinstance(headers, Mapping):
         raise TypeError(f"headers: expected a mapping, got {type(headers).__name__}")
     for name, text in headers.items():

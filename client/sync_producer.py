@@ -17,8 +17,8 @@ from .blocking.sent_future import SentFuture
 from .errors import ClientUnusable, CuteError
 from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, add_failure, sized_row
-from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
-from .record import Data, Record, record_of
+from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
+from .record import Data, Record, build_record
 
 _Handed: TypeAlias = tuple[RecordRow | bytes, int, SentFuture[int]]
 """A record with its size and its future."""
@@ -100,7 +100,7 @@ class SyncProducer:
 
     def offer(self, record: Record, outcome: SentFuture[int]) -> bool:
         """Accept a record with `outcome` as its future; return False if the buffer is full."""
-        row = row_of(record_of(record))
+        row = to_row(build_record(record))
         return self._enqueue(row, row_size(row), outcome)
 
     def _enqueue(self, row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> bool:
@@ -210,10 +210,10 @@ class SyncProducer:
         future: SentFuture[list[int]] = SentFuture()
         # In this thread: a generator is the caller's code.
         bulk = Bulk(listed_values(values, json), future)
-        self._thread.run(self._take_many(bulk))
+        self._thread.run(self._add_bulk(bulk))
         return future
 
-    async def _take_many(self, bulk: Bulk) -> None:
+    async def _add_bulk(self, bulk: Bulk) -> None:
         self.take_over()
         await self._producer.take_many(bulk)
 

@@ -44,7 +44,7 @@ class Contains:
             return True
         if _BACKSLASH not in value or not _JSON.search(value):
             return False
-        text = _unescaped(value.decode(errors="surrogateescape"))
+        text = _unescape_json(value.decode(errors="surrogateescape"))
         return self.text in (text.casefold() if self.ignore_case else text)
 
 
@@ -59,7 +59,7 @@ def contains_filter(text: str, ignore_case: bool) -> Contains:  # a key of the c
         raise ValueError(f"expected text in UTF-8, got {text!r:.80}") from None
 
 
-def _unescaped(text: str) -> str:
+def _unescape_json(text: str) -> str:
     """Decode JSON's escape sequences, by making one JSON string of the whole text."""
     text = _NOT_AN_ESCAPE.sub(r"\\u005c", text.replace("\\\\", "\\u005c"))
     decoded: str = _parse_json('"' + text.replace('\\"', '"').replace('"', '\\"') + '"')

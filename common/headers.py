@@ -39,7 +39,7 @@ class HeadersView(dict[str, str]):
         self.pairs = pairs
 
 
-def mapping_of(pairs: object) -> dict[str, str]:
+def to_mapping(pairs: object) -> dict[str, str]:
     """Return (name, value) pairs as a dict, or as `HeadersView` if a dict would be lossy.
 
     Bytes may be given in their JSON form, `{"b64": …}`. Raises TypeError, ValueError.
@@ -54,15 +54,15 @@ def mapping_of(pairs: object) -> dict[str, str]:
 def merge_headers(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
     """Return a record's headers from `pairs`, checking that `headers`, if given, agrees.
 
-    Raises ValueError if the two differ, and what `mapping_of` raises.
+    Raises ValueError if the two differ, and what `to_mapping` raises.
     """
-    found = mapping_of(pairs)
+    found = to_mapping(pairs)
     if headers and headers != found:
         raise ValueError("header_list: does not match headers; give only one of the two")
     return found
 
 
-def pairs_of(headers: Mapping[str, str]) -> HeaderList:
+def to_pairs(headers: Mapping[str, str]) -> HeaderList:
     """Return headers as pairs: the original ones, or the mapping's items if it was modified."""
     if isinstance(headers, HeadersView) and headers == HeadersView(headers.pairs):
         return headers.pairs
@@ -82,7 +82,7 @@ def list_items(pairs: HeaderList) -> str:
     return ",".join([_to_json(pairs_to_json(some))[1:-1] for some in slices])
 
 
-def escaped(data: bytes) -> str:
+def escape_bytes(data: bytes) -> str:
     """Return `data` as text, with `\\xff` for a byte that is not UTF-8."""
     if len(data) <= _SLICE:
         return data.decode(errors="backslashreplace")
@@ -97,7 +97,7 @@ def from_stored(headers: Mapping[str, str]) -> Mapping[str, str]:
     if text is None:
         return headers
     try:
-        found = mapping_of(json.loads(text))
+        found = to_mapping(json.loads(text))
     except (TypeError, ValueError, RecursionError):
         return headers
     is_list = isinstance(found, HeadersView) and {**found, HEADER_LIST: text} == headers
@@ -141,5 +141,5 @@ def _text(text: str) -> str:
 
 def _display_value(value: str | bytes | None) -> str:
     if isinstance(value, bytes):
-        return escaped(value)
+        return escape_bytes(value)
     return value or ""

@@ -1,6 +1,6 @@
 """Conversion of input files to plain UTF-8: handles byte-order marks, UTF-16 and gzip.
 
-All text that `cute` and nodes read goes through `plain`: records' lines, settings, secrets.
+All text that `cute` and nodes read goes through `to_plain_text`: records' lines, settings, secrets.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class NotPlainText(ValueError):
         """The program that turns the input into text, if one is known."""
 
 
-def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[bytes]:
+def to_plain_text(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[bytes]:
     """Yield the text in `chunks` as UTF-8 without a byte-order mark, each piece as it arrives.
 
     Input that is neither compressed nor marked passes unchanged, whatever it holds. The names of
@@ -49,7 +49,7 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
     first = _first_chunks(rest)
     if first.startswith(GZIP):
         forms.append("gzip")
-        rest = unzipped(chain([first], rest))
+        rest = decompress_gzip(chain([first], rest))
         first = _first_chunks(rest)
     for beginning, (name, program) in _PACKED.items():
         if first.startswith(beginning):
@@ -67,7 +67,7 @@ def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = No
     """Return the text of a small file; `~` is expanded. Raises OSError, NotPlainText."""
     text = b""
     with Path(path).expanduser().open("rb") as file:
-        for piece in plain(iter(lambda: file.read(PIECE_BYTES), b""), forms):
+        for piece in to_plain_text(iter(lambda: file.read(PIECE_BYTES), b""), forms):
             text += piece
             if len(text) > bytes_max:
                 raise NotPlainText(f"it is longer than {bytes_max} bytes")
@@ -84,7 +84,7 @@ def _first_chunks(chunks: Iterator[bytes]) -> bytes:
     return first
 
 
-def unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
+def decompress_gzip(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Decompress gzip, several concatenated members too. Raises NotPlainText."""
     unpacker, is_within = zlib.decompressobj(_GZIP_WINDOW), False
     try:

@@ -41,7 +41,7 @@ class TermLiteral(NamedTuple):
 
     def __str__(self) -> str:
         is_bare = not self.is_text and _BARE_VALUE.fullmatch(self.text)
-        return self.text if is_bare else _quoted(self.text)
+        return self.text if is_bare else _quote(self.text)
 
 
 class FieldTerm(NamedTuple):
@@ -52,7 +52,7 @@ class FieldTerm(NamedTuple):
     is_negated: bool = False
 
     def __str__(self) -> str:
-        name = self.name if _BARE_NAME.fullmatch(self.name) else _quoted(self.name)
+        name = self.name if _BARE_NAME.fullmatch(self.name) else _quote(self.name)
         return f"{name}{'!=' if self.is_negated else '='}{','.join(map(str, self.values))}"
 
 
@@ -72,7 +72,7 @@ def parse_where(text: str) -> Groups:
     groups = parse_words(_WORD.findall(text))
     if (count := sum(map(len, groups))) > TERMS_MAX:
         raise ValueError(f"expected at most {TERMS_MAX} terms, got {count}")
-    if (count := len(names_of(groups))) > NAMES_MAX:
+    if (count := len(field_names(groups))) > NAMES_MAX:
         raise ValueError(f"expected at most {NAMES_MAX} different names, got {count}")
     return groups
 
@@ -123,7 +123,7 @@ def parse_literal(typed: str) -> TermLiteral:
     return TermLiteral(typed, False)
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
@@ -132,7 +132,7 @@ def where_text(groups: Groups) -> str:
     return " or ".join(" ".join(map(str, group)) for group in groups)
 
 
-def names_of(groups: Groups) -> list[str]:
+def field_names(groups: Groups) -> list[str]:
     """Return the different names in a filter, in order."""
     return [*dict.fromkeys(term.name for group in groups for term in group)]
 

@@ -35,7 +35,7 @@ def _is_name(value: object) -> bool:
     return isinstance(value, str) and _NAME.fullmatch(value.strip()) is not None
 
 
-def url_of(address: Address, scheme: str) -> str:
+def build_url(address: Address, scheme: str) -> str:
     host, port = address
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 

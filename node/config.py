@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from ..common.units import MiB
 from ..replication.model.partitions import PARTITIONS_MAX
-from .addresses import Address, is_loopback, is_wildcard, parse_address, parse_names, url_of
+from .addresses import Address, build_url, is_loopback, is_wildcard, parse_address, parse_names
 from .setting_values import (
     ChangeAction,
     Choice,
@@ -356,7 +356,7 @@ class NodeConfig:
     @property
     def http_url(self) -> str:
         """Base URL advertised to other nodes and to redirected clients."""
-        return self.http_advertise or url_of(self.http, "https" if self.tls_cert else "http")
+        return self.http_advertise or build_url(self.http, "https" if self.tls_cert else "http")
 
     @property
     def is_guarded(self) -> bool:

@@ -31,7 +31,7 @@ numbers, such as 20260131 or Excel's 46053.
 """
 
 
-def fields_of(line: bytes) -> Mapping[str, msgspec.Raw] | None:
+def raw_fields(line: bytes) -> Mapping[str, msgspec.Raw] | None:
     """Return the undecoded fields of a JSON object; None if `line` is anything else.
 
     Loggers also write NaN and invalid Unicode. In such a line, fractions are returned as strings.

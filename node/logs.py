@@ -129,7 +129,7 @@ class LoopErrors:
             self._quiet_until, self._suppressed = loop.time() + QUIET_S, 0
 
 
-def facts_of(record: logging.LogRecord) -> dict[str, Any]:
+def extra_fields(record: logging.LogRecord) -> dict[str, Any]:
     return {name: value for name, value in vars(record).items() if name not in _STANDARD}
 
 
@@ -149,7 +149,7 @@ class TextFormatter(logging.Formatter):
             f"{_format_time(record)} {record.levelname} {_short_name(record.name)}:"
             f" {record.getMessage()}"
         ]
-        parts += [f"{name}={value!r}" for name, value in facts_of(record).items()]
+        parts += [f"{name}={value!r}" for name, value in extra_fields(record).items()]
         if record.exc_info:
             parts.append(f"exception={self.formatException(record.exc_info)!r}")
         return " ".join(parts)
@@ -157,7 +157,7 @@ class TextFormatter(logging.Formatter):
 
 class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        line = facts_of(record) | {
+        line = extra_fields(record) | {
             "time": _format_time(record),
             "level": record.levelname.lower(),
             "logger": _short_name(record.name),
@@ -207,7 +207,7 @@ def _to_line(record: logging.LogRecord) -> Line:
         at=int(record.created * 1000),
         level=record.levelname.lower(),
         event=record.getMessage(),
-        facts=msgspec.to_builtins(facts_of(record), str_keys=True, enc_hook=str),
+        facts=msgspec.to_builtins(extra_fields(record), str_keys=True, enc_hook=str),
     )
 
 

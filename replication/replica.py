@@ -137,7 +137,7 @@ class Replica:
             Host(
                 emit=self._peers.emit,
                 on_failure=self._fail,
-                on_applied=self.reads.applied,
+                on_applied=self.reads.on_applied,
                 on_members=partial(self._peers.set_members, recovered.members),
                 on_outdated=self._schedule_reopen,
             ),

@@ -427,13 +427,13 @@ class ProcessCluster:
 
 def _write_certificates(folder: Path, count: int) -> Path:
     """Write a CA and certificates for `count` nodes on loopback into a new folder; return it."""
-    from ..node.cli.certs.authority import opened, write  # needs the extra `node`
+    from ..node.cli.certs.authority import load_or_create, write_files  # needs the extra `node`
 
     folder.mkdir()
-    authority, _ = opened(folder)
-    write(folder, authority.files)
+    authority, _ = load_or_create(folder)
+    write_files(folder, authority.files)
     for number in range(1, count + 1):
-        write(folder, authority.issue_certificate(f"n{number}", {HOST}, 365))
+        write_files(folder, authority.issue_certificate(f"n{number}", {HOST}, 365))
     return folder
 
 

@@ -54,7 +54,7 @@ class Faults:
         self.clock_shift_ns = 0
         self.cut_off_from: frozenset[str] = frozenset()
 
-    def take(self, line: bytes) -> frozenset[str]:
+    def apply_line(self, line: bytes) -> frozenset[str]:
         """Apply the faults in a line of JSON; return the nodes that can be reached again."""
         fields = json.loads(line)
         before, self.cut_off_from = self.cut_off_from, frozenset(fields["cut_off_from"])
@@ -84,7 +84,7 @@ class FaultyPeers(Peers):
         os._exit(0)
 
     def _apply_update(self, line: bytes) -> None:
-        self._reconnect(_faults.take(line))
+        self._reconnect(_faults.apply_line(line))
         os.write(sys.stdout.fileno(), b"\n")
 
     def _reconnect(self, peers: Iterable[str]) -> None:
@@ -127,6 +127,6 @@ def install_hooks() -> None:
 
 
 if __name__ == "__main__":
-    _faults.take(_orders.readline())
+    _faults.apply_line(_orders.readline())
     install_hooks()
     main()

@@ -38,7 +38,7 @@ class BackupCalls(Calls):
         return await self._fetch_checkpoint(None, None)
 
     async def _fetch_checkpoint(self, hold: str | None, holder: Affinity | None) -> bytes:
-        path = wire.path_of("v1", "backup", "checkpoint")
+        path = wire.build_path("v1", "backup", "checkpoint")
         query = {"consistency": "linearizable", "hold": hold}
         call = Call("GET", path, query, wait_s=CHECKPOINT_S, affinity=holder)
         return await self._caller.call(call, self._new_attempts(None, CHECKPOINT_S), bytes)
@@ -76,7 +76,9 @@ class BackupCalls(Calls):
     async def _send_hold_request(
         self, method: str, hold: str, holder: Affinity, timeout: float
     ) -> None:
-        call = Call(method, wire.path_of("v1", "backup", "hold"), {"hold": hold}, affinity=holder)
+        call = Call(
+            method, wire.build_path("v1", "backup", "hold"), {"hold": hold}, affinity=holder
+        )
         with suppress(CuteError):
             await self._caller.call(call, self._new_attempts(timeout), lambda _: None)
 
@@ -89,13 +91,13 @@ class BackupCalls(Calls):
         """
         query: dict[str, Any] = {"stream": stream, "base_offset": base_offset}
         query |= {"generation": generation, "position": position, "max_bytes": max_bytes}
-        call = Call("GET", wire.path_of("v1", "backup", "segment"), query, affinity=self._holder)
+        call = Call("GET", wire.build_path("v1", "backup", "segment"), query, affinity=self._holder)
         return await self._caller.call(call, self._new_attempts(None), bytes)
 
     async def log(self, first: int, *, digest: bool = False, timeout: float) -> bytes:
         """Return committed entries from Raft index `first` on, from a node that is up to date."""
         query: dict[str, Any] = {"first": first, "digest": int(digest)}
-        call = Call("GET", wire.path_of("v1", "backup", "log"), query)
+        call = Call("GET", wire.build_path("v1", "backup", "log"), query)
         return await self._caller.call(call, self._new_attempts(timeout), bytes)
 
     @property
@@ -113,14 +115,16 @@ class BackupCalls(Calls):
         """
         body = wire.json_body({"offset": offset, "lease": lease.number, "open": opened})
         names = ("groups", lease.group, "streams", lease.stream, "offset")
-        call = Call("PUT", wire.path_of("v1", *names), body=body, writes=True, tells_timeout=True)
+        call = Call(
+            "PUT", wire.build_path("v1", *names), body=body, writes=True, tells_timeout=True
+        )
         await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def note(self, *, name: str, url: str, index: int, size: int) -> None:
         """Record in the cluster that a backup was made."""
         facts = {"name": name, "url": url, "index": index, "bytes": size}
         body = wire.json_body(facts)
-        call = Call("POST", wire.path_of("v1", "backup"), body=body, writes=True)
+        call = Call("POST", wire.build_path("v1", "backup"), body=body, writes=True)
         await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def note_archive(self, *, url: str, index: int, gap_from: int | None = None) -> None:
@@ -128,7 +132,7 @@ class BackupCalls(Calls):
         `gap_from`, that it lacks the entries from `gap_from` to `index`.
         """
         body = wire.json_body({"url": url, "index": index, "gap_from": gap_from})
-        call = Call("POST", wire.path_of("v1", "backup", "archive"), body=body, writes=True)
+        call = Call("POST", wire.build_path("v1", "backup", "archive"), body=body, writes=True)
         await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def note_verification(self, *, url: str, name: str, index: int, is_sound: bool) -> None:
@@ -137,10 +141,10 @@ class BackupCalls(Calls):
         Raises Refused with code `not_found` if a node before 0.5.0 responds or leads.
         """
         body = wire.json_body({"name": name, "url": url, "index": index, "is_sound": is_sound})
-        call = Call("POST", wire.path_of("v1", "backup", "verification"), body=body, writes=True)
+        call = Call("POST", wire.build_path("v1", "backup", "verification"), body=body, writes=True)
         await self._caller.call(call, self._new_attempts(None), lambda _: None)
 
     async def forget_archive(self) -> None:
         """Make the cluster forget the archiver's reports."""
-        call = Call("DELETE", wire.path_of("v1", "backup", "archive"), writes=True)
+        call = Call("DELETE", wire.build_path("v1", "backup", "archive"), writes=True)
         await self._caller.call(call, self._new_attempts(None), lambda _: None)

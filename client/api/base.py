@@ -78,7 +78,7 @@ class Calls:
 
     async def cluster(self, *, timeout: float | None = None) -> ClusterInfo:
         """Return members, leader and progress as one node sees them; ask the leader if known."""
-        call = Call("GET", wire.path_of("v1", "cluster"), leader_first=True)
+        call = Call("GET", wire.build_path("v1", "cluster"), leader_first=True)
         attempts = self._new_attempts(timeout)
         info = await self._caller.call(call, attempts, cluster_from)
         with suppress(Unavailable, ClusterUnreachable):
@@ -120,7 +120,7 @@ class Calls:
         `largest` has pairs of a stream's name and the size of a record for it, in bytes.
         """
         for stream, size in dict(sorted(largest, key=itemgetter(1))).items():
-            call = Call("GET", wire.path_of("v1", "streams", stream))
+            call = Call("GET", wire.build_path("v1", "streams", stream))
             try:
                 info = await self._caller.call(call, self._new_attempts(None), stream_info_from)
             except CuteError:

@@ -22,7 +22,7 @@ class ClusterCalls(Calls):
         continues.
         """
         body = wire.json_body({"without": checked_items("without", without, str)})
-        path = wire.path_of("v1", "cluster", "found")
+        path = wire.build_path("v1", "cluster", "found")
         call = Call("POST", path, body=body, writes=True, tells_timeout=True, repeatable=False)
         return await self._caller.call(call, self._new_attempts(timeout), leader_from)
 
@@ -37,7 +37,7 @@ class ClusterCalls(Calls):
         body = wire.json_body({} if node is None else {"node": node})
         call = Call(
             "POST",
-            wire.path_of("v1", "cluster", "leader"),
+            wire.build_path("v1", "cluster", "leader"),
             body=body,
             writes=True,
             repeatable=node is not None,
@@ -56,7 +56,7 @@ class ClusterCalls(Calls):
         """
         chosen = {} if role is None else {"role": role}
         body = wire.json_body({"id": node, "raft": raft, **chosen})
-        path = wire.path_of("v1", "cluster", "members")
+        path = wire.build_path("v1", "cluster", "members")
         call = Call("POST", path, body=body, writes=True, tells_timeout=True)
         attempts = self._new_attempts(timeout)
         try:
@@ -73,14 +73,14 @@ class ClusterCalls(Calls):
         return await self._send_drain_request("DELETE", node, timeout)
 
     async def _send_drain_request(self, method: str, node: str, timeout: float | None) -> str:
-        path = wire.path_of("v1", "cluster", "members", node, "drain")
+        path = wire.build_path("v1", "cluster", "members", node, "drain")
         call = Call(method, path, writes=True, tells_timeout=True)
         return await self._caller.call(call, self._new_attempts(timeout), leader_from)
 
     async def remove_member(self, node: str, *, timeout: float | None = None) -> None:
         """Remove `node` from the cluster; if it is the leader, it transfers leadership first."""
         attempts = self._new_attempts(timeout)
-        path = wire.path_of("v1", "cluster", "members", node)
+        path = wire.build_path("v1", "cluster", "members", node)
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)

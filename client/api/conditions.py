@@ -40,7 +40,7 @@ class Conditions(NamedTuple):
         packed, room = self.packed or "", wire.ADDRESS_BYTES_MAX - _REST_OF_ADDRESS
         if len(packed) > wire.ADDRESS_BYTES_MAX // 2:
             return False
-        return 3 * len(packed) <= room or len(wire.quoted(packed)) <= room
+        return 3 * len(packed) <= room or len(wire.percent_encode(packed)) <= room
 
     @property
     def retry_offset(self) -> int | None:
@@ -60,7 +60,7 @@ class Conditions(NamedTuple):
 NO_CONDITIONS = Conditions(None, None)
 
 
-def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None) -> Conditions:
+def build_conditions(if_offset: int | None, only_if: object, stream_id: str | None) -> Conditions:
     """Validate the condition arguments of an append and return them as `Conditions`.
 
     Raises TypeError, ValueError; ConditionFailed if they name different stream ids, and so cannot

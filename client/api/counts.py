@@ -90,7 +90,7 @@ class CountCalls(Calls):
         else:
             names, query = [checked_stream(stream)], query | {"partition": "all"}
         for name in names:
-            path, cursor = wire.path_of("v1", "streams", name, "counts"), None
+            path, cursor = wire.build_path("v1", "streams", name, "counts"), None
             while True:
                 call = Call("GET", path, query=query | {"cursor": cursor})
                 try:

@@ -36,10 +36,10 @@ from ..models.groups import (
     tx_receipt_from,
 )
 from ..protocol import wire
-from ..record import records_of
+from ..record import build_records
 from ..transport.call import Call
 from ..transport.retry import refusal_or_unknown
-from .conditions import Conditions, conditions_of
+from .conditions import Conditions, build_conditions
 from .terms import TermCalls
 
 LEASE_TTL_MS = 30_000
@@ -91,9 +91,9 @@ class GroupCalls(TermCalls):
             body["stream_id"] = checked_key(stream_id, "stream_id")
         if metadata:
             body["metadata"] = metadata
-        path = _path_of(group, stream, "offset")
+        path = _group_path(group, stream, "offset")
         receipt = await self._send_write(
-            "PUT", path, body, commit_receipt_from, timeout, _cluster_of(lease)
+            "PUT", path, body, commit_receipt_from, timeout, _lease_cluster_id(lease)
         )
         self._caller.session.advance(receipt.index)
         return receipt
@@ -115,7 +115,7 @@ class GroupCalls(TermCalls):
         self, group: str, stream: str, consistency: str, timeout: float | None = None
     ) -> GroupPosition | None:
         call = Call(
-            "GET", _path_of(group, stream, "offset"), query=self._consistency_params(consistency)
+            "GET", _group_path(group, stream, "offset"), query=self._consistency_params(consistency)
         )
         try:
             return await self._caller.call(call, self._new_attempts(timeout), position_from)
@@ -145,7 +145,7 @@ class GroupCalls(TermCalls):
             "member": self.member if member is None else checked_member(member),
             "ttl_ms": checked_count("ttl_ms", ttl_ms, least=1),
         }
-        path = _path_of(group, stream, "lease")
+        path = _group_path(group, stream, "lease")
         hold_ms = checked_count("hold_ms", hold_ms)
         lease = await self._send_write("POST", path, body, lease_from, timeout, hold_ms=hold_ms)
         self._caller.session.advance(lease.index)
@@ -155,7 +155,7 @@ class GroupCalls(TermCalls):
         """Release a lease; a no-op if it expired. Raises LeaseLost if another member holds it."""
         if not isinstance(lease, Lease):
             raise TypeError(f"lease: expected a Lease, got {type(lease).__name__}")
-        path = _path_of(lease.group, lease.stream, "lease")
+        path = _group_path(lease.group, lease.stream, "lease")
         body: dict[str, object] = {"lease": lease.number}
         await self._send_write("DELETE", path, body, lambda body: None, timeout, lease.cluster)
 
@@ -170,19 +170,19 @@ class GroupCalls(TermCalls):
         before 0.5.0 refuse that with InvalidRequest.
         """
         query = self._consistency_params() | ({"uncommitted": 1} if uncommitted else {})
-        call = Call("GET", wire.path_of("v1", "groups"), query=query, wait_s=LIST_S)
+        call = Call("GET", wire.build_path("v1", "groups"), query=query, wait_s=LIST_S)
         return await self._caller.call(call, self._new_attempts(timeout), groups_from)
 
     async def group(self, name: str, *, timeout: float | None = None) -> GroupInfo:
         """Return a group with its offsets, lags and leases. Raises UnknownGroup."""
-        path = wire.path_of("v1", "groups", checked_group(name))
+        path = wire.build_path("v1", "groups", checked_group(name))
         call = Call("GET", path, query=self._consistency_params())
         return await self._caller.call(call, self._new_attempts(timeout), group_from)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a group and its offsets. Raises UnknownGroup; LeaseLost while it has a lease."""
         attempts = self._new_attempts(timeout)
-        path = wire.path_of("v1", "groups", checked_group(name))
+        path = wire.build_path("v1", "groups", checked_group(name))
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
@@ -226,15 +226,15 @@ class GroupCalls(TermCalls):
             for append in appends
         ]
         conditions = [
-            conditions_of(each.if_offset, each.only_if, each.stream_id) for each in appends
+            build_conditions(each.if_offset, each.only_if, each.stream_id) for each in appends
         ]
         attempts = self._new_attempts(timeout)
-        attempts.cluster = _cluster_of(*(commit.lease for commit in commits))
+        attempts.cluster = _lease_cluster_id(*(commit.lease for commit in commits))
 
         async def send(conditions: Iterable[Conditions]) -> TxReceipt:
             call = Call(
                 "POST",
-                wire.path_of("v1", "tx"),
+                wire.build_path("v1", "tx"),
                 headers={wire.IDEMPOTENCY_KEY_HEADER: key},
                 body=wire.pack_transaction(
                     [*map(_pack_append, appends, conditions)],
@@ -292,8 +292,8 @@ class GroupCalls(TermCalls):
             raise refusal_or_unknown(refusal, unanswered=attempts.unanswered) from None
 
 
-def _path_of(group: str, stream: str, what: str) -> str:
-    return wire.path_of(
+def _group_path(group: str, stream: str, what: str) -> str:
+    return wire.build_path(
         "v1", "groups", checked_group(group), "streams", checked_position(stream), what
     )
 
@@ -304,20 +304,20 @@ def _lease_number(lease: Lease | int | None) -> int | None:
     return lease.number if isinstance(lease, Lease) else checked_count("lease", lease)
 
 
-def _cluster_of(*leases: Lease | int | None) -> str | None:
+def _lease_cluster_id(*leases: Lease | int | None) -> str | None:
     """Return the id of the cluster that granted the leases; None if none is a `Lease` object."""
     return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
 
 
 def _pack_append(append: TxAppend, conditions: Conditions) -> bytes:
-    records = [wire.pack_record(record) for record in records_of(append.records)]
+    records = [wire.pack_record(record) for record in build_records(append.records)]
     stream = checked_stream(append.stream)
     return wire.pack_append(records, stream=stream, conditions=conditions.shape)
 
 
 def _largest_record_size(append: TxAppend) -> int:
     """Return the size of the largest record, key and value together, in bytes."""
-    records = records_of(append.records)
+    records = build_records(append.records)
     return max(len(record.key or b"") + len(record.value or b"") for record in records)
 
 
@@ -370,5 +370,5 @@ def _transaction_error(
         return refusal_or_unknown(refusal, unanswered=unanswered, if_offset=part.offset)
     settled_by = None
     if part is not None:
-        settled_by = conditions_of(part.if_offset, part.only_if, part.stream_id).retry_offset
+        settled_by = build_conditions(part.if_offset, part.only_if, part.stream_id).retry_offset
     return refusal_or_unknown(refusal, unanswered=unanswered, if_offset=settled_by)

@@ -101,7 +101,7 @@ class IndexCalls(TermCalls):
 
     async def indexes(self, stream: str, *, timeout: float | None = None) -> list[IndexInfo]:
         """Return all secondary indexes of a stream. Raises UnknownStream."""
-        path = wire.path_of("v1", "streams", checked_stream(stream), "indexes")
+        path = wire.build_path("v1", "streams", checked_stream(stream), "indexes")
         call = Call("GET", path, query=self._consistency_params())
         return await self._caller.call(call, self._new_attempts(timeout), indexes_from)
 
@@ -141,7 +141,7 @@ class IndexCalls(TermCalls):
             query |= self._consistency_params(consistency, max_lag_ms, after) | _partition_params(
                 partition
             )
-            path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+            path = wire.build_path("v1", "streams", checked_stream(stream), "search")
             query |= await self._term_params(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
             return lambda at, wanted: Call(
                 "GET", path, query=query | {"cursor": at} | (wanted.query() if wanted else {})
@@ -268,7 +268,7 @@ class IndexCalls(TermCalls):
                     body[name] = moment_ms(name, time, parse_position)
             query = self._consistency_params(consistency, max_lag_ms, session_token)
             query |= _partition_params(partition)
-            path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+            path = wire.build_path("v1", "streams", checked_stream(stream), "search")
 
             def build_call(at: str | None, wanted: RecordFilter | None) -> Call:
                 fields = body | {"cursor": at} | (wanted.fields() if wanted else {})

@@ -37,7 +37,7 @@ class JobCalls(GroupCalls, ReadCalls):
         UnknownStream.
         """
         names = ("groups", checked_group(group), "streams", checked_stream(stream), "jobs")
-        path, attempts = wire.path_of("v1", *names), self._new_attempts(timeout)
+        path, attempts = wire.build_path("v1", *names), self._new_attempts(timeout)
         offset = checked_count("offset", offset)
         left = sys.maxsize if limit is None else checked_count("limit", limit, least=1)
         found: list[JobInfo] = []
@@ -83,6 +83,6 @@ class JobCalls(GroupCalls, ReadCalls):
         OffsetTrimmed, BeyondHighWatermark.
         """
         body = wire.json_body({"offset": checked_count("offset", offset)})
-        path = wire.path_of("v1", "streams", checked_stream(stream), "resend")
+        path = wire.build_path("v1", "streams", checked_stream(stream), "resend")
         call = Call("POST", path, body=body, writes=True)
         return await self._caller.call(call, self._new_attempts(timeout), receipt_from)

@@ -29,7 +29,7 @@ class PageCollector:
         self._is_limited = is_limited
         self._size = 0
 
-    def take(self, page: Page) -> None:
+    def add_page(self, page: Page) -> None:
         """Add the records of a fetched page, and set `next` to the following request or None."""
         asked = self._asked
         self.records += page.records

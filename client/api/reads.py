@@ -25,7 +25,7 @@ from ..arguments import (
 )
 from ..errors import BeyondHighWatermark, OffsetTrimmed, Refused, Unavailable, UnknownKey
 from ..iterators import ResumablePages, each_record
-from ..models.streams import Page, page_from, stream_info_from
+from ..models.streams import Page, parse_page, stream_info_from
 from ..protocol import wire
 from ..record import Record, utf8
 from ..signatures import same_parameters_as
@@ -217,7 +217,7 @@ class ReadCalls(Calls):
                     asked, is_limited=is_limited
                 )  # restart at the new log start
             else:
-                gathered.take(page)
+                gathered.add_page(page)
         return gathered
 
     def read_pages(
@@ -295,7 +295,7 @@ class ReadCalls(Calls):
         if as_of is not None:
             checked_count("as_of", as_of)
         checked_choice("consistency", consistency, CONSISTENCIES)
-        path = wire.path_of("v1", "streams", checked_stream(stream), "keys")
+        path = wire.build_path("v1", "streams", checked_stream(stream), "keys")
         wanted = utf8("key", key) if isinstance(key, str) else key
         if not wanted:
             raise ValueError("key: cannot look up an empty key; search for it with an index")
@@ -308,11 +308,11 @@ class ReadCalls(Calls):
                     call, self._new_attempts(timeout), _record_with_stream
                 )
         if survives_in_path(wanted):
-            call = Call("GET", f"{path}/{wire.quoted(wanted)}", query=query)
+            call = Call("GET", f"{path}/{wire.percent_encode(wanted)}", query=query)
         else:
             call = Call("GET", path, query=query | {"key": wanted})
         try:
-            record = await self._caller.call(call, self._new_attempts(timeout), wire.record_from)
+            record = await self._caller.call(call, self._new_attempts(timeout), wire.decode_record)
         except Refused as refusal:
             if refusal.code not in (wire.NO_ROUTE, wire.TOO_OLD):
                 raise
@@ -342,7 +342,7 @@ class ReadCalls(Calls):
         if newest is None or newest.value is None:
             detail = "the key was deleted" if newest else "no record has this key"
             call = Call(
-                "GET", wire.path_of("v1", "streams", stream), query=self._consistency_params()
+                "GET", wire.build_path("v1", "streams", stream), query=self._consistency_params()
             )
             info = await self._caller.call(call, self._new_attempts(timeout), stream_info_from)
             if newest is None and as_of is not None and as_of < info.log_start_offset:
@@ -436,14 +436,14 @@ class ReadCalls(Calls):
             headers[wire.STREAM_ID_HEADER] = options.stream_id
         call = Call(
             "GET" if options.fits_in_url else "QUERY",
-            wire.path_of("v1", "streams", checked_stream(stream), "records"),
+            wire.build_path("v1", "streams", checked_stream(stream), "records"),
             query=options.query(),
             headers=headers,
             wait_s=options.wait_ms / 1000,
         )
         attempts = self._new_attempts(timeout, options.wait_ms / 1000)
         limit = options.limit if is_exact else None
-        decode = partial(page_from, stream=stream, limit=limit, bytes_max=options.max_bytes)
+        decode = partial(parse_page, stream=stream, limit=limit, bytes_max=options.max_bytes)
         try:
             page = await self._caller.call(call, attempts, decode)
         except Refused as refusal:
@@ -516,7 +516,7 @@ class ReadCalls(Calls):
 
 
 def _record_with_stream(shape: Any) -> Record:
-    return msgspec.structs.replace(wire.record_from(shape), stream=shape.get("stream"))
+    return msgspec.structs.replace(wire.decode_record(shape), stream=shape.get("stream"))
 
 
 def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | None:

@@ -60,7 +60,7 @@ class StreamCalls(Calls):
 
     async def streams(self, *, timeout: float | None = None) -> list[StreamInfo]:
         """Return all streams, each as `stream` returns it."""
-        call = Call("GET", wire.path_of("v1", "streams"))
+        call = Call("GET", wire.build_path("v1", "streams"))
         return await self._caller.call(call, self._new_attempts(timeout), streams_from)
 
     async def partition(
@@ -108,7 +108,7 @@ class StreamCalls(Calls):
         """
         condition = {} if stream_id is None else {"stream_id": checked_key(stream_id, "stream_id")}
         body = wire.json_body({"before": checked_count("before", before), **condition})
-        path = wire.path_of("v1", "streams", checked_stream(stream), "trim")
+        path = wire.build_path("v1", "streams", checked_stream(stream), "trim")
         call = Call("POST", path, body=body, writes=True)
         return await self._caller.call(call, self._new_attempts(timeout), log_start_from)
 
@@ -125,4 +125,4 @@ class StreamCalls(Calls):
 
 
 def _stream_path(name: str) -> str:
-    return wire.path_of("v1", "streams", checked_stream(name))
+    return wire.build_path("v1", "streams", checked_stream(name))

@@ -116,7 +116,7 @@ class TermCalls(Calls):
         found: dict[str, str | None] = {}
         for at, (stream, wanted) in enumerate(ids):
             if wanted is not None and stream not in found:
-                path = wire.path_of("v1", "streams", stream)
+                path = wire.build_path("v1", "streams", stream)
                 call = Call("GET", path, query=self._consistency_params("linearizable"))
                 info = await self._caller.call(call, Attempts(attempts.deadline), stream_info_from)
                 found[stream] = info.id
@@ -141,7 +141,7 @@ class TermCalls(Calls):
 
 
 def index_path(stream: str, name: str) -> str:
-    return wire.path_of("v1", "streams", checked_stream(stream), "indexes", checked_index(name))
+    return wire.build_path("v1", "streams", checked_stream(stream), "indexes", checked_index(name))
 
 
 def term_text(name: str, term: object) -> bytes | str | None:

@@ -43,7 +43,7 @@ class TokenCalls(Calls):
         }
         call = Call(
             "POST",
-            wire.path_of("v1", "tokens"),
+            wire.build_path("v1", "tokens"),
             body=wire.json_body(fields),
             writes=True,
             tells_timeout=True,
@@ -53,13 +53,15 @@ class TokenCalls(Calls):
 
     async def tokens(self, *, timeout: float | None = None) -> list[TokenInfo]:
         """Return all access tokens, without their secrets."""
-        call = Call("GET", wire.path_of("v1", "tokens"), query={"after": None})
+        call = Call("GET", wire.build_path("v1", "tokens"), query={"after": None})
         return await self._caller.call(call, self._new_attempts(timeout), tokens_from)
 
     async def revoke_token(self, name: str, *, timeout: float | None = None) -> None:
         """Revoke an access token: within a second no node accepts it."""
         attempts = self._new_attempts(timeout)
-        call = Call("DELETE", wire.path_of("v1", "tokens", name), writes=True, tells_timeout=True)
+        call = Call(
+            "DELETE", wire.build_path("v1", "tokens", name), writes=True, tells_timeout=True
+        )
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except Refused as error:

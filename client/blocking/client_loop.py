@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
-from ..native import start_thread, unpatched
+from ..native import start_thread, unpatched_attribute
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -31,7 +31,7 @@ class ClientLoop(asyncio.SelectorEventLoop):
     def _make_self_pipe(self) -> None:
         """Make the loop's wake-up sockets; gevent's would belong to the creating thread's hub."""
         super()._make_self_pipe()  # type: ignore[misc]
-        kind = unpatched("socket", "socket")
+        kind = unpatched_attribute("socket", "socket")
         if kind is not socket.socket:
             self._ssock = kind(fileno=self._ssock.detach())
             self._csock = kind(fileno=self._csock.detach())
@@ -57,7 +57,7 @@ class ClientLoop(asyncio.SelectorEventLoop):
             old.close()
 
     async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
-        resolve = unpatched("socket", "getaddrinfo")
+        resolve = unpatched_attribute("socket", "getaddrinfo")
         return await self.run_in_executor(None, lambda: resolve(host, port, **options))
 
     def run_in_executor(
@@ -90,7 +90,7 @@ class ClientLoop(asyncio.SelectorEventLoop):
 
 
 def _new_selector() -> selectors.BaseSelector:
-    selector: selectors.BaseSelector = unpatched("selectors", "DefaultSelector")()
+    selector: selectors.BaseSelector = unpatched_attribute("selectors", "DefaultSelector")()
     return selector
 
 

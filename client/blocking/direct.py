@@ -193,7 +193,7 @@ class DirectConnection:
 
 
 class DirectPool:
-    """The owner of a client's direct connection. Any thread may `take` it and `release`; the
+    """The owner of a client's direct connection. Any thread may `take_idle` it and `release`; the
     other methods run on the event loop.
     """
 
@@ -208,7 +208,7 @@ class DirectPool:
         """Earliest time of the next opening."""
         self._is_closed = False
 
-    def take(self, node: str, cluster: str | None, now: float) -> DirectConnection | None:
+    def take_idle(self, node: str, cluster: str | None, now: float) -> DirectConnection | None:
         """Return the idle connection if it leads to `node` of `cluster`; otherwise close it."""
         try:
             connection = self._idle.pop()

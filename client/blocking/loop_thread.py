@@ -131,7 +131,7 @@ class LoopThread:
         """Schedule `work`, unless the loop is stopped; return a latch that is set when it ends."""
         call = _BackgroundCall(work, lambda: deliver_directly)
         self._runner.resume(call)
-        return call.ended
+        return call.on_ended
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> None:
         """Schedule `callback` on the loop. Raises ClientUnusable after `stop`."""
@@ -180,13 +180,13 @@ class _BackgroundCall(_Call[object]):
     """Work whose outcome is of no interest."""
 
     @LazyAttribute
-    def ended(self) -> Latch:
+    def on_ended(self) -> Latch:
         return Latch()
 
     def resolve(self, result: object, error: BaseException | None) -> None:
         if self.is_refused:
             self.work.close()
-        self.ended.set()
+        self.on_ended.set()
 
 
 class _LoopAndThread(NamedTuple):
@@ -421,7 +421,7 @@ _parents_loops: Final[list[_LoopAndThread]] = []
 
 
 @atexit.register
-def _join_stopped() -> None:
+def _join_stopped_threads() -> None:
     """Wait for the threads of stopped or garbage-collected clients to end, since they may still
     have lost records to log.
     """

@@ -36,14 +36,14 @@ class ProcessEnd:
         """True once the last hook was called: none will send what is buffered later."""
         self._watched: Callable[[], object] = lambda: None
 
-    def watch(self) -> None:
+    def install_hooks(self) -> None:
         """Add the hooks that the process needs now; cheap enough to call for every log record."""
         if self._watched() is not (process := current_process()):
             # A spawned worker imports the program under a provisional process object. It drops
             # that before it runs its target, which may never log.
             is_provisional = hasattr(process, "_inheriting")
             self._watched = weakref.ref(
-                process, (lambda _: self.watch()) if is_provisional else None
+                process, (lambda _: self.install_hooks()) if is_provisional else None
             )
             self._hook_worker_exit()
         if "uvicorn" in sys.modules:

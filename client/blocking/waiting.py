@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from time import monotonic
 
-from ..native import is_patched, threads_are_greenlets, unpatched
+from ..native import is_patched, threads_are_greenlets, unpatched_attribute
 
 
 class Latch:
@@ -35,7 +35,7 @@ class Latch:
             if gevent.getcurrent() is not gevent.get_hub():  # a signal handler there cannot switch
                 while not self.is_set and monotonic() < deadline:
                     gevent.sleep(0.002)
-        waiter = unpatched("threading", "Lock")()
+        waiter = unpatched_attribute("threading", "Lock")()
         waiter.acquire()
         try:
             self._waiters.add(waiter)

@@ -98,7 +98,7 @@ class Consumer:
         """True once `stop` was called, or a consumer with `until_empty` has reached the end."""
 
     async def __aenter__(self) -> Self:
-        self._lease = lease = await self._held.take()
+        self._lease = lease = await self._held.acquire()
         if lease.offset is None and self._find_end is not None:
             self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
@@ -147,7 +147,7 @@ class Consumer:
                 await _cancel_tasks(committing, *([page] if page else []))
                 await self._pages.aclose()
                 if is_idle:
-                    await self._skip_unmatched()
+                    await self._skip_filtered_records()
                 await self._commit(LEAVING_S)
             finally:
                 await _cancel_tasks(keeping)  # last: a commit may take as long as the lease lasts
@@ -269,7 +269,7 @@ class Consumer:
             return False
         return fetch.exception() is not None or fetch.result() is None
 
-    async def _skip_unmatched(self) -> None:
+    async def _skip_filtered_records(self) -> None:
         """Advance past the records that a filter leaves out, before the last commit."""
 
     def _receive(self, page: Page | LogPage) -> None:

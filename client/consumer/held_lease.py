@@ -64,7 +64,7 @@ class HeldLease:
         """Minimum time for which no other member can get the lease, even if this process sleeps."""
         return self._ends_at - uptime_s()
 
-    async def take(self) -> Lease:
+    async def acquire(self) -> Lease:
         """Wait until no other member holds the lease, then acquire it.
 
         Errors of the `lease` call other than LeaseLost are raised.

@@ -17,7 +17,7 @@ from eventsourcing.persistence import (
 
 from ..api.read_options import PAGE_RECORDS
 from ..sync_client import Client
-from .aggregates import CuteAggregateRecorder, notification_of, topic_of
+from .aggregates import CuteAggregateRecorder, to_notification, topic_of
 from .failures import translate_errors
 from .streams import Feed, last_position, records_between
 from .tracking import CuteTrackingRecorder
@@ -50,7 +50,7 @@ class CuteApplicationRecorder(CuteAggregateRecorder, ApplicationRecorder):
         records = records_between(self.client, self.stream, after, stop, page_records)
         with translate_errors(), closing(records):
             wanted = (each for each in records if not topics or topic_of(each) in topics)
-            return [notification_of(each) for each in islice(wanted, limit)]
+            return [to_notification(each) for each in islice(wanted, limit)]
 
     def max_notification_id(self) -> int | None:
         """Return the id of the newest event; None if there is none."""
@@ -76,7 +76,7 @@ class CuteSubscription(Subscription[CuteApplicationRecorder]):
     def __next__(self) -> Notification:
         for record in self._feed:
             if not self._topics or topic_of(record) in self._topics:
-                return notification_of(record)
+                return to_notification(record)
         raise StopIteration
 
     def stop(self) -> None:

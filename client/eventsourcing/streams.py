@@ -54,7 +54,7 @@ def prepare_stream(
     return info
 
 
-def check_keeps_all(info: StreamInfo) -> None:
+def check_retains_all_records(info: StreamInfo) -> None:
     """Raise ProgrammingError if the stream has lost records, or is set to lose some."""
     reasons = [f"{name} is set" for name in _RETENTION if info.config.get(name, -1) != -1]
     if info.config.get("cleanup.policy", "delete") != "delete":

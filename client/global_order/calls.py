@@ -313,7 +313,7 @@ class LogCalls(GroupCalls):
             {**options.query(), "min_index": seen, **(origin or {})},
             {"Accept": wire.LOG},
         )
-        call = Call("GET", wire.path_of("v1", "log"), query, accept, wait_s=wait_s)
+        call = Call("GET", wire.build_path("v1", "log"), query, accept, wait_s=wait_s)
         try:
             page = await self._caller.call(call, attempts, decode)
         except SessionLost as lost:

@@ -101,7 +101,7 @@ class LogConsumer(Consumer):
         within = ".".join([f"{each:019}" for each in cursor])
         return Progress(record.index - 1, f"{page.began:019}/{within}")
 
-    async def _skip_unmatched(self) -> None:
+    async def _skip_filtered_records(self) -> None:
         """Advance the progress to just before the next record that matches the filter.
 
         This takes a separate read, because a long poll reports skipped records only when it

@@ -13,7 +13,7 @@ from ..api.read_options import CONSISTENCIES, ORDERS
 from ..api.record_filter import RecordFilter
 from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
-from ..protocol.wire import quoted
+from ..protocol.wire import percent_encode
 
 _LAST_MS = 253_402_300_799_999
 """The latest time that a datetime can represent."""
@@ -158,5 +158,5 @@ def _header_parameters(headers: object) -> dict[str, str]:
         if not (name and values):
             raise ValueError(f"headers: expected a name and a value, got {name!r}: {wanted!r}")
         escaped = (each.replace("\\", "\\\\").replace(",", "\\,") for each in values)
-        parameters[f"header.{quoted(name, 'headers')}"] = ",".join(escaped)
+        parameters[f"header.{percent_encode(name, 'headers')}"] = ",".join(escaped)
     return parameters

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from msgspec import NODEFAULT
 
 from ...common.removed_jobs import RemovedJobs
-from .decoding import Decoder, decoder_of, field_decoder, list_decoder
+from .decoding import Decoder, field_decoder, list_decoder, type_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,4 +164,4 @@ cluster_from = Decoder(
     defaults={"cluster_id": None, "leader": None, "nodes": NODEFAULT},
     parts={"nodes": list_decoder(node_from)},
 )
-leader_from = field_decoder("leader", decoder_of(str))
+leader_from = field_decoder("leader", type_decoder(str))

@@ -72,7 +72,7 @@ def convert_response(kind: type[T], shape: Any) -> T:
         raise MalformedResponse(f"malformed response: {error}") from error
 
 
-def decoder_of(kind: type[T]) -> Callable[[Any], T]:
+def type_decoder(kind: type[T]) -> Callable[[Any], T]:
     """Return the decoder of a type that msgspec knows."""
     return partial(convert_response, kind)
 

@@ -8,8 +8,8 @@ from datetime import timedelta
 
 from msgspec import UNSET, UnsetType
 
-from ..delays import due_after, due_at
-from ..record import Data, Record, check_one_source, records_of
+from ..delays import due_after, with_due_time
+from ..record import Data, Record, build_records, check_one_source
 from .conditions import Condition
 from .decoding import Decoder, field_decoder, list_decoder
 from .streams import Receipt, receipt_from
@@ -144,7 +144,7 @@ class TxAppend:
             object.__setattr__(self, "records", Record.with_json(json))
         if delay is not None:
             due = due_after(delay)
-            records = [due_at(record, due) for record in records_of(self.records)]
+            records = [with_due_time(record, due) for record in build_records(self.records)]
             object.__setattr__(self, "records", records)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ..protocol.wire import records_from
+from ..protocol.wire import decode_record_list
 from ..record import Record
 from .conditions import NoMatchAny
 from .decoding import Decoder, field_decoder, list_decoder
@@ -61,4 +61,6 @@ class QueryResult:
 
 index_from = Decoder(IndexInfo)
 indexes_from = field_decoder("indexes", list_decoder(index_from))
-search_page_from = Decoder(SearchPage, renamed={"stream_id": "id"}, parts={"records": records_from})
+search_page_from = Decoder(
+    SearchPage, renamed={"stream_id": "id"}, parts={"records": decode_record_list}
+)

@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ..protocol.batches import Cut, records_in
+from ..protocol.batches import Cut, decode_batches
 from ..protocol.wire import (
     INDEX_HEADER,
     STREAM_ID_HEADER,
     TERM_HEADER,
     MalformedResponse,
-    records_from,
+    decode_record_list,
 )
 from ..record import Record
-from .decoding import Decoder, decoder_of, field_decoder, list_decoder
+from .decoding import Decoder, field_decoder, list_decoder, type_decoder
 
 READ_BYTES = 1024 * 1024
 """Default of `max_bytes`: the bytes that a node scans for one response."""
@@ -94,17 +94,17 @@ stream_info_from = Decoder(
     StreamInfo,
     defaults={"last_timestamp": None},
     parts={
-        "config": decoder_of(dict)
+        "config": type_decoder(dict)
     },  # values unchecked: a newer node's settings may be of any type
 )
 streams_from = field_decoder("streams", list_decoder(stream_info_from))
-log_start_from = field_decoder("log_start_offset", decoder_of(int))
-_page_from = Decoder(Page, renamed={"stream_id": "id"}, parts={"records": records_from})
+log_start_from = field_decoder("log_start_offset", type_decoder(int))
+_page_from = Decoder(Page, renamed={"stream_id": "id"}, parts={"records": decode_record_list})
 
 
-def producer_from(shape: Any) -> tuple[int, int]:
+def parse_producer(shape: Any) -> tuple[int, int]:
     """Return a producer's id and epoch. Raises MalformedResponse."""
-    return field_decoder("id", decoder_of(int))(shape), field_decoder("epoch", decoder_of(int))(
+    return field_decoder("id", type_decoder(int))(shape), field_decoder("epoch", type_decoder(int))(
         shape
     )
 
@@ -125,7 +125,7 @@ class StoredBatches:
             ) from error
 
 
-def page_from(
+def parse_page(
     shape: Any, *, stream: str, limit: int | None = None, bytes_max: int | None = None
 ) -> Page:
     """Return a page, cutting stored batches at `limit` records or `bytes_max` unpacked bytes.
@@ -146,7 +146,7 @@ def _page_from_batches(
         limit,
         bytes_max or READ_BYTES,
     )
-    records, next_offset = records_in(answer.body, cut)
+    records, next_offset = decode_batches(answer.body, cut)
     return Page(
         stream=stream,
         records=records,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from .decoding import Decoder, decoder_of, field_decoder, list_decoder
+from .decoding import Decoder, field_decoder, list_decoder, type_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,13 +26,13 @@ class TokenInfo:
 
 
 _flat_token_from = Decoder(TokenInfo, defaults={"bytes_per_s": None, "requests_per_s": None})
-_quota_from = field_decoder("quota", decoder_of(dict))
+_quota_from = field_decoder("quota", type_decoder(dict))
 
 
-def _token_from(shape: Any) -> TokenInfo:
+def _parse_token(shape: Any) -> TokenInfo:
     """Decode a token, flattening the fields of its nested `quota` object into the `TokenInfo`."""
     return _flat_token_from(_quota_from(shape) | shape)
 
 
-tokens_from = field_decoder("tokens", list_decoder(_token_from))
-secret_from = field_decoder("token", decoder_of(str))
+tokens_from = field_decoder("tokens", list_decoder(_parse_token))
+secret_from = field_decoder("token", type_decoder(str))

@@ -17,8 +17,8 @@ from msgspec import UNSET, UnsetType
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError, MixedOutcome, Refused
 from ..json_values import is_pydantic, to_json
-from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
-from ..record import Data, Record, check_one_source, records_of
+from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
+from ..record import Data, Record, build_records, check_one_source
 from .unchecked_failures import AnyFuture
 
 Outcome: TypeAlias = range | CuteError
@@ -80,7 +80,7 @@ class Bulk:
             return 0
         return self._ends[self._taken + 1] - self._ends[self._taken]
 
-    def take(
+    def take_part(
         self, records_max: int, bytes_max: int
     ) -> tuple[Sequence[RecordRow | bytes], int, BulkPart]:
         """Take the next records for a batch: as many as fit the limits, but at least one.
@@ -97,7 +97,7 @@ class Bulk:
 
     def fail_remaining(self, refusal: Refused) -> None:
         """Fail the records that have not been put into a batch yet."""
-        _, _, part = self.take(len(self._rows), self._ends[-1])
+        _, _, part = self.take_part(len(self._rows), self._ends[-1])
         part.fail(refusal)
 
     def finish_part(self) -> None:
@@ -157,5 +157,5 @@ def _rows_and_sizes(
         bare: list[bytes] = items  # type: ignore[assignment]  # checked in the line above
         sizes = [len(value) + BARE_ROW_BYTES for value in bare]
         return bare, sizes
-    rows = [row_of(record) for record in records_of(items)] if items else []
+    rows = [to_row(record) for record in build_records(items)] if items else []
     return rows, [row_size(row) for row in rows]

@@ -87,7 +87,7 @@ class PendingBatch:
         self._singles = None
         self._senders.append(part)
 
-    async def packed(self, compression: str | None) -> PackedBody:
+    async def packed_body(self, compression: str | None) -> PackedBody:
         """Return the batch without its header; packed once, so that every retry is identical."""
         if self._packed is None:
             self._packed = await pack_rows_in_thread(self.rows, compression)

@@ -18,10 +18,10 @@ from msgspec import UNSET, UnsetType
 
 from ..arguments import checked_compression, checked_count
 from ..blocking.sent_future import SentFuture
-from ..delays import due_after, due_at
+from ..delays import due_after, with_due_time
 from ..errors import ClientUnusable, CuteError, Refused
-from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
-from ..record import Data, Record, record_of
+from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
+from ..record import Data, Record, build_record
 from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
@@ -77,8 +77,8 @@ def sized_row(
     delay: float | timedelta | None,
 ) -> tuple[RecordRow, int]:
     """Return the arguments of a producer's `send` as a checked row, with its size in bytes."""
-    record = record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
-    row = row_of(record if delay is None else due_at(record, due_after(delay)))
+    record = build_record(value, json=json, key=key, headers=headers, timestamp=timestamp)
+    row = to_row(record if delay is None else with_due_time(record, due_after(delay)))
     return row, row_size(row)
 
 
@@ -226,7 +226,7 @@ class BatchingProducer:
                 break
             batch = self._batch_for(size)
             room = min(self._batch_bytes - batch.size, self._buffer_bytes - self._buffered_bytes)
-            rows, taken, part = bulk.take(self._batch_records - len(batch.rows), room)
+            rows, taken, part = bulk.take_part(self._batch_records - len(batch.rows), room)
             batch.add_part(rows, taken, part)
             self._on_added(batch, taken)
 
@@ -409,7 +409,7 @@ _used: dict[BatchingProducer, int] = {}
 
 
 @atexit.register
-def _log_unclosed() -> None:
+def _log_unclosed_producers() -> None:
     for producer, process in _used.items():
         if process == os.getpid():
             producer.log_unseen()

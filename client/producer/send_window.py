@@ -163,8 +163,8 @@ class SendWindow:
         """Send a batch until its outcome is final. If it arrives ahead of an earlier batch
         (OutOfOrderSequence), resend it once all earlier batches are resolved.
         """
-        packed = await flight.batch.packed(self._compression)
-        body = packed.with_stamp(flight.stamp)
+        packed = await flight.batch.packed_body(self._compression)
+        body = packed.to_batch(flight.stamp)
         while True:
             was_oldest = flight.is_oldest.is_set()
             try:

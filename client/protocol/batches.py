@@ -72,7 +72,7 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False):
     timestamp: int | None = None
 
 
-def row_of(record: Record) -> RecordRow:
+def to_row(record: Record) -> RecordRow:
     """Return a checked record as a row."""
     headers = to_stored(record.headers) if record.headers else None
     return RecordRow(record.key, record.value, headers, record.timestamp)
@@ -102,7 +102,7 @@ class PackedBody(msgspec.Struct, frozen=True, gc=False):
     max_timestamp: int
     """Largest timestamp of the records; 0 if none has a timestamp."""
 
-    def with_stamp(self, producer: tuple[int, int, int] | None = None) -> bytes:
+    def to_batch(self, producer: tuple[int, int, int] | None = None) -> bytes:
         """Return the complete batch with header and CRC; `producer` is (id, epoch, sequence)."""
         body, count, crc32c = self.body, self.count, _crc32c()
         producer_id, epoch, sequence = producer or (_NO_PRODUCER, 0, 0)
@@ -125,7 +125,7 @@ def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None)
         stamps = [row.timestamp for row in whole if row.timestamp is not None]
         max_timestamp = max(stamps, default=0)
     packed = PackedBody(_encoder.encode(whole), 0, len(rows), max_timestamp)
-    return packed if compression is None else _compressed(packed, CODECS[compression])
+    return packed if compression is None else _compress_body(packed, CODECS[compression])
 
 
 async def pack_rows_in_thread(
@@ -136,11 +136,11 @@ async def pack_rows_in_thread(
     if compression is None:
         return packed
     if len(packed.body) > _INLINE_BYTES_MAX:
-        return await asyncio.to_thread(_compressed, packed, CODECS[compression])
-    return _compressed(packed, CODECS[compression])
+        return await asyncio.to_thread(_compress_body, packed, CODECS[compression])
+    return _compress_body(packed, CODECS[compression])
 
 
-def _compressed(packed: PackedBody, codec: int) -> PackedBody:
+def _compress_body(packed: PackedBody, codec: int) -> PackedBody:
     body = packed.body
     if len(body) < _TINY_BYTES:
         return packed
@@ -154,10 +154,10 @@ def _compressed(packed: PackedBody, codec: int) -> PackedBody:
 
 def largest_record(batch: bytes) -> int:
     """Return the size of the largest record, key and value, in a batch that this client packed."""
-    return max(len(key or b"") + len(value or b"") for key, value, *_ in _rows_of(batch))
+    return max(len(key or b"") + len(value or b"") for key, value, *_ in _decode_rows(batch))
 
 
-def append_of(batch: bytes, conditions: Mapping[str, object]) -> bytes:
+def to_http_append(batch: bytes, conditions: Mapping[str, object]) -> bytes:
     """Convert a packed batch to the msgpack body of an HTTP append. Unlike the URL's query string,
     that body can carry conditions of any length.
     """
@@ -165,7 +165,7 @@ def append_of(batch: bytes, conditions: Mapping[str, object]) -> bytes:
     shape: dict[str, object] = {
         "records": [
             {name: each for name, each in named if each is not None or name == "value"}
-            for named in (zip(names, row, strict=True) for row in _rows_of(batch))
+            for named in (zip(names, row, strict=True) for row in _decode_rows(batch))
         ],
         "if": conditions,
     }
@@ -175,7 +175,7 @@ def append_of(batch: bytes, conditions: Mapping[str, object]) -> bytes:
     return _encoder.encode(shape)
 
 
-def _rows_of(batch: bytes) -> list[_PackedRow]:
+def _decode_rows(batch: bytes) -> list[_PackedRow]:
     """Decode the rows of a batch that this client packed."""
     codec, body = _HEADER.unpack_from(batch)[3], batch[HEADER_SIZE:]
     if codec:
@@ -200,7 +200,7 @@ class Cut:
     """Limit of unpacked bytes; the first batch is always read."""
 
 
-def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
+def decode_batches(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
     """Return the requested records of the batches, and the next offset.
 
     Raises MalformedResponse.

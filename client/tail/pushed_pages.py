@@ -15,7 +15,7 @@ from ...common.units import MiB
 from ..errors import SessionLost, UnknownStream
 from ..models.streams import Page
 from ..partitions import warn_of_partitions
-from ..protocol.batches import Cut, records_in
+from ..protocol.batches import Cut, decode_batches
 from ..protocol.frames import PageHead
 from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
@@ -95,7 +95,7 @@ class PushedPages:
                     return None
             head, batches = self._rest or await self._caller.next_page(self._subscription)
             warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
-            page = _page_of(self.stream, head, batches)
+            page = _decode_page(self.stream, head, batches)
             self._rest = None
             if page.next_offset < head.next_offset:
                 self._rest = replace(head, offset=page.next_offset), batches
@@ -136,9 +136,9 @@ class PushedPages:
             subscription.close()
 
 
-def _page_of(stream: str, head: PageHead, batches: bytes) -> Page:
+def _decode_page(stream: str, head: PageHead, batches: bytes) -> Page:
     cut = Cut(head.offset, head.next_offset, None, _UNPACKED_BYTES_MAX)
-    records, next_offset = records_in(batches, cut)
+    records, next_offset = decode_batches(batches, cut)
     return Page(
         stream,
         records,

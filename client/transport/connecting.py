@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from ..native import is_patched, unpatched
+from ..native import is_patched, unpatched_attribute
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
@@ -43,7 +43,7 @@ def is_closed_by_peer(transport: asyncio.Transport) -> bool:
     return bool(poll.poll(0))
 
 
-async def connected(
+async def connect_protocol(
     protocol: Callable[[], P], host: str, port: int, trust: ssl.SSLContext | None
 ) -> P:
     """Return a connected `protocol`, with TLS if `trust` is given.
@@ -107,7 +107,7 @@ _sockets: Final[WeakSet[socket.socket]] = WeakSet()
 
 def _new_socket(address: AddrInfoType) -> socket.socket:
     family, kind, protocol, _, _ = address
-    made: socket.socket = unpatched("socket", "socket")(family, kind, protocol)
+    made: socket.socket = unpatched_attribute("socket", "socket")(family, kind, protocol)
     _sockets.add(made)
     return made
 

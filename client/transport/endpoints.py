@@ -132,7 +132,7 @@ class Endpoints:
         return url in self._given
 
     @property
-    def given(self) -> KeysView[str]:
+    def configured_urls(self) -> KeysView[str]:
         return self._given.keys()
 
     def with_password(self, url: str) -> str:

@@ -19,7 +19,7 @@ import msgspec
 from ..errors import ClientUnusable, CuteError
 from ..protocol import frames
 from ..protocol.frames import AppendHead, ProblemResponse, ReceiptResponse
-from .connecting import CONNECT_TIMEOUT_S, connected
+from .connecting import CONNECT_TIMEOUT_S, connect_protocol
 from .failures import NotSent
 from .framed import SILENT_S, FramedConnection, FramesUnsupported, error_from_frame
 from .trust import current_tls_context, failure_reason
@@ -60,7 +60,7 @@ class FramedResponse(msgspec.Struct, frozen=True, gc=False):
     partitions: int
 
     @staticmethod
-    def of(
+    def from_frame(
         node: str, answer: ReceiptResponse | ProblemResponse, cluster: str | None
     ) -> FramedResponse:
         partitions = answer.partitions if isinstance(answer, ReceiptResponse) else 1
@@ -123,7 +123,7 @@ class FramedPool:
             if connection is None or not connection.belongs_to(cluster):
                 return None
         answer = await connection.append(head, batch, timeout_s)
-        return FramedResponse.of(node, answer, connection.cluster)
+        return FramedResponse.from_frame(node, answer, connection.cluster)
 
     async def connection_to(
         self, node: str, cluster: str | None, timeout_s: float
@@ -179,7 +179,7 @@ class FramedPool:
         connection: FramedConnection | None = None
         try:
             made = partial(FramedConnection, self._token)
-            connection = await connected(made, url.hostname, port, tls)
+            connection = await connect_protocol(made, url.hostname, port, tls)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello
         except FramesUnsupported as error:

@@ -95,7 +95,7 @@ class Exchange:
         """
         if is_ahead and self.knows_ahead is None:
             take = 0  # without `ahead`, a job counts as attempted even if the response is lost
-        body = self._options | _fields_of(reports)
+        body = self._options | _report_fields(reports)
         if take:
             body |= {"take": take, "wait_ms": int(wait_s * 1000)}
             if is_ahead and self.knows_ahead:
@@ -115,7 +115,7 @@ class Exchange:
     def _parse_response(self, shape: Any) -> WorkResponse:
         response = convert_response(_Response, shape)
         self.knows_ahead = response.suspects is not None
-        jobs = [(job.attempt, wire.record_from(job.record)) for job in response.jobs]
+        jobs = [(job.attempt, wire.decode_record(job.record)) for job in response.jobs]
         return WorkResponse(
             response.lease or 0, jobs, response.lost, response.suspects or [], response.removed
         )
@@ -127,7 +127,7 @@ class Exchange:
             raise ClientUnusable("the client is closed")
 
 
-def _fields_of(reports: Iterable[Report]) -> dict[str, object]:
+def _report_fields(reports: Iterable[Report]) -> dict[str, object]:
     leases: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     failed = []
     for each in reports:

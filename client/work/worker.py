@@ -430,9 +430,9 @@ class Worker:
         if job is None or not self._is_unstarted(job) or monotonic() - passed_at < older_than_s:
             return
         if not any(each.is_begun for each in self._held):
-            self._warn_of_unstarted(job)
+            self._warn_of_unstarted_job(job)
 
-    def _warn_of_unstarted(self, job: Job) -> None:
+    def _warn_of_unstarted_job(self, job: Job) -> None:
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
@@ -540,7 +540,7 @@ class Worker:
         for job in [job for job in self._held if not job.is_begun and now >= job.ends_at]:
             del self._held[job]
             if job not in waiting and not job.is_noted:
-                self._warn_of_unstarted(job)
+                self._warn_of_unstarted_job(job)
         return [job for job in self._held if job.is_begun or job in waiting]
 
     async def _wait_or_raise(self, failure: CuteError, pause_s: float) -> None:

@@ -30,7 +30,7 @@ from .catalog import (
     owner_of,
     read_checked,
     time_text,
-    write_named,
+    write_with_digest,
 )
 from .location import BackupLocation, read_ahead
 from .progress import Progress
@@ -313,7 +313,7 @@ def archives_in(location: BackupLocation, backups: Sequence[str]) -> list[Archiv
 
 
 def write_piece(location: BackupLocation, piece: ArchivePiece, history: int = 0) -> str:
-    return write_named(location, piece.label(history), msgspec.msgpack.encode(piece))
+    return write_with_digest(location, piece.label(history), msgspec.msgpack.encode(piece))
 
 
 def _folder(cluster_id: str, history: int) -> str:

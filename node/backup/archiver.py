@@ -17,7 +17,7 @@ from cute_logger.client import CuteError, Forbidden, NotReady, Refused, Unauthen
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.common.units import count_text
 from cute_logger.replication.model.raft_entries import RaftEntries
-from cute_logger.replication.state.sections import meta_of
+from cute_logger.replication.state.sections import decode_meta
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.folder import checkpoint
 
@@ -28,7 +28,7 @@ from .catalog import (
     BadBackup,
     backups_in,
     damage_marker_name,
-    load,
+    load_manifest,
     read_checked,
     time_text,
 )
@@ -398,7 +398,7 @@ def _lost_entries(archive: Archive, history: int, last_index: int) -> tuple[int,
         return 0, last_index, f"{location.url} has lost its backups: check that it is mounted"
     newest, files = archive.backups[-1], location.files(archive.cluster_id)
     try:
-        backup = load(location, newest.name)
+        backup = load_manifest(location, newest.name)
     except BadBackup as error:
         return newest.raft_index, last_index, str(error)
     for name in (backup.checkpoint, *backup.pieces):
@@ -438,9 +438,9 @@ def _piece_after_readable(
 
 
 def _piece_after_backup(location: BackupLocation, file: BackupFile) -> ArchivePiece:
-    backup = load(location, file.name)
+    backup = load_manifest(location, file.name)
     sections = checkpoint.parse(read_checked(location, backup.checkpoint), backup.checkpoint)
-    term = meta_of(sections).applied_term
+    term = decode_meta(sections).applied_term
     return ArchivePiece(FORMAT, backup.cluster_id, backup.index + 1, term, None, file.timestamp, [])
 
 

@@ -209,7 +209,7 @@ def with_links_resolved(
         yield from resolve_batches(batch, chain.from_iterable(parts))
 
 
-def write_named(location: BackupLocation, label: str, data: bytes) -> str:
+def write_with_digest(location: BackupLocation, label: str, data: bytes) -> str:
     """Write a file under `label` and its digest; return that name."""
     name = f"{label}.{digest(data)}"
     location.write(name, data)
@@ -282,7 +282,7 @@ def _has_later_append(location: BackupLocation, name: str, other: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _last_append_ms(location: BackupLocation, name: str) -> int:
-    return last_append_ms(load_state(location, load(location, name)).machine)
+    return last_append_ms(load_state(location, load_manifest(location, name)).machine)
 
 
 def last_append_ms(machine: StateMachine) -> int:
@@ -305,7 +305,7 @@ def manifest_names(location: BackupLocation, *cluster_ids: str) -> list[str]:
     return [each.name for each in backups_in(location, *cluster_ids)]
 
 
-def load(location: BackupLocation, name: str) -> Backup:
+def load_manifest(location: BackupLocation, name: str) -> Backup:
     """Read a backup's manifest. Raises BadBackup."""
     try:
         backup = msgspec.json.decode(read_checked(location, name), type=Backup)
@@ -318,12 +318,12 @@ def load(location: BackupLocation, name: str) -> Backup:
     return backup
 
 
-def save(location: BackupLocation, backup: Backup, lineage: Lineage | None = None) -> str:
+def save_manifest(location: BackupLocation, backup: Backup, lineage: Lineage | None = None) -> str:
     """Write a backup's manifest, and return its name."""
     label = backup.label
     if lineage is not None:
         label += f".{lineage.history}.{lineage.number}.{(lineage.entry or b'').hex() or 0}"
-    return write_named(location, label, msgspec.json.encode(backup))
+    return write_with_digest(location, label, msgspec.json.encode(backup))
 
 
 def prune(
@@ -345,7 +345,7 @@ def prune(
     there = {n: s for n, s in location.files("backups").items() if owner_of(n) in cluster_ids}
     needed = set(filter(is_complete, there))
     for name in tuple(needed):
-        backup = load(location, name)
+        backup = load_manifest(location, name)
         needed |= {backup.checkpoint, *backup.pieces}
     for cluster_id in cluster_ids:
         there |= location.files(cluster_id)
@@ -366,7 +366,7 @@ def prune(
 
 def _has_readable_state(location: BackupLocation, name: str) -> bool:
     try:
-        read_checked(location, load(location, name).checkpoint)
+        read_checked(location, load_manifest(location, name).checkpoint)
     except BadBackup:
         return False
     return True
@@ -377,7 +377,7 @@ def newest_backup(location: BackupLocation, cluster_id: str) -> Backup:
     names = manifest_names(location, cluster_id)
     if not names:
         raise BadBackup(f"there is no backup of cluster {cluster_id} at {location.url}")
-    return load(location, names[-1])
+    return load_manifest(location, names[-1])
 
 
 class BackupState(NamedTuple):

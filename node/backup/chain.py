@@ -19,14 +19,14 @@ class ChainLink(NamedTuple):
     digest: bytes | None
 
 
-class Chain:
+class ChainVerifier:
     """A check that offsets have no gap, and each batch has the digest of the one before."""
 
     def __init__(self, link: ChainLink) -> None:
         self.link = link
 
     @classmethod
-    def from_offset(cls, base_offset: int) -> Chain:
+    def from_offset(cls, base_offset: int) -> ChainVerifier:
         """Return a chain that begins at a stream's oldest segment."""
         return cls(ChainLink(base_offset, None if base_offset else CHAIN_START))
 

@@ -10,7 +10,7 @@ from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.segments.names import SegmentName
 
 from .catalog import Backup, BackupState, BadBackup, SegmentPiece, load_state, read_checked
-from .chain import Chain, ChainLink
+from .chain import ChainLink, ChainVerifier
 from .location import BackupLocation, read_ahead
 from .progress import Progress
 
@@ -62,7 +62,7 @@ def read_segments(
     progress.begin(sum(sizes[name] for name in wanted))
     data_of = read_ahead(partial(read_checked, location), wanted, sizes.__getitem__)
     chains = {
-        stream: Chain.from_offset(log.segments[0][0])
+        stream: ChainVerifier.from_offset(log.segments[0][0])
         for stream, log in logs.items()
         if log.segments
     }

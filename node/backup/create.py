@@ -37,10 +37,10 @@ from .catalog import (
     last_append_ms,
     parse_state,
     prune,
-    save,
-    write_named,
+    save_manifest,
+    write_with_digest,
 )
-from .chain import Chain, ChainLink
+from .chain import ChainLink, ChainVerifier
 from .history import compare, last_recorded, log_after
 from .location import IN_FLIGHT_MAX, BackupLocation
 from .progress import Progress
@@ -303,7 +303,7 @@ class _BackupRun:
         )
         if gone:
             raise SegmentGone
-        for name, piece in self._stored.marked_damaged().items():
+        for name, piece in self._stored.pieces_marked_damaged().items():
             if name not in reused:
                 await self._repair_for_earlier_backups(piece, name)
         return names
@@ -331,7 +331,7 @@ class _BackupRun:
                 rest = rest._replace(start=piece.start)
                 break
             names.append(name)
-        batches = Chain(
+        batches = ChainVerifier(
             ChainLink(None, None) if rest.start else ChainLink(rest.segment.base_offset, None)
         )
         while rest.size:
@@ -379,7 +379,9 @@ class _BackupRun:
         self._next_at = max(self._next_at, now - PACE_SLACK_S) + length / BYTES_PER_S
         await asyncio.sleep(self._next_at - now)
 
-    def _store_batches(self, rest: SegmentPiece, data: bytes, batches: Chain) -> tuple[str, int]:
+    def _store_batches(
+        self, rest: SegmentPiece, data: bytes, batches: ChainVerifier
+    ) -> tuple[str, int]:
         """Check and write the whole batches in `data`; return the file's name and their size."""
         size = batches.check_batches(data, rest.label(self._cluster_id))
         name = self._store(
@@ -397,14 +399,14 @@ class _BackupRun:
             with suppress(StorageError, OSError):  # some locations refuse to overwrite
                 self._location.write(name, data)
             if not is_intact(self._location, name):
-                name = write_named(self._location, f"{label}.{self._lineage.number}", data)
+                name = write_with_digest(self._location, f"{label}.{self._lineage.number}", data)
         self._proven.add(name)
         self._checked.add(name)
         return name
 
     def _save_manifest(self, backup: Backup) -> str:
         """Write the manifest; raise SegmentGone if a file that it needs has vanished."""
-        name = save(self._location, backup, self._lineage)
+        name = save_manifest(self._location, backup, self._lineage)
         lost = {backup.checkpoint, *backup.pieces} - self._location.files(backup.cluster_id).keys()
         if lost:
             self._checked -= lost

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cute_logger.replication.model.partitions import base_stream_name, partitions_of
-from cute_logger.replication.model.patterns import patterns_of
+from cute_logger.replication.model.patterns import compile_patterns
 from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
 from cute_logger.replication.state.machine import StateMachine
@@ -33,7 +33,7 @@ def name_matcher(text: str) -> Callable[[str], bool]:
     """Return the test for the names that `cute stream rm` deletes when it is given `text`."""
     if not is_pattern(text):
         return text.__eq__
-    patterns = patterns_of(text)
+    patterns = compile_patterns(text)
     return lambda name: "@" not in name and name[0] != "_" and patterns.match(name)
 
 
@@ -96,7 +96,7 @@ def _search(
     limit, has_found = last_index, False
     later: _BackupStreams | None = None
     for base, machine in readable_states(archive, warnings, last_index):
-        contents = _BackupStreams.of(machine, is_wanted)
+        contents = _BackupStreams.from_machine(machine, is_wanted)
         if later is None or later.may_follow_deletion(contents, is_certain=has_found):
             end = archive.restorable_range(base).last_index
             end = end if limit is None else min(end, limit)
@@ -127,7 +127,9 @@ class _BackupStreams(NamedTuple):
     next_stream_id: int
 
     @classmethod
-    def of(cls, machine: StateMachine, is_wanted: Callable[[str], bool]) -> _BackupStreams:
+    def from_machine(
+        cls, machine: StateMachine, is_wanted: Callable[[str], bool]
+    ) -> _BackupStreams:
         deletions = machine.removals.deletions_after(0)
         return cls(
             {stream.id for name, stream in machine.streams.items() if is_wanted(name)},
@@ -230,7 +232,7 @@ def group_deletions(moments: Iterable[LastState]) -> Iterator[list[LastState]]:
 
 
 @dataclass
-class Trims:
+class TrimPeriod:
     """The part of the archive in which an existing stream lost records."""
 
     base: BackupFile
@@ -264,13 +266,13 @@ class ExistingStream(NamedTuple):
 
 def find_trims(
     archive: Archive, existing: ExistingStream, progress: Progress, warnings: list[str]
-) -> Trims | None:
+) -> TrimPeriod | None:
     """Return the trims to undo, if any. Raises BadBackup.
 
     These are all since the newest backup that precedes one. Earlier periods between backups are
     added until one in which only today's retention settings removed records, or a gap.
     """
-    found: Trims | None = None
+    found: TrimPeriod | None = None
     later_starts, limit = existing.starts, None
     try:
         for base, machine in readable_states(archive, warnings):
@@ -314,7 +316,7 @@ def _trims_after(
     existing: ExistingStream,
     end: int,
     progress: Progress,
-) -> tuple[Trims | None, bool]:
+) -> tuple[TrimPeriod | None, bool]:
     """Replay from `base` to `end`; return the trims, and whether all were routine retention."""
     records, last_index, size, is_routine = 0, 0, 0, True
     timestamp = before_ms = base.timestamp
@@ -348,7 +350,7 @@ def _trims_after(
     if not records:
         return None, is_routine
     last_ms = max(base.timestamp, time_at(archive, last_index) or 0)
-    return Trims(base, last_index, last_ms, before_ms, records, size), is_routine
+    return TrimPeriod(base, last_index, last_ms, before_ms, records, size), is_routine
 
 
 def _replay(

@@ -51,7 +51,7 @@ def removal_warnings(machine: StateMachine) -> list[str]:
 
 def imminent_limits(stream: Stream, within_ms: int) -> list[str]:
     """Return the settings that remove a new stream's records, or itself, in `within_ms`."""
-    names = ["retention.ms"] if policy.deletes(stream.config) else []
+    names = ["retention.ms"] if policy.has_delete_policy(stream.config) else []
     names = [name for name in names if 0 <= stream.number(name) < within_ms]
     return names + [policy.DELETE_IDLE] * (0 <= stream.number(policy.DELETE_IDLE) < SOON_MS)
 
@@ -64,7 +64,7 @@ def exceeded_limits(partitions: Sequence[Stream]) -> list[str]:
     }
     first = partitions[0]
     exceeded = [name for name, size in sizes.items() if 0 <= first.number(name) < size]
-    return exceeded if policy.deletes(first.config) else []
+    return exceeded if policy.has_delete_policy(first.config) else []
 
 
 def record_count(stream: Stream) -> int:

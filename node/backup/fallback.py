@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
-from .catalog import Backup, BackupFile, BadBackup, load, load_state, time_text
+from .catalog import Backup, BackupFile, BadBackup, load_manifest, load_state, time_text
 from .location import BackupLocation
 
 DISCARDED_HISTORY = (
@@ -67,7 +67,7 @@ def _earlier_intact_backup(
     reason = str(damage)
     for file in reversed(archive.backups[: archive.backups.index(damaged)]):
         with suppress(BadBackup):
-            backup = load(archive.location, file.name)
+            backup = load_manifest(archive.location, file.name)
             if not any(name in reason for name in (backup.checkpoint, *backup.pieces)):
                 return file, backup
     return None
@@ -86,7 +86,9 @@ def readable_states(
     while files:
         file = files.pop()
         try:
-            machine = load_state(archive.location, load(archive.location, file.name)).machine
+            machine = load_state(
+                archive.location, load_manifest(archive.location, file.name)
+            ).machine
         except BadBackup as damage:
             del files[files.index(substitute_backup(archive, file, damage, warnings)[0]) + 1 :]
         else:

@@ -128,12 +128,12 @@ def read_ahead(read: Callable[[K], T], files: Iterable[K], size: Callable[[K], i
             yield waiting.popleft()[0].result()
 
 
-def location_at(url: str) -> BackupLocation:
+def parse_location(url: str) -> BackupLocation:
     """Return the location that `url` names. Raises InvalidLocation."""
     scheme, is_url, rest = url.strip().partition("://")
     scheme = scheme.lower()
     if not is_url or scheme == "file":
-        return Folder(_folder_of(url.strip(), rest if is_url else None))
+        return Folder(_folder_path(url.strip(), rest if is_url else None))
     if scheme in ("http", "https"):
         server = f"{scheme}://{rest.partition('/')[0]}"
         raise InvalidLocation(f"{url}: expected s3://bucket/folder, with AWS_ENDPOINT_URL={server}")
@@ -155,7 +155,7 @@ def location_at(url: str) -> BackupLocation:
     return ObjectStorage(f"{scheme}://{rest.rstrip('/')}", system, root)
 
 
-def _folder_of(url: str, rest: str | None) -> str:
+def _folder_path(url: str, rest: str | None) -> str:
     """Return a folder's absolute path; `rest` is the part after `file://`, if any."""
     if rest is not None:
         rest = unquote(rest.removeprefix("localhost"))

@@ -14,7 +14,7 @@ from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.raft.members import Config
 from cute_logger.storage.errors import StorageError
 
-from .catalog import BadBackup, load, load_state, manifest_names, owner_of, time_text
+from .catalog import BadBackup, load_manifest, load_state, manifest_names, owner_of, time_text
 from .location import BackupLocation
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def owners_with(location: BackupLocation, stream: str, *, besides: str) -> list[
         owner = owner_of(name)
         if owner is not None and owner not in (besides, *found):
             with suppress(BadBackup):
-                if stream in load(location, name).streams:
+                if stream in load_manifest(location, name).streams:
                     found.append(owner)
     return found
 
@@ -83,7 +83,7 @@ def _describe_cluster(location: BackupLocation, names: list[str]) -> str:
     """Describe a cluster by its newest readable backup: time, nodes, streams."""
     for name in reversed(names):
         with suppress(BadBackup):
-            newest = load(location, name)
+            newest = load_manifest(location, name)
             members = load_state(location, newest).machine.members or Config(())
             nodes = ", ".join(f"{each.id} {each.host}:{each.port}" for each in members.members)
             streams = sorted({base_stream_name(each) for each in newest.streams if each[0] != "_"})

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
-from .catalog import BackupFile, BadBackup, load, time_text
+from .catalog import BackupFile, BadBackup, load_manifest, time_text
 from .deletion_search import LastState, group_deletions, is_pattern, last_states, name_matcher
 from .expiry import names_text
 from .fallback import (
@@ -79,7 +79,7 @@ def _plan_from_backups(archive: Archive, point: RestorePoint | None) -> RestoreP
     newest = archive.backups[-1]
     if point is None:
         with suggest_alternative(archive, newest):
-            return BackupOnly(location, load(location, newest.name))
+            return BackupOnly(location, load_manifest(location, newest.name))
     backup, later = backups_around(location, archive.cluster_id, point)
     if later is not None:
         return BackupRollForward(location, backup, later, point)
@@ -145,7 +145,7 @@ def plan_replay_to_deletion(archive: Archive, streams: str, progress: Progress) 
         with suppress(BadBackup):  # the restore does not need older files
             warnings += _earlier_deletion_hint(history, run, progress)
             if is_pattern(streams) and (earlier := next(runs, None)):
-                warnings.append(_describe_omitted(earlier))
+                warnings.append(_describe_omitted_changes(earlier))
         replay = ArchiveReplay(history, first.base, progress, last_index=first.raft_index)
         replay.deleted_at = first.timestamp
         replay.warnings += warnings
@@ -171,10 +171,10 @@ def _earlier_deletion_hint(archive: Archive, run: list[LastState], progress: Pro
     )
     whole = next(group_deletions(chain(run, (each for each in moments if each.deletion))), [])
     earlier = [each for each in whole if each.raft_index < first.raft_index]
-    return [_describe_omitted(earlier)] if earlier and first in whole else []
+    return [_describe_omitted_changes(earlier)] if earlier and first in whole else []
 
 
-def _describe_omitted(run: list[LastState]) -> str:
+def _describe_omitted_changes(run: list[LastState]) -> str:
     return (
         f"not restored, since deleted earlier: {names_text([each.name for each in run])}."
         f" --until-index {run[-1].raft_index} restores the state before that, at"
@@ -212,7 +212,7 @@ def _plan_to_offset(
     wanted: int | None = None  # the id of the stream that has the record in `later`
     warnings = list[str]()
     for base, machine in readable_states(archive, warnings):
-        holder = _stream_id_past(machine, stream, point.offset)
+        holder = _id_if_stream_has_offset(machine, stream, point.offset)
         if wanted is None or holder != wanted:
             end = archive.restorable_range(base).last_index
             end = end if later is None else min(end, later.raft_index)
@@ -220,7 +220,8 @@ def _plan_to_offset(
             progress.restart("searching", sum(each.size for each in pieces if each.first <= end))
             entries = replay_in_memory(archive, machine, end, progress)
             holders = (
-                (each.index, _stream_id_past(machine, stream, point.offset)) for each in entries
+                (each.index, _id_if_stream_has_offset(machine, stream, point.offset))
+                for each in entries
             )
             if wanted is None:
                 written_at = _last_holder_change(holders, holder)
@@ -240,7 +241,7 @@ def _plan_to_offset(
     raise BadBackup(f"no backup or archive at {archive.location.url} has the record {point}")
 
 
-def _stream_id_past(machine: StateMachine, name: str, offset: int) -> int | None:
+def _id_if_stream_has_offset(machine: StateMachine, name: str, offset: int) -> int | None:
     """Return the id of the stream `name` if it has reached past `offset`, else None."""
     stream = machine.streams.get(name)
     return stream.id if stream is not None and stream.next_offset > offset else None

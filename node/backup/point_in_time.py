@@ -28,7 +28,7 @@ from .catalog import (
     BackupFile,
     BadBackup,
     SegmentPiece,
-    load,
+    load_manifest,
     load_state,
     read_checked,
     time_text,
@@ -55,7 +55,9 @@ class RestorePoint(NamedTuple):
         """Return whether everything in the backup lies before this point. Raises BadBackup."""
         if self.stream is None:
             return file.timestamp <= self.timestamp
-        stream = load_state(location, load(location, file.name)).machine.streams.get(self.stream)
+        stream = load_state(location, load_manifest(location, file.name)).machine.streams.get(
+            self.stream
+        )
         return stream is None or stream.next_offset <= self.offset
 
     def history_in(self, archive: Archive) -> Archive:
@@ -90,12 +92,12 @@ def backups_around(
                 continue
             if later is None and point.stream is not None:
                 continue
-            backup = load(location, file.name)
+            backup = load_manifest(location, file.name)
         if later is None:
             return backup, None
         is_needed = point != RestorePoint(file.timestamp)
         with suggest_alternative(archive, later) if is_needed else suppress(BadBackup):
-            load_state(location, following := load(location, later.name))
+            load_state(location, following := load_manifest(location, later.name))
             return backup, following
         return backup, None
     if later is None and point.stream is not None:

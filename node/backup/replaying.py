@@ -29,7 +29,7 @@ from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.storage.wal.wal import Entry
 
 from .archive import Archive
-from .catalog import BackupFile, BadBackup, load, load_state, time_text
+from .catalog import BackupFile, BadBackup, load_manifest, load_state, time_text
 from .fallback import substitute_backup
 from .progress import Progress
 from .restore_plan import RestorePlan
@@ -53,7 +53,7 @@ class ArchiveReplay(RestorePlan):
         warnings = list[str]()
         self.range = archive.restorable_range(base)
         try:
-            backup = load(archive.location, base.name)
+            backup = load_manifest(archive.location, base.name)
         except BadBackup as damage:
             base, backup = substitute_backup(archive, base, damage, warnings)
         super().__init__(archive.location, backup)

@@ -85,7 +85,7 @@ class _NewOffsets:
         while self._left and self._left[0] <= old:
             self._found[self._left.popleft()] = new
 
-    def of(self, progress: GroupProgress) -> GroupProgress:
+    def map_progress(self, progress: GroupProgress) -> GroupProgress:
         offset = self._found[progress.offset]
         opened = sorted({self._found[each] for each in progress.open} - {offset})
         return GroupProgress(progress.group, offset, opened)
@@ -174,7 +174,9 @@ class StreamRestorer:
             )  # an interrupted run may have left settings relaxed
             return len(batch)
 
-        sizes = await asyncio.to_thread(list, map(size_of_noted, batches(saved.records())))
+        sizes = await asyncio.to_thread(
+            list, map(size_of_noted, split_into_batches(saved.records()))
+        )
         return sum(sizes) if await self._has_batch(target, sum(sizes[:-1])) else None
 
     def _track_needed_settings(self, stream: Stream, batch: Sequence[StoredRecord]) -> bool:
@@ -190,7 +192,9 @@ class StreamRestorer:
             framing = 1024 + _HEADER_FRAMING_BYTES * max(len(each.headers) for each in batch)
             needed = max(max(sizes) + framing, int(self._relaxed.get("max.message.bytes", 0)))
             self._relaxed["max.message.bytes"] = min(needed, BATCH_BYTES_MAX)
-        lacks_key = policy.compacts(stream.config) and any(each.key is None for each in batch)
+        lacks_key = policy.has_compact_policy(stream.config) and any(
+            each.key is None for each in batch
+        )
         if lacks_key:
             self._relaxed |= _UNCOMPACTED
         return is_large or lacks_key
@@ -257,7 +261,7 @@ class StreamRestorer:
         """Append the records; return how many, and where the groups are among them."""
         offsets = _NewOffsets(offset for each in groups for offset in (each.offset, *each.open))
         saved = self._partitions[target]
-        at, left = 0, batches(saved.records())
+        at, left = 0, split_into_batches(saved.records())
         applied: dict[str, int | str] = {}
         while batch := await asyncio.to_thread(next, left, None):
             for number, record in enumerate(batch, at):
@@ -279,7 +283,7 @@ class StreamRestorer:
                 raise RestoreError(reason) from error
             at += len(batch)
         offsets.record_mapping(float("inf"), at)
-        return at, [offsets.of(each) for each in groups]
+        return at, [offsets.map_progress(each) for each in groups]
 
     async def _commit_progress(self, lease: Lease, progress: GroupProgress) -> None:
         """Commit the group's progress, unless it has advanced since, and release the lease."""
@@ -293,7 +297,7 @@ class StreamRestorer:
         await self._client.release_lease(lease)
 
 
-def batches(records: Iterable[StoredRecord]) -> Iterator[list[StoredRecord]]:
+def split_into_batches(records: Iterable[StoredRecord]) -> Iterator[list[StoredRecord]]:
     """Yield the records in batches, the same ones in every run. An oversized record comes alone."""
     batch, size = list[StoredRecord](), 0
     for record in records:

@@ -70,7 +70,7 @@ def build(
         _clear_folder(files, path)
         _check_space(files, path, backup.bytes, "choose a folder on a larger disk")
         with closing(
-            _unpack_base(plan, building, node, cluster[node], progress, files)
+            _restore_base(plan, building, node, cluster[node], progress, files)
         ) as recovered:
             plan.apply(recovered)
             plan.warnings += removal_warnings(recovered.machine)
@@ -87,7 +87,7 @@ def build(
 
 
 @contextmanager
-def unpack_to_temporary(
+def restore_to_temporary(
     plan: RestorePlan, size_bytes: int, progress: Progress
 ) -> Iterator[Recovered]:
     """Open the plan's backup in a temporary folder, which will grow to `size_bytes`.
@@ -100,7 +100,7 @@ def unpack_to_temporary(
         _check_space(OS_FILES, gettempdir(), max(size_bytes, plan.backup.bytes), advice)
         unused = ("127.0.0.1", 0)
         try:
-            opened = _unpack_base(plan, f"{path}/data", "n1", unused, progress, OS_FILES)
+            opened = _restore_base(plan, f"{path}/data", "n1", unused, progress, OS_FILES)
             with closing(opened) as recovered:
                 yield recovered
         except OSError as error:
@@ -118,20 +118,20 @@ def _check_space(files: FileSystem, path: str, needed: int, advice: str) -> None
         )
 
 
-def _unpack_base(
+def _restore_base(
     plan: RestorePlan, path: str, node: str, address: Address, progress: Progress, files: FileSystem
 ) -> Recovered:
     """Unpack the plan's backup, or the one that replaces it if it is damaged."""
     while True:
         try:
-            return _unpack(plan.location, plan.backup, path, node, address, progress, files)
+            return _restore_files(plan.location, plan.backup, path, node, address, progress, files)
         except BadBackup as damage:
             plan.replace_backup(damage)
         files.remove_folder(path)
         progress.restart("unpacking", plan.backup.bytes)
 
 
-def _unpack(
+def _restore_files(
     location: BackupLocation,
     backup: Backup,
     path: str,

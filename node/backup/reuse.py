@@ -20,7 +20,7 @@ from .catalog import (
     damage_marker_name,
     has_digest,
     is_complete,
-    load,
+    load_manifest,
 )
 from .location import BackupLocation, UnreadableFile, read_ahead
 
@@ -52,7 +52,7 @@ class StoredPieces:
         self.previous_damage: BadBackup | None = None
         if previous is not None:
             try:
-                self.of_previous = set(load(location, previous).pieces)
+                self.of_previous = set(load_manifest(location, previous).pieces)
             except BadBackup as damage:
                 self.previous_damage = damage
         recent = (
@@ -82,7 +82,7 @@ class StoredPieces:
             start = kept.pop()[0].start
         return kept
 
-    def marked_damaged(self) -> dict[str, SegmentPiece]:
+    def pieces_marked_damaged(self) -> dict[str, SegmentPiece]:
         """Return the pieces that a reader found damaged, although they may be repaired by now."""
         names = (name for name in self.files if damage_marker_name(name) in self.files)
         return {name: piece for name in names if (piece := SegmentPiece.parse(name))}

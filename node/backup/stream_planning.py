@@ -20,7 +20,15 @@ from cute_logger.client import AsyncClient, CuteError, StreamInfo
 from cute_logger.replication.model.partitions import base_stream_name, partitions_of
 
 from .archive import Archive
-from .catalog import Backup, BackupFile, BackupState, BadBackup, load, load_state, time_text
+from .catalog import (
+    Backup,
+    BackupFile,
+    BackupState,
+    BadBackup,
+    load_manifest,
+    load_state,
+    time_text,
+)
 from .deletion_search import (
     ExistingStream,
     LastState,
@@ -279,7 +287,7 @@ class _Planner:
             with suggest_alternative(archive, file):
                 if until is not None and not until.is_behind(location, file):
                     continue
-                backup = load(location, file.name)
+                backup = load_manifest(location, file.name)
                 names = [*filter(self._is_wanted, backup.streams)]
                 state = load_state(location, backup) if names else None
             if state is None or not (names := [n for n in names if self._is_lost(state, n)]):
@@ -342,7 +350,9 @@ class _Planner:
         if at and self._until is None:
             file = archive.backups[at - 1]
             with suppress(BadBackup):
-                names = {*filter(self._is_wanted, load(archive.location, file.name).streams)}
+                names = {
+                    *filter(self._is_wanted, load_manifest(archive.location, file.name).streams)
+                }
                 if names := names - backup.streams.keys() - self._names:
                     self._warn_of_omitted([*names], file.timestamp)
 
@@ -433,7 +443,7 @@ def _older_stream_backups(
     @cache
     def number_in(file: str) -> int:
         with suppress(BadBackup):  # a damaged old backup must not stop the restore of a sound one
-            found = load(location, file)
+            found = load_manifest(location, file)
             if name in found.streams:
                 return load_state(location, found).machine.streams[name].id
         return 0
@@ -447,4 +457,4 @@ def _older_stream_backups(
     while end := bisect_left(range(len(files)), (number, ""), key=last_until):
         number, file = last_until(end - 1)
         if file:
-            yield load(location, file)
+            yield load_manifest(location, file)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 
 from cute_logger.client import AsyncClient, LeaseLost, StreamExists
-from cute_logger.replication.model.patterns import is_global_order, patterns_of
+from cute_logger.replication.model.patterns import compile_patterns, is_global_order
 from cute_logger.replication.model.types import StreamConfig
 from cute_logger.replication.state import settings as policy
 
@@ -82,7 +82,7 @@ async def _restore(
             )
     try:
         names = await restorer.create()
-        repeating = [at for at in positions if any(map(patterns_of(at[1][1:]).match, names))]
+        repeating = [at for at in positions if any(map(compile_patterns(at[1][1:]).match, names))]
         for group, position in repeating:  # now: they may be running
             warn(
                 f"group {group} reads {position[1:]} in the global order, so it gets all restored"
@@ -115,7 +115,7 @@ def _restored_settings(
     is_trimmed = saved.partitions[0].below is not None
     if is_trimmed:
         lifted = [key for key in (*policy.RETENTION, policy.DELETE_IDLE) if stream.number(key) >= 0]
-        if policy.compacts(stream.config):
+        if policy.has_compact_policy(stream.config):
             warn(
                 f"{stream.name} is compacted, so {target} has only records from before its oldest;"
                 " --until TIME restores all that it had then"

@@ -25,11 +25,11 @@ from cute_logger.storage.segments.store import parse_all
 from .archive import Archive
 from .catalog import Backup, BackupFile, BackupState, BadBackup, SegmentPiece, with_links_resolved
 from .contents import read_segments
-from .deletion_search import ExistingStream, LastState, Trims
+from .deletion_search import ExistingStream, LastState, TrimPeriod
 from .fallback import suggest_alternative
 from .progress import Progress
 from .replaying import ArchiveReplay
-from .restoring import unpack_to_temporary
+from .restoring import restore_to_temporary
 
 _READ_BYTES = 1 << 20
 
@@ -161,7 +161,7 @@ class _Spool:
             self._file.write(data)
         self._file.flush()
 
-    def saved(self, stream: Stream) -> Iterator[Batch]:
+    def saved_batches(self, stream: Stream) -> Iterator[Batch]:
         """Yield the batches that were kept. One that a trim has split comes twice."""
         for position, size in self._extents[stream.id]:
             self._file.seek(position)
@@ -171,7 +171,7 @@ class _Spool:
             self._progress.advance(size)
             yield from batches
 
-    def remaining(self, stream: Stream, end: int | None = None) -> Iterator[Batch]:
+    def remaining_batches(self, stream: Stream, end: int | None = None) -> Iterator[Batch]:
         """Yield the batches that the replayed stream still has, up to offset `end`."""
         for found in self._read(stream, stream.next_offset if end is None else end):
             self._progress.advance(sum(batch.size for batch in found))
@@ -197,7 +197,7 @@ def from_moments(
     base = min(each.base for each in moments)
     replay = ArchiveReplay(archive, base, progress, last_index=last_index)
     size, found = max(each.cluster_bytes for each in moments), list[SavedStream]()
-    with unpack_to_temporary(replay, size, progress) as recovered, TemporaryFile() as file:
+    with restore_to_temporary(replay, size, progress) as recovered, TemporaryFile() as file:
         machine, spool = recovered.machine, _Spool(file, recovered, progress)
 
         def add(moment: LastState, batches: Callable[[Stream], Iterable[Batch]]) -> None:
@@ -214,7 +214,7 @@ def from_moments(
                 update_files(recovered)
                 if len(left) == 1:
                     raise _ReplayFinished
-                add(left.pop(min(ids)), spool.saved)
+                add(left.pop(min(ids)), spool.saved_batches)
                 for each in found[-1].partitions:
                     spool.save(each.stream, each.end)
 
@@ -222,7 +222,7 @@ def from_moments(
         with suppress(_ReplayFinished):
             replay.apply(recovered)
         for moment in left.values():
-            add(moment, spool.remaining)
+            add(moment, spool.remaining_batches)
         warnings += replay.warnings
         sizes = (each.stream.size_bytes for saved in found for each in saved.partitions)
         progress.restart("restoring", sum(sizes))
@@ -232,7 +232,7 @@ def from_moments(
 @contextmanager
 def from_trims(
     archive: Archive,
-    trims: Trims,
+    trims: TrimPeriod,
     existing: ExistingStream,
     progress: Progress,
     warnings: list[str],
@@ -241,7 +241,7 @@ def from_trims(
     replay = ArchiveReplay(archive, trims.base, progress, last_index=trims.last_index)
     starts, overtaken = dict[str, int](), defaultdict[str, dict[str, GroupProgress]](dict)
     with (
-        unpack_to_temporary(replay, trims.cluster_bytes, progress) as recovered,
+        restore_to_temporary(replay, trims.cluster_bytes, progress) as recovered,
         TemporaryFile() as file,
     ):
         machine, spool = recovered.machine, _Spool(file, recovered, progress)
@@ -258,7 +258,7 @@ def from_trims(
 
         def batches(stream: Stream) -> Iterable[Batch]:
             end = existing.starts.get(stream.name, 0)
-            return chain(spool.saved(stream), spool.remaining(stream, end))
+            return chain(spool.saved_batches(stream), spool.remaining_batches(stream, end))
 
         machine.before_removal = before_removal
         replay.apply(recovered)

@@ -12,7 +12,15 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import Snapshot, decode_section
 
 from .archive import Archive, archives_in
-from .catalog import BackupFile, BackupState, BadBackup, backups_in, load, load_state, owner_of
+from .catalog import (
+    BackupFile,
+    BackupState,
+    BadBackup,
+    backups_in,
+    load_manifest,
+    load_state,
+    owner_of,
+)
 from .chain import ChainLink
 from .contents import check
 from .history import compare, last_recorded
@@ -67,7 +75,7 @@ def verify(
     sound = 0
     for file in reversed(backups):
         try:
-            check(location, load(location, file.name), progress, known)
+            check(location, load_manifest(location, file.name), progress, known)
             sound += 1
         except BadBackup as error:
             record_damage(Damage(file.name, str(error)))
@@ -88,7 +96,7 @@ def verify(
     return Verification(backups, sound, failed, archives, damages)
 
 
-async def report(
+async def report_verification(
     calls: BackupCalls, cluster_id: str | None, location: BackupLocation, found: Verification
 ) -> str | None:
     """Record in the running cluster `cluster_id` what was found of its own backups.
@@ -157,10 +165,10 @@ def _check_replay(
     location, end = archive.location, archive.restorable_range(base).last_index
     if end == base.raft_index:
         return 0
-    machine = load_state(location, load(location, base.name)).machine
+    machine = load_state(location, load_manifest(location, base.name)).machine
     if later is None or later.raft_index > end:
         return sum(1 for _ in replay_in_memory(archive, machine, end, progress))
-    expected = load_state(location, load(location, later.name))
+    expected = load_state(location, load_manifest(location, later.name))
     pending = expected.machine.backlog.compactions
     count = sum(1 for _ in replay_in_memory(archive, machine, later.raft_index, progress, pending))
     match_background_work(machine, expected.machine)

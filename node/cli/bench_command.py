@@ -12,7 +12,7 @@ from .bench.case import BATCH_BYTES, Case, Kind
 from .bench.results import Outcome
 from .bench.runner import WorkerFailed, measure
 from .bench.target import CuteTarget
-from .connect import async_command, connected_client, json_option, server_option, urls_of
+from .connect import async_command, connected_client, json_option, server_option, server_urls
 from .option_types import Amount, seconds_type, size_type
 from .output import print_json, print_table
 
@@ -118,7 +118,7 @@ async def bench(
     async with connected_client(server) as client:
         nodes = (await client.cluster()).nodes
     # Members first, to spread the load; their advertised URLs may be unreachable from here.
-    servers = [*dict.fromkeys([node.http for node in nodes if node.http] + urls_of(server))]
+    servers = [*dict.fromkeys([node.http for node in nodes if node.http] + server_urls(server))]
     outcomes = []
     for case in cases:
         admin = CuteTarget(servers, case)
@@ -152,14 +152,14 @@ def _print_outcomes(outcomes: Sequence[Outcome], *, as_json: bool) -> None:
     if as_json:
         print_json({"cases": [outcome.to_dict() for outcome in outcomes]})
     else:
-        print_table(COLUMNS, [row_of(outcome) for outcome in outcomes])
+        print_table(COLUMNS, [outcome_row(outcome) for outcome in outcomes])
     for outcome in outcomes:
         if outcome.error is not None:
             told = f"cute: {outcome.case.name}: {outcome.errors} failed, first: {outcome.error}"
             click.echo(told, err=True)
 
 
-def row_of(outcome: Outcome) -> list[str]:
+def outcome_row(outcome: Outcome) -> list[str]:
     latency = outcome.latency_ms or {}
     milliseconds = (latency.get(name) for name in ("p50", "p99", "p99.9", "max"))
     return [

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 import click
 
 from ...common.defaults import DEFAULT_SERVERS
-from .output import escaped
+from .output import escape_controls
 
 if TYPE_CHECKING:
     from ...client.api.base import Calls
@@ -88,7 +88,7 @@ def complete_stream_names(ctx: click.Context, _: click.Parameter, incomplete: st
     from ...client.errors import CuteError
 
     async def fetch_streams() -> list[str]:
-        async with client_of(StreamCalls, ctx.params.get("server")) as client:
+        async with create_client(StreamCalls, ctx.params.get("server")) as client:
             return [info.name for info in await client.streams(timeout=COMPLETION_S)]
 
     try:
@@ -117,7 +117,7 @@ def async_command(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
     return run
 
 
-def urls_of(server: str | None) -> list[str]:
+def server_urls(server: str | None) -> list[str]:
     """Return the URLs from `--server`, CUTE_SERVER or the default, in that order."""
     from ...client.transport.endpoints import split_urls
 
@@ -126,13 +126,13 @@ def urls_of(server: str | None) -> list[str]:
     return split_urls(text)
 
 
-def client_of(kind: type[C], server: str | None) -> C:
+def create_client(kind: type[C], server: str | None) -> C:
     """Return a client for the command's nodes. Raises click.UsageError for an invalid URL.
 
     A `kind` with only the calls that the command needs is faster to import.
     """
     try:
-        return kind(urls_of(server), ca=os.environ.get("CUTE_CA"))
+        return kind(server_urls(server), ca=os.environ.get("CUTE_CA"))
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
@@ -145,7 +145,7 @@ async def responding_client(kind: type[C], server: str | None) -> AsyncIterator[
     """
     from ...client.errors import OffsetTrimmed, Unavailable
 
-    async with client_of(kind, server) as client:
+    async with create_client(kind, server) as client:
         with suppress(Unavailable):  # a node responded; it may become available during retries
             await client.cluster(timeout=FIRST_CONTACT_S)
         try:
@@ -168,7 +168,10 @@ def _pattern_hint(error: Exception) -> str | None:
     wanted = f"--key {key}"
     if (text := context.params.get("contains")) is not None:
         wanted = f"--contains {shlex.quote(text)}{' -i' if context.params['ignore_case'] else ''}"
-    read = f"`cute read {pattern} {escaped(wanted)}` searches them all; add `-n 1` for the newest"
+    read = (
+        f"`cute read {pattern} {escape_controls(wanted)}` searches them all;"
+        " add `-n 1` for the newest"
+    )
     instead = {
         "get": read,
         "search": f"{read}. It also takes the terms of a query, and scans for them",

@@ -28,18 +28,18 @@ from .connect import (
     stream_argument,
 )
 from .filters import (
+    build_filters,
     filter_options,
-    filters_of,
+    option_time_ms,
     parse_terms,
     terms_argument,
-    time_of,
     warn_of_scanned,
     warn_of_unmatched_types,
 )
-from .global_order.log import warn_of_unmatched
+from .global_order.log import warn_of_unmatched_patterns
 from .line_format import LEVEL_COLORS, filter_literal
 from .option_types import Position, PositionType
-from .output import DIM, ColoredText, Paint, colorizer, escaped, print_json
+from .output import DIM, ColoredText, Paint, colorizer, escape_controls, print_json
 from .read_command import consistency_option
 
 _MISSING: Final = "-"
@@ -117,15 +117,15 @@ async def count(
     """
     groups = parse_terms(terms, is_text=is_text)
     options: dict[str, Any] = {
-        "from_time": time_of("--from", start),
-        "to_time": time_of("--to", stop),
-        **filters_of(groups, level, contains, ignore_case=ignore_case),
+        "from_time": option_time_ms("--from", start),
+        "to_time": option_time_ms("--to", stop),
+        **build_filters(groups, level, contains, ignore_case=ignore_case),
     }
     by = None if by is None else parse_literal(by).text
     async with connected_client(server) as client:
         warn_of_scanned(groups)
         if is_pattern(stream):
-            await warn_of_unmatched(client, stream)
+            await warn_of_unmatched_patterns(client, stream)
         counts = await client.count(stream, step=step_ms, by=by, consistency=consistency, **options)
     if as_json:
         print_json([_entry_json(each, has_value=by is not None) for each in counts.entries])
@@ -149,7 +149,7 @@ async def count(
     if not counts.entries:
         warn_of_unmatched_types(groups)
     elif by is not None and all(each.is_missing for each in counts.entries):
-        click.echo(escaped(f"cute: none of these records has the field {by}"), err=True)
+        click.echo(escape_controls(f"cute: none of these records has the field {by}"), err=True)
 
 
 def _entry_json(entry: Count, *, has_value: bool) -> dict[str, object]:
@@ -171,8 +171,8 @@ def _entry_label(entry: Count) -> str:
     if isinstance(value, str) and not (
         filter_literal(value).is_text or value in (_MISSING, _OTHER)
     ):
-        return escaped(json.dumps(value, ensure_ascii=False) if value[0] == '"' else value)
-    return escaped(json.dumps(value, ensure_ascii=False))
+        return escape_controls(json.dumps(value, ensure_ascii=False) if value[0] == '"' else value)
+    return escape_controls(json.dumps(value, ensure_ascii=False))
 
 
 class Row(NamedTuple):

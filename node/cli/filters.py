@@ -9,10 +9,10 @@ from typing import Any, TypeAlias, TypeVar
 import click
 
 from ...common.log_levels import normalized_level
-from ...common.where import Groups, level_term, names_of, parse_where, parse_words, where_text
+from ...common.where import Groups, field_names, level_term, parse_where, parse_words, where_text
 from .line_format import filter_literal
 from .option_types import Position
-from .output import escaped
+from .output import escape_controls
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -69,7 +69,7 @@ def parse_terms(words: Sequence[str], *, is_text: bool) -> Groups | None:
     return groups
 
 
-def filters_of(
+def build_filters(
     groups: Groups | None,
     level: str | None,
     contains: str | None,
@@ -92,11 +92,12 @@ def filters_of(
 
 def warn_of_scanned(groups: Groups | None, indexed: Iterable[str] = ()) -> None:
     """Name on stderr the fields that are scanned for: a misspelt one would just match nothing."""
-    names = [name for name in names_of(groups or ()) if name not in indexed]
+    names = [name for name in field_names(groups or ()) if name not in indexed]
     if names:
         listed = ", ".join([json.dumps(name, ensure_ascii=False) for name in names])
         click.echo(
-            escaped(f"cute: scanning for the field{'s' * (len(names) > 1)} {listed}"), err=True
+            escape_controls(f"cute: scanning for the field{'s' * (len(names) > 1)} {listed}"),
+            err=True,
         )
 
 
@@ -105,7 +106,9 @@ def warn_of_unmatched_types(groups: Groups | None) -> None:
     for term in (term for group in groups or () for term in group if term.name == "level"):
         if len(term.values) == 1 and normalized_level(text := term.values[0].text):
             hint = f"--level {text} matches every spelling, and higher levels"
-            click.echo(escaped(f"cute: level={text} matches only that spelling; {hint}"), err=True)
+            click.echo(
+                escape_controls(f"cute: level={text} matches only that spelling; {hint}"), err=True
+            )
     values = [value for group in groups or () for term in group for value in term.values]
     for text, is_text in values:
         if text and not is_text and filter_literal(text).is_text:
@@ -115,7 +118,7 @@ def warn_of_unmatched_types(groups: Groups | None) -> None:
             return
 
 
-def time_of(option: str, position: Position | None, hint: str = "") -> int | None:
+def option_time_ms(option: str, position: Position | None, hint: str = "") -> int | None:
     """Return the time in an option that takes no offset, in ms. Raises UsageError."""
     if position is not None and position.timestamp is None:
         raise click.UsageError(f"{option} takes a time, such as -10m{hint}")

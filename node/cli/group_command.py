@@ -166,7 +166,7 @@ async def commit(
     or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
     """
     async with connected_client(server) as client:
-        offset = await _offset_of(client, stream, position)
+        offset = await _resolve_offset(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
     told = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
     if stream.startswith("@"):
@@ -228,7 +228,7 @@ def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
     )
 
 
-async def _offset_of(client: AsyncClient, stream: str, position: Position) -> int:
+async def _resolve_offset(client: AsyncClient, stream: str, position: Position) -> int:
     """Resolve a position to an offset in the stream's current state."""
     if stream.startswith("@"):
         return await index_at(client, stream[1:], position)
@@ -284,7 +284,7 @@ def _counts_text(jobs: JobCounts) -> str:
     return ", ".join(counts) or "nothing under way"
 
 
-def _rows_of(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
+def _position_rows(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
     """Return a row for each position, or one for a Kafka group that has committed nothing."""
     if not group.streams:
         return [(group.name, None, None, None, None, f"consumers: {len(group.members):,}", None)]
@@ -303,7 +303,7 @@ def _rows_of(group: GroupInfo) -> list[tuple[str | int | None, ...]]:
 
 
 def _print_positions(groups: list[GroupInfo]) -> None:
-    rows = [row for each in groups for row in _rows_of(each)]
+    rows = [row for each in groups for row in _position_rows(each)]
     columns = ("GROUP", "STREAM", "OFFSET", "HIGH WATERMARK", "LAG", "MEMBER", "EXPIRES IN MS")
     print_table(columns, rows)
     if any(position.stream.startswith("@") for each in groups for position in each.streams):

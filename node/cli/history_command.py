@@ -13,7 +13,7 @@ import click
 from cute_logger.common.patterns import Patterns
 from cute_logger.common.units import approx_size, count_text
 
-from ..backup.location import location_at
+from ..backup.location import parse_location
 from ..history.catalog import COMMITS, HistoryError, catalogs_in
 from .backup.options import report_errors
 from .connect import async_command, connected_client, json_option, server_option
@@ -82,12 +82,12 @@ async def copy(
     copied all the same.
     """
     require_extra()
-    from ..history.copying import group_of, prepare_sources
+    from ..history.copying import group_name, prepare_sources
 
     results = []
     with report_errors():
-        target = location_at(location)
-        group = group or group_of(target)
+        target = parse_location(location)
+        group = group or group_name(target)
         async with connected_client(server) as client:
             sources = await prepare_sources(client, pattern, target, group)
             with progress("copied") as count_more:
@@ -195,7 +195,7 @@ def _print_generations(
     expired_before = 0 if expiry_ms is None else int(time.time() * 1000) - expiry_ms
     found, problems, patterns = [], [], Patterns(pattern)
     with report_errors():
-        location = location_at(url)
+        location = parse_location(url)
         catalogs = [each for each in catalogs_in(location, COMMITS) if patterns.match(each.name)]
         if not catalogs:
             raise HistoryError(f"{location.url} has no history of streams that match {pattern}")

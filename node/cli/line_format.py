@@ -20,7 +20,7 @@ import msgspec
 from ...client import Record
 from ...common.log_levels import normalized_level
 from ...common.where import FieldTerm, TermLiteral
-from .output import DIM, ColoredText, Paint, colorizer, escaped
+from .output import DIM, ColoredText, Paint, colorizer, escape_controls
 
 LEVEL_COLORS: Final = {
     "TRACE": DIM,
@@ -58,7 +58,7 @@ def _format_line(record: Record, paint: Paint, stream: str | None) -> str:
     head = [paint(_time_text(record.timestamp or 0), DIM)]
     if stream is not None:
         head.append(paint(f"[{stream}]", DIM))
-    fields = _fields_of(record.value)
+    fields = _parse_fields(record.value)
     if fields is None:
         value = record.value
         message = "(tombstone)" if value is None else value.decode(errors="backslashreplace")
@@ -73,27 +73,27 @@ def _format_line(record: Record, paint: Paint, stream: str | None) -> str:
             head.append(paint(service.text, _SERVICE_COLOR))
         found = fields.pop("message", None) or fields.pop("msg", None)
         message = "" if found is None else found.text
-    first, *below = _lines_of(message)
+    first, *below = _split_lines(message)
     if first:
-        head.append(escaped(first, kept="\t"))
+        head.append(escape_controls(first, kept="\t"))
     traceback, rest = fields.pop(_TRACEBACK, None), []
     for name, (text, is_text) in fields.items():
         if is_text and "\n" in text.rstrip():
-            below += [f"{name}:", *[f"  {each}" for each in _lines_of(text)]]
+            below += [f"{name}:", *[f"  {each}" for each in _split_lines(text)]]
             continue
         shown = str(filter_literal(text)) if is_text else text
-        rest.append(paint(str(FieldTerm(name, ())), DIM) + escaped(shown))
+        rest.append(paint(str(FieldTerm(name, ())), DIM) + escape_controls(shown))
     if traceback is not None and traceback.text:
-        below += _lines_of(traceback.text)
+        below += _split_lines(traceback.text)
     line = " ".join(head) + ("  " + " ".join(rest) if rest else "")
-    return "\n    ".join([line, *[escaped(each, kept="\t") for each in below]]) + "\n"
+    return "\n    ".join([line, *[escape_controls(each, kept="\t") for each in below]]) + "\n"
 
 
-def _lines_of(text: str) -> list[str]:
+def _split_lines(text: str) -> list[str]:
     return _LINE_BREAK.split(text.rstrip("\r\n"))
 
 
-def _fields_of(value: bytes | None) -> dict[str, TermLiteral] | None:
+def _parse_fields(value: bytes | None) -> dict[str, TermLiteral] | None:
     """Return a JSON object's members: strings decoded, and others as they are stored."""
     data = (value or b"").removeprefix(b"\xef\xbb\xbf").lstrip()
     if not data.startswith(b"{"):

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 import click
 
 from ...client.transport.endpoints import mask_passwords
-from ...common.plain_text import NotPlainText, plain
+from ...common.plain_text import NotPlainText, to_plain_text
 
 CHUNK_BYTES = 256 * 1024
 CHUNKS_AHEAD = 4
@@ -44,7 +44,7 @@ def open_input(file: str) -> Iterator[int]:
             os.close(descriptor)
 
 
-async def lines_of(
+async def read_lines(
     file: int,
     *,
     is_raw: bool = False,
@@ -55,14 +55,14 @@ async def lines_of(
     """Yield the lines of the descriptor `file` without their newline, as they arrive.
 
     Only b"\\n" ends a line; an unterminated last line also counts. Unless `is_raw`, the input is
-    decoded by `plain`, which fills `forms`. With `has_pauses`, an empty list signals a pause in the
-    input. Raises OSError, NotPlainText, and click.ClickException for a line longer than
-    `bytes_max`.
+    decoded by `to_plain_text`, which fills `forms`. With `has_pauses`, an empty list signals a
+    pause in the input. Raises OSError, NotPlainText, and click.ClickException for a line longer
+    than `bytes_max`.
     """
     rest: list[bytes] = []
     rest_bytes = 0
     count = 0
-    async for chunk in _chunks_of(file, is_raw, forms):
+    async for chunk in _read_chunks(file, is_raw, forms):
         *complete, tail = chunk.split(b"\n")
         if complete:
             complete[0] = b"".join([*rest, complete[0]])
@@ -79,7 +79,7 @@ async def lines_of(
         yield [last]
 
 
-async def _chunks_of(
+async def _read_chunks(
     file: int, is_raw: bool, forms: list[str] | None
 ) -> AsyncGenerator[bytes, None]:
     """Yield the chunks that a thread reads, at most a few ahead, and b"" when a pause begins.
@@ -92,7 +92,7 @@ async def _chunks_of(
     def read_chunks() -> Iterator[bytes | Exception | None]:
         read = iter(lambda: os.read(file, CHUNK_BYTES), b"")
         try:
-            yield from filter(None, read if is_raw else plain(read, forms))
+            yield from filter(None, read if is_raw else to_plain_text(read, forms))
             yield None
         except (OSError, NotPlainText) as error:
             yield error

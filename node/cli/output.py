@@ -28,7 +28,7 @@ _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """Characters that move the cursor, end a line, or change the text direction."""
 
 
-def escaped(text: str, *, kept: str = "") -> str:
+def escape_controls(text: str, *, kept: str = "") -> str:
     """Return `text` with its control characters JSON-escaped, except those in `kept`."""
     return _CONTROLS.sub(lambda it: it[0] if it[0] in kept else json.dumps(it[0])[1:-1], text)
 
@@ -45,9 +45,9 @@ DIM = "2"
 def colorizer() -> Paint:
     """Return the function that paints text for stdout: without colors, unless it is a terminal."""
     if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
-        return lambda text, _: escaped(text)
+        return lambda text, _: escape_controls(text)
     return lambda text, color: (
-        f"\x1b[{color}m{escaped(text)}\x1b[0m" if color and text else escaped(text)
+        f"\x1b[{color}m{escape_controls(text)}\x1b[0m" if color and text else escape_controls(text)
     )
 
 
@@ -62,7 +62,9 @@ class _EscapingStream(io.BufferedIOBase):
         if isinstance(data, ColoredText):
             self.terminal.write(data.decode().encode(encoding, "replace").decode(encoding))
         else:
-            self.terminal.write(escaped(str(data, encoding, "backslashreplace"), kept="\n\t"))
+            self.terminal.write(
+                escape_controls(str(data, encoding, "backslashreplace"), kept="\n\t")
+            )
         return len(data)
 
     def flush(self) -> None:
@@ -179,7 +181,7 @@ def human_readable(value: object) -> str:
 def _format_cell(value: object) -> str:
     if value is None:
         return "-"
-    return json.dumps(value) if isinstance(value, bool) else escaped(str(value))
+    return json.dumps(value) if isinstance(value, bool) else escape_controls(str(value))
 
 
 @contextmanager
@@ -241,7 +243,7 @@ class ByteBar:
         """Print a line on stdout; if stdout is a terminal, above the progress bar."""
         if self._shown is not None and sys.stdout.isatty():
             self._shown.console.print(
-                escaped(line, kept="\t"), markup=False, highlight=False, soft_wrap=True
+                escape_controls(line, kept="\t"), markup=False, highlight=False, soft_wrap=True
             )
         else:
             print(line, flush=True)

@@ -17,12 +17,12 @@ import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
-from .lines import lines_of, open_input
+from .lines import open_input, read_lines
 from .option_types import LocalPath
 from .output import Counter, print_json, progress
-from .transfer.fields import Fields
-from .transfer.line_records import LineRecords, separator_of
-from .transfer.rows import rows_of, rows_option
+from .transfer.fields import FieldExtractor
+from .transfer.line_records import LineRecords, parse_separator
+from .transfer.rows import open_rows, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
@@ -198,19 +198,19 @@ async def produce(
     if key_field is not None or time_field is not None:
         if key_sep is not None:
             raise click.UsageError("--key-field and --time-field cannot be used with --key-sep")
-        fields = Fields(key_field, time_field, is_rows=is_rows)
+        fields = FieldExtractor(key_field, time_field, is_rows=is_rows)
     check = None if fields is None else fields.record_of
     if values and (file != "-" or words or is_rows):
         raise click.UsageError("--value cannot be used with FILE, TEXT or --rows")
-    text = None if values else text_of(file, words, is_rows=is_rows)
+    text = None if values else argument_text(file, words, is_rows=is_rows)
     texts = values if text is None else (text,)
-    separator = None if key_sep is None else separator_of(key_sep)
+    separator = None if key_sep is None else parse_separator(key_sep)
     records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows or bool(values))
     tally = ProduceTotals(stream)
     async with connected_client(server) as client:
         with (
             nullcontext(-1) if texts else open_input(file) as descriptor,
-            rows_of(descriptor, check)
+            open_rows(descriptor, check)
             if is_rows and not texts
             else nullcontext(descriptor) as source,
             progress("produced") as count_more,
@@ -219,13 +219,13 @@ async def produce(
                 found = (
                     _argument_lines(texts)
                     if texts
-                    else lines_of(source, is_raw=is_raw, forms=records.forms)
+                    else read_lines(source, is_raw=is_raw, forms=records.forms)
                 )
                 async with aclosing(found) as lines:
                     if is_atomic:
                         receipt = await client.produce(
                             stream,
-                            records.of(await _collect_lines(lines)),
+                            records.convert(await _collect_lines(lines)),
                             if_offset=if_offset,
                             idempotency_key=idempotency_key,
                             compression=compression,
@@ -248,7 +248,7 @@ async def produce(
         raise tally.failure
 
 
-def text_of(file: str, words: Sequence[str], *, is_rows: bool = False) -> str | None:
+def argument_text(file: str, words: Sequence[str], *, is_rows: bool = False) -> str | None:
     """Return the arguments as the text of one record; None if they name a file or stdin.
 
     Notes the interpretation on stderr. Raises click.UsageError if the arguments are ambiguous.
@@ -296,7 +296,7 @@ async def _append_each(
     try:
         async with producer:
             async for some in lines:
-                if taken := records.of(some):
+                if taken := records.convert(some):
                     tally.wait_for(len(taken), await producer.send_many(taken))
                 count_more(len(taken), sum(map(len, some)))
                 tally.collect()

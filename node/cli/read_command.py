@@ -27,8 +27,8 @@ from ...common.units import MiB
 from .connect import async_command, connected_client, is_pattern, server_option, stream_argument
 from .filters import (
     Filters,
+    build_filters,
     filter_options,
-    filters_of,
     parse_terms,
     terms_argument,
     warn_of_scanned,
@@ -52,7 +52,7 @@ a note on stderr explains why. Nodes skip those unless times are out of order.
 """
 
 
-class Render(Protocol):
+class RecordFormatter(Protocol):
     def __call__(self, records: Iterable[Record], stream: str | None = None) -> bytes:
         """Format records as output lines. `stream` names their partition if there are several."""
 
@@ -77,7 +77,7 @@ async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str
     return [(name, name) for name in names] or [(stream, None)]
 
 
-FORMATS: dict[Format, Render] = {
+FORMATS: dict[Format, RecordFormatter] = {
     "value": _as_values,
     "json": _as_json,
     "line": as_lines,
@@ -168,7 +168,7 @@ async def read(
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
     groups = parse_terms(terms, is_text=is_text)
-    filters = filters_of(groups, level, contains, ignore_case=ignore_case, key=key)
+    filters = build_filters(groups, level, contains, ignore_case=ignore_case, key=key)
     output = Output(
         "json" if as_json else form, count_max, context_counts(**surrounding), is_reverse
     )
@@ -192,21 +192,21 @@ async def read(
             return
         end = stop or Position()
         ranges = {
-            told_as: await _range_of(client, name, start, end, filters, consistency)
+            told_as: await _resolve_range(client, name, start, end, filters, consistency)
             for name, told_as in await partitions_of(client, stream)
         }
         warn_per_partition(len(ranges), start, stop)
         read: ReadPages = partial(client.read_pages, consistency=consistency, **filters)
         is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
         if start.timestamp is not None and is_to_the_end:
-            read = partial(_without_older, read, start.timestamp)
+            read = partial(_read_pages_since, read, start.timestamp)
         else:
             read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
         if end.timestamp is not None:
             read = partial(_warn_of_long_search, client, read, end.timestamp)
         read = partial(pages_skipping_gaps, read) if skip_gaps else read
         if last is not None:
-            newest = await _newest(read, ranges, start.timestamp, last)
+            newest = await _newest_ranges(read, ranges, start.timestamp, last)
             found = _find_records(read, newest, None, count_max)
         else:
             found = _find_records(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
@@ -225,7 +225,7 @@ Ranges = Mapping[str | None, Range]
 Found = AsyncGenerator[tuple[str | None, list[Record]], None]
 
 
-async def _without_older(
+async def _read_pages_since(
     read: ReadPages, since: int, stream: str, start: int | None, stop: int | None, **options: Any
 ) -> AsyncGenerator[Page, None]:
     """Filter by time here while most records match, since stored batches are much faster.
@@ -283,7 +283,9 @@ def _find_records(
     return merge_by_time(partitions, is_reverse=is_reverse)
 
 
-async def _newest(read: ReadPages, ranges: Ranges, timestamp: int | None, count: int) -> Ranges:
+async def _newest_ranges(
+    read: ReadPages, ranges: Ranges, timestamp: int | None, count: int
+) -> Ranges:
     """Return, per partition, the offset range that holds its part of the `count` newest records."""
     newest: dict[str | None, Range] = {}
     async with aclosing(_find_records(read, ranges, timestamp, count, is_reverse=True)) as found:
@@ -338,7 +340,7 @@ class Output(NamedTuple):
         return count
 
 
-async def print_all(render: Render, found: Found, left: int | None = None) -> int:
+async def print_all(render: RecordFormatter, found: Found, left: int | None = None) -> int:
     """Print the records, `left` of them at most, and return how many there were."""
     count, is_read = 0, sys.stdout.isatty()
     with progress("read", is_wanted=not is_read) as count_more:
@@ -408,7 +410,7 @@ async def tail(
     """
     render = FORMATS["json" if as_json else form]
     groups = parse_terms(terms, is_text=is_text)
-    filters = filters_of(groups, level, contains, ignore_case=ignore_case, key=key)
+    filters = build_filters(groups, level, contains, ignore_case=ignore_case, key=key)
     on_gap: OnGap = "skip" if skip_gaps else "raise"
     since = None if last is not None else start.timestamp
     source = click.get_current_context().get_parameter_source("start")
@@ -446,7 +448,7 @@ async def tail(
             if last is not None:
                 whole = {told_as: Range(name, None, None) for name, told_as in names}
                 read = partial(client.read_pages, **filters)
-                newest = await _newest(read, whole, None, last)
+                newest = await _newest_ranges(read, whole, None, last)
                 if not follows:
                     await print_all(render, _find_records(read, newest, None, None))
                     return
@@ -497,13 +499,13 @@ async def _range_from(
     current high watermark; otherwise it is unbounded.
     """
     if start.timestamp is None:
-        first = await _offset_of(client, stream, start.offset, filters, pages_max=pages_max)
+        first = await _resolve_offset(client, stream, start.offset, filters, pages_max=pages_max)
         return Range(stream, first, None)
     end = (await client.stream(stream)).high_watermark
     return Range(stream, await client.offset_at(stream, start.timestamp), end)
 
 
-async def _range_of(
+async def _resolve_range(
     client: AsyncClient,
     stream: str,
     start: Position,
@@ -512,15 +514,15 @@ async def _range_of(
     consistency: str,
 ) -> Range:
     """Return the offset range to read. A bound that is given as a time is left as None."""
-    first = await _offset_of(client, stream, start.offset, filters, consistency)
-    end = await _offset_of(client, stream, stop.offset, filters, consistency)
+    first = await _resolve_offset(client, stream, start.offset, filters, consistency)
+    end = await _resolve_offset(client, stream, stop.offset, filters, consistency)
     if end is not None and end < 0:
         page = await client.read_page(stream, end, limit=1, consistency=consistency)
         end = page.records[0].offset if page.records else page.high_watermark
     return Range(stream, first, end)
 
 
-async def _offset_of(
+async def _resolve_offset(
     client: AsyncClient,
     stream: str,
     offset: int | None,

@@ -148,10 +148,10 @@ def rejoin_(path: str, discard: bool, target: str | None, as_json: bool) -> None
     saved: dict[str, int] = {}
 
     def save(folder: StoppedFolder, counts: Mapping[str, int]) -> None:
-        from .unshared_records import save_unshared
+        from .unshared_records import save_unshared_records
 
         assert target is not None
-        saved.update(save_unshared(folder, counts, target))
+        saved.update(save_unshared_records(folder, counts, target))
 
     try:
         done = rejoin(path, discards=discard, save=None if target is None else save)

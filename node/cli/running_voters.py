@@ -11,7 +11,7 @@ import click
 from ...replication.streams.inspection.survey import Survey
 from ...replication.transport.probe import ProbeResult, probe
 from ..addresses import Address
-from .connect import urls_of
+from .connect import server_urls
 from .health.views import fetch_views
 
 
@@ -72,7 +72,7 @@ async def _query_over_http(
     """Query the `--server` URLs over HTTP, and return the state of each old voter that responds."""
     addresses = {(node, f"{host}:{port}") for node, (host, port) in voters.items()}
     states = {}
-    for view in (await fetch_views(urls_of(server))).values():
+    for view in (await fetch_views(server_urls(server))).values():
         # The id alone proves nothing: unrelated clusters also have a node n1.
         if any(each.id == view.node and (each.id, each.raft) in addresses for each in view.nodes):
             if view.cluster_id not in (None, cluster_id) or view.fenced_by is not None:

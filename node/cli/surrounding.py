@@ -62,7 +62,7 @@ def context_counts(
     return ContextCounts(before or 0, after or 0, same)
 
 
-class Group(NamedTuple):
+class MatchGroup(NamedTuple):
     """A match with its surrounding records, less those that an earlier group had."""
 
     label: str | None
@@ -88,7 +88,7 @@ class ContextReader:
         count_max: int | None,
         *,
         is_reverse: bool,
-    ) -> AsyncGenerator[Group, None]:
+    ) -> AsyncGenerator[MatchGroup, None]:
         """Yield one group for each match, of `count_max` matches at most."""
         count = 0
         async with aclosing(found):
@@ -98,7 +98,7 @@ class ContextReader:
                     group = await self._build_group(part[0], match)
                     yield group._replace(records=group.records[::-1]) if is_reverse else group
 
-    async def _build_group(self, label: str | None, match: Record) -> Group:
+    async def _build_group(self, label: str | None, match: Record) -> MatchGroup:
         stream, (before, after, _) = label or match.stream or self._stream, self._around
         where = await self._same_field_filter(stream, match)
         # One more on each side shows whether the group touches the previous one.
@@ -116,10 +116,10 @@ class ContextReader:
         if len(self._shown) > _REMEMBERED_MAX:
             del self._shown[next(iter(self._shown))]
         if not (records := [each for each in records if each.offset not in shown]):
-            return Group(label, [], False)
+            return MatchGroup(label, [], False)
         is_apart = self._latest is not None and not (touches and key == self._latest)
         self._latest = key
-        return Group(label, records, is_apart)
+        return MatchGroup(label, records, is_apart)
 
     async def _read(
         self, stream: str, match: Record, where: str | None, order: str, limit: int
@@ -143,7 +143,7 @@ class ContextReader:
         if (name := self._around.same) is None:
             return None
         from ...storage.batches.record import StoredRecord
-        from ...storage.indexes.values import FALSE, NULL, NUMBER, TEXT, TRUE, source_of
+        from ...storage.indexes.values import FALSE, NULL, NUMBER, TEXT, TRUE, parse_source
 
         if stream not in self._sources:
             names = dict.fromkeys([stream.partition("@")[0], stream])
@@ -151,7 +151,7 @@ class ContextReader:
             self._sources[stream] = source_named(name, indexes)
         stored = StoredRecord(0, 0, match.key, match.value, match.headers)
         values = []
-        for rank, exact in source_of(self._sources[stream]).values(stored):
+        for rank, exact in parse_source(self._sources[stream]).values(stored):
             if rank == TEXT:
                 values.append(TermLiteral(exact.decode(errors="surrogateescape"), True))
             elif rank == NUMBER:

@@ -16,7 +16,7 @@ from ...common.units import parse_period_ms, parse_size
 from .connect import (
     FIRST_CONTACT_S,
     async_command,
-    client_of,
+    create_client,
     json_option,
     responding_client,
     server_option,
@@ -108,7 +108,7 @@ async def _allows_anonymous(server: str | None) -> bool:
     if not os.environ.pop("CUTE_TOKEN", None):
         return True  # the token was just created without one
     try:
-        async with client_of(TokenCalls, server) as client:
+        async with create_client(TokenCalls, server) as client:
             await client.cluster(timeout=FIRST_CONTACT_S)
     except CuteError:
         return False

@@ -18,7 +18,9 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from .log_command import exported_line
 
 
-def save_unshared(folder: StoppedFolder, counts: Mapping[str, int], target: str) -> dict[str, int]:
+def save_unshared_records(
+    folder: StoppedFolder, counts: Mapping[str, int], target: str
+) -> dict[str, int]:
     """Write a file per stream into the folder `target`; return the number of records by path.
 
     `counts` has the unshared offsets by partition. A file with other contents is never replaced:

@@ -26,7 +26,7 @@ from ...replication.errors import ReplicationError
 from ...replication.model.types import StreamInfo
 from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
-from ..requests.problems import Problem, problem_of
+from ..requests.problems import Problem, to_problem
 from ..requests.queries import INTEGER_MAX, ReadQuery
 from ..requests.reads.freshness import stream_or_catch_up, wait_for_index, wait_started
 from ..requests.reads.pages import Page, first_offset, read_page
@@ -179,7 +179,7 @@ class Subscriber:
         """Send the error as a problem and end, unless the subscriber has ended already."""
         if self._is_over:
             return
-        problem = problem_of(error, writes=False)
+        problem = to_problem(error, writes=False)
         if not isinstance(error, Problem | ReplicationError):
             logger.error("read for a FOLLOW request failed", exc_info=error)
         context = self._feeds.context

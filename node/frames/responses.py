@@ -75,7 +75,7 @@ def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes
         result.id,
         _partition_count(context, stream),
     )
-    return codec.page_of(head, (batch.data for batch in page.batches))
+    return codec.encode_page(head, (batch.data for batch in page.batches))
 
 
 def _node_progress(context: Context) -> tuple[str, str | None, int, int]:

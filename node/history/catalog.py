@@ -206,7 +206,7 @@ class Catalog:
                 copy.writelines(self.location.parts(file.name))
             except FileNotFoundError:
                 raise MissingFile(f"{file.name} is missing") from None
-            if checksum_of(copy) != file.checksum:
+            if file_checksum(copy) != file.checksum:
                 raise HistoryError(f"{file.name} is damaged: checksum mismatch")
         except BaseException:
             copy.close()
@@ -225,7 +225,7 @@ def _partition_of(path: str) -> int | None:
     return _parse_data_path(path)[0] if path.endswith(".parquet") else None
 
 
-def checksum_of(file: IO[bytes]) -> str:
+def file_checksum(file: IO[bytes]) -> str:
     file.seek(0)
     digest = xxhash.xxh3_128()
     while part := file.read(1 << 20):

@@ -51,7 +51,7 @@ class CopyResult:
     gaps: list[tuple[int, int]] = field(default_factory=list)
 
 
-def group_of(location: BackupLocation) -> str:
+def group_name(location: BackupLocation) -> str:
     """Return a location's own group, so that a trim for one keeps what another still needs."""
     return f"history-{xxhash.xxh32_hexdigest(location.url.encode())}"
 
@@ -98,7 +98,7 @@ async def copy(
         if await _is_idle(source, head, bounds):
             done.generation, done.end = generation, bounds.high_watermark
             break
-        draft, reason = await _next_draft(source, head, bounds)
+        draft, reason = await _next_empty_commit(source, head, bounds)
         is_changed = head is not None and (draft.generation, draft.last) != (generation, head.last)
         if (draft.start < stop or is_changed) and (reason is None or may_diverge):
             commit = await _fill_and_commit(source, head, draft, stop, progress)
@@ -134,7 +134,7 @@ async def _is_idle(source: Source, head: Commit | None, bounds: Page) -> bool:
     return await source.client.committed_offset(source.group, source.name) == end
 
 
-async def _next_draft(
+async def _next_empty_commit(
     source: Source, head: Commit | None, bounds: Page
 ) -> tuple[Commit, str | None]:
     """Return the next commit, still empty, and the reason if it starts a new generation."""

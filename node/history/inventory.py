@@ -40,7 +40,7 @@ class Generation:
         self.bytes += file.size
 
 
-def commits_of(catalog: Catalog) -> list[Commit]:
+def read_commits(catalog: Catalog) -> list[Commit]:
     """Return a partition's commits, ascending. Raises HistoryError if one between is missing."""
     head, numbers = catalog.head(), catalog.commit_numbers()
     if head is None:
@@ -58,7 +58,7 @@ def describe_generations(
     """Describe a partition. With `progress`, also read every file and compare its checksum."""
     # A copy may be running: a file is committed, then staged until it is published.
     unknown = set(catalog.data_files())
-    commits = commits_of(catalog)
+    commits = read_commits(catalog)
     staged, sizes = catalog.location.files(STAGED), catalog.data_files()
     found: dict[int, Generation] = {}
     for commit in commits:
@@ -117,7 +117,7 @@ def select_files(
     `skips_missing`, raises MissingFile, and HistoryError for a file whose commit is missing.
     """
     unknown = set(catalog.data_files())  # see `describe_generations`
-    found, commits, present = [], commits_of(catalog), catalog.data_files()
+    found, commits, present = [], read_commits(catalog), catalog.data_files()
     unknown -= {file.name for commit in commits for file in commit.files}
     if unknown and not skips_missing:
         raise HistoryError(f"{min(unknown)} belongs to no commit: --skip-gaps imports the rest")

@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 from cute_logger.client import Record
 from cute_logger.common.headers import HeadersView
 
-from .catalog import Catalog, DataFile, HistoryError, checksum_of
+from .catalog import Catalog, DataFile, HistoryError, file_checksum
 
 _HEADER = pa.struct([("name", pa.string()), ("value", pa.string()), ("value_bytes", pa.binary())])
 SCHEMA = pa.schema(
@@ -78,7 +78,7 @@ def _is_utf8(data: bytes) -> bool:
     return True
 
 
-def _table_of(records: Sequence[Record], partition: int, generation: int) -> Any:
+def _to_table(records: Sequence[Record], partition: int, generation: int) -> Any:
     key, key_bytes = _text_and_bytes([each.key for each in records])
     value, value_bytes = _text_and_bytes([each.value for each in records])
     lists = [
@@ -110,7 +110,7 @@ def _timestamps(table: Any) -> Any:
     return pc.coalesce(table["timestamp"].cast(pa.int64()), table["timestamp_ms"])
 
 
-def _records_of(batch: Any) -> list[Record]:
+def _to_records(batch: Any) -> list[Record]:
     key, value = (
         pc.coalesce(batch[name].cast(pa.binary()), batch[f"{name}_bytes"]).tolist()
         for name in ("key", "value")
@@ -153,7 +153,7 @@ class Writer(ExitStack):
 
     def add(self, records: Sequence[Record]) -> int:
         """Add records with ascending offsets; return their uncompressed size."""
-        self._buffer.append(_table_of(records, self._catalog.partition, self._generation))
+        self._buffer.append(_to_table(records, self._catalog.partition, self._generation))
         size: int = self._buffer[-1].nbytes
         self._buffered_bytes += size
         if self._buffered_bytes >= BUFFER_BYTES:
@@ -203,11 +203,13 @@ class Writer(ExitStack):
         for file in self._files.values():
             file.writer.close()
             size, span = file.content.tell(), (file.min_timestamp, file.max_timestamp)
-            files.append(DataFile(file.name, file.records, size, checksum_of(file.content), *span))
+            files.append(
+                DataFile(file.name, file.records, size, file_checksum(file.content), *span)
+            )
         return files, [file.content for file in self._files.values()]
 
 
-def records_in(contents: Sequence[IO[bytes]], start: int = 0) -> Iterator[list[Record]]:
+def read_records(contents: Sequence[IO[bytes]], start: int = 0) -> Iterator[list[Record]]:
     """Yield the records of one commit's files from offset `start` on, ascending.
 
     Only row groups that were written together overlap, and only those are in memory together.
@@ -231,7 +233,7 @@ def records_in(contents: Sequence[IO[bytes]], start: int = 0) -> Iterator[list[R
                 last = max(last, high)
             table = pa.concat_tables(tables).sort_by("offset") if tables[1:] else tables[0]
             table = table.slice(pc.sum(pc.less(table["offset"], start)).as_py())
-            yield from map(_records_of, table.to_batches(_DECODED_ROWS))
+            yield from map(_to_records, table.to_batches(_DECODED_ROWS))
     except (pa.ArrowException, OSError) as error:
         raise HistoryError(f"invalid Parquet file: {error}") from error
 
@@ -239,6 +241,6 @@ def records_in(contents: Sequence[IO[bytes]], start: int = 0) -> Iterator[list[R
 def read_published(
     catalog: Catalog, files: Sequence[DataFile], start: int = 0
 ) -> Iterator[list[Record]]:
-    """Download and check files of one commit; yield their records as `records_in` does."""
+    """Download and check files of one commit; yield their records as `read_records` does."""
     with ExitStack() as stack:
-        yield from records_in([stack.enter_context(catalog.download(f)) for f in files], start)
+        yield from read_records([stack.enter_context(catalog.download(f)) for f in files], start)

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from ...replication.errors import NoLeader, NotLeader
 from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log
-from ..requests.problems import Problem, problem_of
+from ..requests.problems import Problem, to_problem
 from ..requests.queries import WriteQuery
 from .forward import FORWARDED, NotConnected, ResponseLost, serve_on_leader
 from .origin import origin_of
@@ -23,7 +23,7 @@ _REFUSAL_S: Final = 1.0
 """Timeout for forwarding a refused request to the leader, which audits the refusal."""
 
 
-async def audited(
+async def handle_with_audit(
     request: Request,
     body: object,
     handle: Callable[[], Awaitable[web.StreamResponse]],
@@ -45,7 +45,7 @@ async def audited(
         raise  # another node handles and records it
     except Exception as error:
         await _record_event(
-            request, body, problem_of(error, writes=True).code, has_begun=noted_first
+            request, body, to_problem(error, writes=True).code, has_begun=noted_first
         )
         raise
     if response.status in audit_on:

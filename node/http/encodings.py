@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from ...common.plain_text import PIECE_BYTES, NotPlainText, unzipped
+from ...common.plain_text import PIECE_BYTES, NotPlainText, decompress_gzip
 from ...storage.batches.codec import ZSTD_WINDOW_LOG_MAX
 from ...storage.batches.compression import zstd
 from ..requests.problems import invalid
@@ -54,14 +54,14 @@ def _decompress_zstd(slices: Iterable[bytes]) -> Iterator[bytes]:
 
 
 DECODERS: Final[dict[str, Callable[[Iterable[bytes]], Iterator[bytes]]]] = {
-    "gzip": unzipped,
-    "x-gzip": unzipped,
+    "gzip": decompress_gzip,
+    "x-gzip": decompress_gzip,
     "deflate": _inflate,
     "zstd": _decompress_zstd,
 }
 
 
-def decompressed(encoding: str, slices: Iterable[bytes]) -> Iterator[bytes]:
+def decompress_slices(encoding: str, slices: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the pieces of a body; the caller limits their total size. Raises Problem."""
     try:
         for count, piece in enumerate(DECODERS[encoding](slices)):

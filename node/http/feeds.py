@@ -21,7 +21,7 @@ from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
-from ..requests.admission.time_slices import PAGE_US, Share, bytes_cost_us
+from ..requests.admission.time_slices import PAGE_US, CpuShare, bytes_cost_us
 from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 
@@ -99,7 +99,7 @@ class _Feed:
         self._context = context
         self._source = source
         self._heartbeat_s = heartbeat_s
-        self._share = Share()
+        self._share = CpuShare()
         self._seats: dict[FeedReader, None] = {}
         self._ahead: dict[int, list[FeedReader]] = {}
         """Readers that are ahead of the feed, by the position at which the feed starts serving

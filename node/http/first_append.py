@@ -11,7 +11,7 @@ from aiohttp import web
 from ...replication.errors import StreamExists, UnknownStream
 from ...replication.model.types import Append, Receipt
 from ..stream_settings import complete_stream_config
-from .audited import audited
+from .audited import handle_with_audit
 from .request import Request
 
 
@@ -39,6 +39,8 @@ async def create_missing(
         return web.Response(status=201 if is_new else 200)
 
     named = {} if "stream" in request.names else {"stream": stream}
-    response = await audited(request, {"create": 1, **named}, create, (201,), noted_first=False)
+    response = await handle_with_audit(
+        request, {"create": 1, **named}, create, (201,), noted_first=False
+    )
     assert isinstance(response, web.Response)
     return response

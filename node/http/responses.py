@@ -265,11 +265,11 @@ async def deliver_parts(
     await begin_stream(request, response)
     async with write_timeout(request):
         await response.write(b"")  # sends the headers, which aiohttp may have held back
-        await write_in_slices(response, *_send_gathered(request.transport, parts))
+        await write_in_slices(response, *_send_vectored(request.transport, parts))
         await response.write_eof()
 
 
-def _send_gathered(
+def _send_vectored(
     transport: asyncio.Transport | None, parts: Sequence[bytes | memoryview]
 ) -> Sequence[bytes | memoryview]:
     """Send the first `parts` in one system call, as far as the socket takes them; return the rest.
@@ -293,7 +293,7 @@ def _send_gathered(
 async def write_in_slices(response: web.StreamResponse, *parts: bytes | memoryview) -> None:
     """Write `parts` a piece at a time, so that a large body does not stall the event loop."""
     written = 0
-    for piece in _pieces_of(parts):
+    for piece in _split_for_writes(parts):
         if written >= _WHOLE_BYTES_MAX:
             written = 0
             await asyncio.sleep(0)  # a write does not wait while the client keeps up
@@ -301,7 +301,7 @@ async def write_in_slices(response: web.StreamResponse, *parts: bytes | memoryvi
         written += len(piece)
 
 
-def _pieces_of(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
+def _split_for_writes(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
     """Yield `parts` in pieces for one write each: small parts joined, and large ones sliced."""
     small: list[bytes | memoryview] = []
     size = 0

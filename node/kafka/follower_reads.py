@@ -95,7 +95,7 @@ class FollowerReads:
         is_cut_off = status.lag_ms >= CUT_OFF_MS or not status.is_member
         return status.leader_id or (self._confirmed_by if is_cut_off else None)
 
-    def is_target(self, rack: str) -> bool:
+    def serves_rack(self, rack: str) -> bool:
         """Return whether this node, as a follower, is one for the consumers of `rack`."""
         status = self._context.live_replica().status
         return rack == status.rack and status.is_member and not status.is_drained

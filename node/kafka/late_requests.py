@@ -146,7 +146,7 @@ class LateRequestTracker:
             producer.awaits_offsets = False
             producer.current.pop(Channel.OFFSETS, None)
 
-    def remember_unrecorded(
+    def track_unrecorded_refusal(
         self, holder: Holder, batch: tuple[str, int], origin: ConnectionAge
     ) -> None:
         """Remember a refusal that could not be recorded; `batch` is the stream and sequence."""

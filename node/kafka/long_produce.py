@@ -30,7 +30,7 @@ _WINDOW_BYTES: Final = 64 * KiB
 class LongProduce:
     """A parser that splits an oversized Produce into sub-requests, and merges their responses.
 
-    `next_size` and `request_of` must be called alternately, and `respond` once for each small
+    `next_size` and `build_request` must be called alternately, and `respond` once for each small
     request, in order. The limits on array elements and on field bytes apply to the whole request.
     """
 
@@ -53,7 +53,7 @@ class LongProduce:
         self._names_left = NAMED_MAX
 
     def next_size(self, received: ReceiveBuffer) -> int | None:
-        """Consume the fields before the next batch; return the bytes to pass to `request_of`.
+        """Consume the fields before the next batch; return the bytes to pass to `build_request`.
 
         Returns None until the fields have arrived. Raises MalformedRequest.
         """
@@ -112,7 +112,7 @@ class LongProduce:
         self._members_left -= count
         return count
 
-    def request_of(self, records: bytes) -> Request:
+    def build_request(self, records: bytes) -> Request:
         """Build the sub-request for `records`, whose size `next_size` returned."""
         assert self._head is not None
         self.left -= len(records)

@@ -159,9 +159,9 @@ class ReplicatedTransactions:
             yield
         except TransactionEnded as failed:
             raise Refusal(cast("int", failed.facts["error"]), failed.detail) from None
-        self._forget_unlogged(holder, parts)
+        self._forget_unrecorded_refusals(holder, parts)
 
-    def _keep_unlogged(self, holder: Holder, parts: list[WriteId]) -> None:
+    def _track_unrecorded_refusals(self, holder: Holder, parts: list[WriteId]) -> None:
         if holder not in self._unlogged and len(self._unlogged) >= PRODUCERS_MAX:
             knows = self._open_transactions.knows
             self._unlogged = {each: kept for each, kept in self._unlogged.items() if knows(each)}
@@ -170,7 +170,7 @@ class ReplicatedTransactions:
             if len(unlogged) <= REFUSED_MAX:
                 unlogged.add(part)
 
-    def _forget_unlogged(self, holder: Holder, parts: list[WriteId]) -> None:
+    def _forget_unrecorded_refusals(self, holder: Holder, parts: list[WriteId]) -> None:
         unlogged = self._unlogged.get(holder)
         # Beyond the limit some were not kept, so the transaction has to fail.
         if unlogged is not None and len(unlogged) <= REFUSED_MAX:
@@ -190,12 +190,12 @@ class ReplicatedTransactions:
         if self._has_ended(holder):
             return
         if self._context.live_replica().status.is_leader:  # a follower never sees the retry
-            self._keep_unlogged(holder, parts)
+            self._track_unrecorded_refusals(holder, parts)
         error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
         await self._open_transactions.refuse(
             holder, parts, error, is_final=is_final, timeout_s=timeout_s
         )
-        self._forget_unlogged(holder, parts)
+        self._forget_unrecorded_refusals(holder, parts)
         # This batch was in flight after one that was permanently refused. librdkafka would keep it
         # for a retry, and block in the commit until its timeout, a minute by default.
         if refusal.number == OUT_OF_ORDER_SEQUENCE and (

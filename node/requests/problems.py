@@ -318,7 +318,7 @@ class Problem(Exception):
     """An error to be sent to the client; `facts` become extra fields of the response."""
 
     def __init__(self, code: str, detail: str, **facts: object) -> None:
-        detail = _encodable(detail)
+        detail = _escape_surrogates(detail)
         if len(detail) > DETAIL_CHARS_MAX:
             detail = detail[: DETAIL_CHARS_MAX - 1] + "…"
         super().__init__(detail)
@@ -335,15 +335,17 @@ class Problem(Exception):
 
 def invalid(field: str, detail: str, **facts: object) -> Problem:
     """Return an `invalid_request` Problem for `field`, spelled as in the request."""
-    return Problem("invalid_request", f"{field}: {detail}", field=_encodable(field), **facts)
+    return Problem(
+        "invalid_request", f"{field}: {detail}", field=_escape_surrogates(field), **facts
+    )
 
 
-def _encodable(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     """Escape the surrogates that stand for a request's bytes that are not UTF-8."""
     return text.encode(errors="backslashreplace").decode()
 
 
-def problem_of(error: Exception, *, writes: bool) -> Problem:
+def to_problem(error: Exception, *, writes: bool) -> Problem:
     """Return the problem that the client gets for `error`."""
     if isinstance(error, Problem):
         return error

@@ -12,8 +12,15 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ...common.contains import Contains, contains_filter
 from ...common.moments import is_time_not_offset
-from ...common.where import WHERE_CHARS_MAX, Groups, level_term, names_of, parse_where, source_named
-from ...storage.indexes.values import source_of
+from ...common.where import (
+    WHERE_CHARS_MAX,
+    Groups,
+    field_names,
+    level_term,
+    parse_where,
+    source_named,
+)
+from ...storage.indexes.values import parse_source
 from .problems import invalid
 
 INTEGER_MAX: Final = 2**63 - 1
@@ -48,7 +55,7 @@ def field_filter(where: str | UnsetType, level: str | UnsetType) -> Groups | Non
         groups = parse_where(where or "")
     except ValueError as error:
         raise invalid("where", str(error)) from error
-    for name in names_of(groups):
+    for name in field_names(groups):
         check_field_name("where", name)
     try:
         return groups if level is UNSET else tuple((*each, level_term(level)) for each in groups)
@@ -61,7 +68,7 @@ def check_field_name(parameter: str, name: str) -> str:
     try:
         if not 0 < len(name.encode()) <= WHERE_CHARS_MAX:
             raise ValueError(f"expected a name of 1 to {WHERE_CHARS_MAX} bytes")
-        source_of(source_named(name, {}))
+        parse_source(source_named(name, {}))
     except ValueError as error:
         raise invalid(parameter, f"{error}; got {name!r:.80}") from error
     return name

@@ -62,7 +62,7 @@ def parse_items(items: Items, field: str) -> AskedItems:
     """Validate the query in the body's `field`; convert it for the replica. Raises Problem."""
     check_size([items], field)
     return [
-        [_term_of(term, f"{field}[{number}][{nth}]") for nth, term in enumerate(item)]
+        [_convert_term(term, f"{field}[{number}][{nth}]") for nth, term in enumerate(item)]
         for number, item in enumerate(items)
     ]
 
@@ -76,7 +76,7 @@ def check_size(queries: Iterable[Items], field: str) -> None:
             raise invalid(field, f"expected at most {VALUES_IN_ALL_MAX} values in total")
 
 
-def _term_of(term: Term, field: str) -> RequestedTerm:
+def _convert_term(term: Term, field: str) -> RequestedTerm:
     if (term.eq is UNSET) == (term.among is UNSET):
         raise invalid(f"{field}.eq", "specify exactly one of eq and in")
     given = [term.eq] if term.eq is not UNSET else term.among or []

@@ -79,7 +79,7 @@ class Decoder:
             self._inline_weight = weight
             await asyncio.sleep(0)
 
-    async def unpacked(self, batch: Batch) -> Buffer:
+    async def decompress(self, batch: Batch) -> Buffer:
         """Return the batch's decompressed body. Raises CorruptBatch."""
         if batch.codec != CODEC_KAFKA:
             with suppress(UnpacksTooLarge):
@@ -88,7 +88,7 @@ class Decoder:
             return await self.run(batch_weight(batch), batch.unpacked)
         return await self.run(HEAVY, batch.unpacked)
 
-    async def matching(
+    async def matching_records(
         self, batch: Batch, wanted: Query, pause: Callable[[], Awaitable[object]]
     ) -> tuple[list[StoredRecord], int]:
         """Return the batch's records that pass a filter, and its decompressed size in bytes.
@@ -97,9 +97,9 @@ class Decoder:
         """
         if wanted.contains is not None:
             records, size = await self._records_containing(batch, wanted.contains)
-            return await self.filtered(records, wanted) if wanted.sieve else records, size
+            return await self.filter_records(records, wanted) if wanted.sieve else records, size
         assert wanted.sieve is not None
-        body = await self.unpacked(batch)
+        body = await self.decompress(batch)
         offsets, rows = await self.run(len(body), partial(batch.rows, body))
         records = []
         for part in split_into_steps(range(len(rows)), len(body) / max(1, len(rows))):
@@ -110,7 +110,9 @@ class Decoder:
                 records += await self.run(size, partial(sift, _SLOW_BYTES))
             except TooSlow:
                 records += await self.run(HEAVY, sift)
-        return records if wanted.sieve.is_exact else await self.filtered(records, wanted), len(body)
+        return records if wanted.sieve.is_exact else await self.filter_records(
+            records, wanted
+        ), len(body)
 
     async def _records_containing(
         self, batch: Batch, contains: Contains
@@ -126,7 +128,9 @@ class Decoder:
         weight += _CANDIDATE_WEIGHT * len(scan.candidates)
         return await self.run(weight, scan.records), scan.size
 
-    async def filtered(self, records: list[StoredRecord], wanted: Query) -> list[StoredRecord]:
+    async def filter_records(
+        self, records: list[StoredRecord], wanted: Query
+    ) -> list[StoredRecord]:
         """Return those of the decoded `records` that pass a filter. Raises Unreadable."""
         weight = sum([_CANDIDATE_WEIGHT + len(each.value or b"") for each in records])
         if wanted.sieve is not None:

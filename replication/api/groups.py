@@ -44,12 +44,12 @@ from ..state.global_order.positions import with_lag
 from ..state.groups import describe, unknown_group
 from ..state.level_checks import check_level
 from ..state.machine import StateMachine
-from ..state.positions import Position, rows_of
+from ..state.positions import Position, to_rows
 from ..state.stream import Stream, stream_number
 from ..streams.global_order.order import check_order_level
 from .pattern_groups import PatternGroups
 from .reads import Reads
-from .writes import Writes, batch_of, check_kafka_level
+from .writes import Writes, build_append_command, check_kafka_level
 
 AT_A_TIME = 2_000
 """Number of group positions processed between two yields to the event loop."""
@@ -85,7 +85,7 @@ class Groups:
         await self.on_patterns.refresh()
         kafka_groups = self._machine.group_metadata.by_group  # also those without a commit
         found: dict[str, list[tuple[str, Position]]] = {name: [] for name in kafka_groups}
-        rows = rows_of(self._machine.groups.position_table.dump())
+        rows = to_rows(self._machine.groups.position_table.dump())
         while some := list(islice(rows, AT_A_TIME)):
             for group, stream, position in some:
                 found.setdefault(group, []).append((stream, position))
@@ -155,7 +155,7 @@ class Groups:
         BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records);
         StaleMember for a `committer`, which is checked from feature level 6 on.
         """
-        command = replace(self.command_of(commit), committer=committer)
+        command = replace(self.build_commit_command(commit), committer=committer)
         return self._with_lag(cast("CommitReceipt", await self._writes.call(command, timeout_s)))
 
     def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
@@ -164,7 +164,7 @@ class Groups:
         return with_lag(receipt, self._reads.order.last_index)
 
     @property
-    def keeps_negative_offsets(self) -> bool:
+    def stores_negative_offsets(self) -> bool:
         return self._machine.feature_level >= levels.NEGATIVE_OFFSETS
 
     async def acquire_lease(
@@ -216,8 +216,8 @@ class Groups:
         ):
             check_kafka_level(self._machine)
         now_ms = self._writes.wall_ms()
-        appends = [batch_of(append, now_ms, None) for append in transaction.appends]
-        commits = [self.command_of(commit) for commit in transaction.commits]
+        appends = [build_append_command(append, now_ms, None) for append in transaction.appends]
+        commits = [self.build_commit_command(commit) for commit in transaction.commits]
         command = Transact(
             appends,
             commits,
@@ -238,7 +238,7 @@ class Groups:
             return dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
         return receipt
 
-    def command_of(self, commit: OffsetCommit) -> CommitOffset:
+    def build_commit_command(self, commit: OffsetCommit) -> CommitOffset:
         """Build the `CommitOffset` command for a commit request.
 
         Below feature level 2 apply does not check the stream id, so StreamReplaced is raised here.
@@ -253,7 +253,7 @@ class Groups:
             stream_id = stream_number(commit.stream_id, self._machine.cluster_id)
         elif commit.stream_id is not None:
             self._reads.find(commit.stream, commit.stream_id)
-        if commit.offset < 0 and not (commit.may_be_ahead and self.keeps_negative_offsets):
+        if commit.offset < 0 and not (commit.may_be_ahead and self.stores_negative_offsets):
             raise InvalidRequest(f"offset {commit.offset} is negative", field="offset")
         now_ms = self._writes.wall_ms()
         if commit.metadata or commit.leader_epoch is not None or commit.may_be_ahead:

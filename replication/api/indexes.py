@@ -15,11 +15,11 @@ from ..state.commands import CreateIndex, DropIndex
 from ..state.index_definitions import IndexInfo, refusal_to_replace
 from ..state.stream import Stream
 from ..streams.indexes.indexer import Indexer
-from ..streams.indexes.tree_content import find_source
-from ..streams.search.cursors import unpack_cursor
+from ..streams.indexes.tree_content import value_extractor
+from ..streams.search.cursors import decode_cursor
 from ..streams.search.parts import FilterCounts, Page
 from ..streams.search.query_pages import QueryRequest, query_page
-from ..streams.search.searches import definition_of, index_on, require_live_record
+from ..streams.search.searches import index_definition, index_on, require_live_record
 from ..streams.search.tally import CountingPage, Counts
 from ..streams.search.terms import SearchRequest, Terms
 from .conditions import check_query_level
@@ -105,7 +105,7 @@ class Indexes:
         if not replaces and (refusal := refusal_to_replace(stream, name, known, on)) is not None:
             raise refusal
         # An older leader would find nothing in it, and let every condition hold.
-        if find_source(on).is_array and (known is None or known.on != on):
+        if value_extractor(on).is_array and (known is None or known.on != on):
             check_query_level(self._engine.machine)
         command = CreateIndex(stream, name, kind, on, self._writes.wall_ms(), replaces)
         definition, created = await self._writes.call(command, timeout_s)
@@ -147,7 +147,7 @@ class Indexes:
     @staticmethod
     def cursor_index(cursor: str) -> int:
         """Return the Raft index that a node must apply to resume at `cursor`. Raises BadSearch."""
-        return unpack_cursor(cursor).applied_index
+        return decode_cursor(cursor).applied_index
 
     async def search(
         self,
@@ -182,7 +182,7 @@ class Indexes:
                 topic=first,
             )
         except NotReady:
-            if (used := definition_of(found, index, first)) in found.indexes.values():
+            if (used := index_definition(found, index, first)) in found.indexes.values():
                 raise
             raise BadSearch(
                 f"index: {stream} has no btree index on {used.on}, and too many records to sort"
@@ -201,7 +201,7 @@ class Indexes:
             applied_index,
             core.term(),
             lag_ms(core),
-            Terms(asked, find_source(info.on)).types(),
+            Terms(asked, value_extractor(info.on)).types(),
         )
 
     async def query(
@@ -231,7 +231,7 @@ class Indexes:
         page = Page(limit, bytes_max)
         if asked.count is not None:
             step_ms, by = asked.count
-            page = CountingPage(step_ms, None if by is None else find_source(sources[by]))
+            page = CountingPage(step_ms, None if by is None else value_extractor(sources[by]))
         older_until = (
             self._reads.lower_bound_for_time if asked.is_descending else self._reads.find_timestamp
         )
@@ -271,7 +271,7 @@ class Indexes:
         """Describe the index that a search uses; one that the partition lacks covers nothing."""
         if topic is None:
             return self.info(stream.name, index)
-        used = definition_of(stream, index, topic)
+        used = index_definition(stream, index, topic)
         name = next((name for name, each in stream.indexes.items() if each == used), index)
         return self._indexer.describe(stream.name, name, used)
 

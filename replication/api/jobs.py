@@ -35,7 +35,7 @@ from ..engine.matching import INLINE_BYTES, small_body
 from ..errors import OffsetTrimmed, OutcomeUnknown, Refused, ReplicationError, unknown_stream
 from ..model.derived_work import reporting_errors
 from ..model.open_jobs import JobInfo
-from ..model.types import CommitReceipt, JobsWork, LeasedJobs, OffsetCommit, TakenJobs
+from ..model.types import CommitReceipt, LeasedJobs, OffsetCommit, TakenJobs, WorkerRequest
 from ..state.commands import (
     AppendBatch,
     Command,
@@ -75,7 +75,7 @@ OfferRows: TypeAlias = list[tuple[int, int, int]]
 class _IdleWorker:
     """A worker's request that waits for a job."""
 
-    def __init__(self, work: JobsWork) -> None:
+    def __init__(self, work: WorkerRequest) -> None:
         self.work = work
         self.woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.outcome: asyncio.Future[TakenJobs | ReplicationError] | None = None
@@ -121,7 +121,7 @@ class Jobs:
         self._engine, self._machine, self._clocks = engine, engine.machine, engine.clocks
         self._dispatchers, self._awaited = {}, {}
 
-    def keep_dead_letters(self, stream: str, for_ms: int) -> None:
+    def retain_dead_letter_stream(self, stream: str, for_ms: int) -> None:
         """Keep `delete.idle.ms` from deleting a stream that a worker may need within `for_ms`."""
         self._engine.background.idle_deletions.record_use(stream, for_ms)
 
@@ -211,17 +211,19 @@ class Jobs:
             )
             self._machine.groups.jobs.removed.report_to_both(removed)
 
-    def take_removed(self, group: str, stream: str) -> list[RemovedJobs]:
+    def take_removal_reports(self, group: str, stream: str) -> list[RemovedJobs]:
         """Return the reports of trimmed or compacted jobs that no worker of the group has received.
 
         Each report is returned only once.
         """
         return self._machine.groups.jobs.removed.take_for_workers(group, stream)
 
-    async def work(self, work: JobsWork, *, wait_s: float, timeout_s: float) -> TakenJobs:
+    async def report_and_take(
+        self, work: WorkerRequest, *, wait_s: float, timeout_s: float
+    ) -> TakenJobs:
         """Record a worker's report and assign it jobs, waiting up to `wait_s` for one.
 
-        Does not wait while `take_removed` has something to return.
+        Does not wait while `take_removal_reports` has something to return.
 
         Raises UnknownStream; LeaseLost while a consumer holds the lease; NotReady while a member
         runs an older build; and what `Writes` raises.
@@ -287,7 +289,7 @@ class Jobs:
         return receipt
 
     @contextmanager
-    def _use_dispatcher(self, work: JobsWork) -> Iterator[_Dispatcher]:
+    def _use_dispatcher(self, work: WorkerRequest) -> Iterator[_Dispatcher]:
         key = work.group, work.stream
         dispatcher = self._dispatchers.setdefault(key, _Dispatcher())
         dispatcher.users += 1
@@ -298,15 +300,15 @@ class Jobs:
             if not dispatcher.users and self._dispatchers.get(key) is dispatcher:
                 del self._dispatchers[key]
 
-    def _find_queue(self, work: JobsWork) -> JobQueue | None:
+    def _find_queue(self, work: WorkerRequest) -> JobQueue | None:
         return self._machine.groups.jobs.find(work.group, work.stream)
 
-    def _has_trimmed_jobs(self, work: JobsWork, stream: Stream) -> bool:
+    def _has_trimmed_jobs(self, work: WorkerRequest, stream: Stream) -> bool:
         queue = self._find_queue(work)
         return queue is not None and queue.done_to < stream.log_start_offset
 
     async def _propose(
-        self, dispatcher: _Dispatcher, work: JobsWork, timeout_s: float
+        self, dispatcher: _Dispatcher, work: WorkerRequest, timeout_s: float
     ) -> TakenJobs:
         dispatcher.asked += work.take
         try:
@@ -314,7 +316,7 @@ class Jobs:
         finally:
             dispatcher.asked -= work.take
 
-    def _build_command(self, work: JobsWork) -> WorkJobs:
+    def _build_command(self, work: WorkerRequest) -> WorkJobs:
         return WorkJobs(
             work.group,
             work.stream,
@@ -328,7 +330,7 @@ class Jobs:
             *((list(work.begun), work.is_ahead) if self._has_suspects() else ()),
         )
 
-    def _empty_result(self, work: JobsWork, lost: list[int]) -> TakenJobs:
+    def _empty_result(self, work: WorkerRequest, lost: list[int]) -> TakenJobs:
         position = self._machine.groups.find(work.group, work.stream)
         offset = position.offset if position is not None else None
         index, term = self._machine.applied_index, self._machine.applied_term
@@ -341,7 +343,7 @@ class Jobs:
         return self._machine.feature_level >= levels.JOB_SUSPECTS
 
     async def _wait(
-        self, dispatcher: _Dispatcher, work: JobsWork, left_s: float, timeout_s: float
+        self, dispatcher: _Dispatcher, work: WorkerRequest, left_s: float, timeout_s: float
     ) -> TakenJobs | None:
         """Wait until a job may be free for the worker, for `left_s` at most.
 
@@ -366,7 +368,7 @@ class Jobs:
         return outcome if outcome.jobs else None
 
     @contextmanager
-    def _register_idle(self, dispatcher: _Dispatcher, work: JobsWork) -> Iterator[_IdleWorker]:
+    def _register_idle(self, dispatcher: _Dispatcher, work: WorkerRequest) -> Iterator[_IdleWorker]:
         """Let the entries that are proposed during the block assign jobs to the worker."""
         idle, awaited, batcher = _IdleWorker(work), self._awaited, self._engine.batcher
         if not work.take or self._machine.feature_level < levels.JOBS_WITH_APPEND:
@@ -452,7 +454,7 @@ class Jobs:
         if not workers or dispatcher.lock.locked():
             return []
         work, start, end = workers[0].work, rows[0][0], rows[-1][0] + 1
-        is_next = start == max(dispatcher.offered_to, self._first_unoffered(work, stream))
+        is_next = start == max(dispatcher.offered_to, self._next_offset_to_offer(work, stream))
         if not is_next or self._offer_capacity(dispatcher, work) < len(rows):
             return []
         now = self._writes.wall_ms()
@@ -478,14 +480,16 @@ class Jobs:
             for idle, each in requests.items()
         ]
 
-    def _offer_capacity(self, dispatcher: _Dispatcher, work: JobsWork) -> int:
+    def _offer_capacity(self, dispatcher: _Dispatcher, work: WorkerRequest) -> int:
         """Return how many more records may be offered to the group."""
         if (queue := self._find_queue(work)) is None:
             return AHEAD_MAX
-        room = self._machine.groups.jobs.room(queue, self._machine.feature_level)
+        room = self._machine.groups.jobs.free_capacity(queue, self._machine.feature_level)
         return room - dispatcher.offered
 
-    async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
+    async def _read_ahead(
+        self, dispatcher: _Dispatcher, work: WorkerRequest, stream: Stream
+    ) -> bool:
         """Offer more records as jobs if too few are unassigned; return whether one is available."""
         async with dispatcher.lock:
             while True:
@@ -495,7 +499,7 @@ class Jobs:
                     - dispatcher.asked
                     + (queue.free_count if queue is not None else 0)
                 )
-                start = max(dispatcher.offered_to, self._first_unoffered(work, stream))
+                start = max(dispatcher.offered_to, self._next_offset_to_offer(work, stream))
                 room = self._offer_capacity(dispatcher, work)
                 if free >= work.take or start >= stream.next_offset or room <= 0:
                     return free > 0 or (not dispatcher.asked and self._is_due(queue))
@@ -507,7 +511,7 @@ class Jobs:
         free_at = queue.free_at() if queue is not None else None
         return free_at is not None and free_at + TICK_S * 1000 <= self._lease_clock_ms()
 
-    def _first_unoffered(self, work: JobsWork, stream: Stream) -> int:
+    def _next_offset_to_offer(self, work: WorkerRequest, stream: Stream) -> int:
         """Return the first offset that was not offered to the group yet."""
         queue = self._find_queue(work)
         position = self._machine.groups.find(work.group, work.stream)
@@ -515,7 +519,7 @@ class Jobs:
         return max(read_to or 0, stream.log_start_offset)
 
     async def _offer(
-        self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream, start: int, count: int
+        self, dispatcher: _Dispatcher, work: WorkerRequest, stream: Stream, start: int, count: int
     ) -> None:
         """Read up to `count` records from offset `start` on, and submit them in an `OfferJobs`.
 
@@ -593,11 +597,11 @@ def _make_work_command(dispatcher: _Dispatcher, idle: _IdleWorker) -> OnOutcome:
     idle.woken.set_result(None)
     dispatcher.asked += idle.work.take
 
-    def applied(result: Any) -> None:
+    def on_applied(result: Any) -> None:
         dispatcher.asked -= idle.work.take
         resolve(outcome, result)
 
-    return applied
+    return on_applied
 
 
 def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:
@@ -622,7 +626,7 @@ def _sized_records(batch: Batch, offsets: Sequence[int]) -> list[tuple[StoredRec
     return [(record, size_of(record)) for record in batch.records_at(offsets)]
 
 
-def without_report(work: JobsWork) -> JobsWork:
+def without_report(work: WorkerRequest) -> WorkerRequest:
     """Return a worker's request for jobs without its job states, once those are recorded."""
     return dataclasses.replace(work, done=[], kept=[], returned=[], begun=[])
 

@@ -14,14 +14,14 @@ from ..state.machine import StateMachine
 _RECENT_MS: Final = 600_000
 
 
-class Use(NamedTuple):
+class Usage(NamedTuple):
     used: int
     owner: Owner = MappingProxyType({})
     most: int | None = None
     """The limit that applies to this stream, if it overrides the default in `LIMITS`."""
 
 
-def uses(machine: StateMachine) -> Iterator[LimitUse]:
+def limit_usage(machine: StateMachine) -> Iterator[LimitUse]:
     """Yield the use of every limit. The cost is linear in streams and producers only."""
     for name, limit in LIMITS.items():
         use = _USES[name](machine)
@@ -43,39 +43,41 @@ def _recent_count(count: int, oldest_at: int, machine: StateMachine) -> int:
     return count * _RECENT_MS // max(_RECENT_MS, machine.log_time - oldest_at)
 
 
-def _positions_use(machine: StateMachine) -> Use | None:
+def _positions_use(machine: StateMachine) -> Usage | None:
     count, stream = machine.groups.position_table.fullest_stream()
-    return Use(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
+    return (
+        Usage(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
+    )
 
 
-def _kafka_transaction_use(machine: StateMachine) -> Use:
+def _kafka_transaction_use(machine: StateMachine) -> Usage:
     opened = machine.open_transactions.by_producer.values()
     sizes = ((each.size + each.staged_bytes, each.producer_id) for each in opened)
     size, producer_id = max(sizes, default=(0, 0))
-    return Use(size, {"producer": str(producer_id)})
+    return Usage(size, {"producer": str(producer_id)})
 
 
-def _open_jobs_use(machine: StateMachine) -> Use:
+def _open_jobs_use(machine: StateMachine) -> Usage:
     count, (group, stream) = machine.groups.jobs.fullest_queue()
-    return Use(count, {"group": group, "stream": stream})
+    return Usage(count, {"group": group, "stream": stream})
 
 
-def _partitions_use(machine: StateMachine) -> Use:
+def _partitions_use(machine: StateMachine) -> Usage:
     last = max(
         (split_partition(name)[::-1] for name in machine.streams if "@" in name), default=None
     )
-    return Use(0) if last is None else Use(last[0] + 1, {"stream": last[1]})
+    return Usage(0) if last is None else Usage(last[0] + 1, {"stream": last[1]})
 
 
-def _indexes_use(machine: StateMachine) -> Use:
+def _indexes_use(machine: StateMachine) -> Usage:
     counts = ((len(each.indexes), name) for name, each in machine.streams.items())
     count, stream = max(counts, default=(0, ""))
-    return Use(count, {"stream": stream})
+    return Usage(count, {"stream": stream})
 
 
-def _idempotency_keys_use(machine: StateMachine) -> Use:
+def _idempotency_keys_use(machine: StateMachine) -> Usage:
     uses = (
-        Use(
+        Usage(
             _recent_count(len(each.keys), each.keys.oldest_at, machine),
             {"stream": name},
             each.keys.entries_max,
@@ -83,39 +85,41 @@ def _idempotency_keys_use(machine: StateMachine) -> Use:
         for name, each in machine.streams.items()
         if len(each.keys)
     )
-    return max(uses, key=lambda use: use.used / (use.most or 1), default=Use(0))
+    return max(uses, key=lambda use: use.used / (use.most or 1), default=Usage(0))
 
 
-def _producers_use(machine: StateMachine) -> Use:
-    return Use(_recent_count(len(machine.producers), machine.producers.oldest_at, machine))
+def _producers_use(machine: StateMachine) -> Usage:
+    return Usage(_recent_count(len(machine.producers), machine.producers.oldest_at, machine))
 
 
-def _producer_streams_use(machine: StateMachine) -> Use:
+def _producer_streams_use(machine: StateMachine) -> Usage:
     count, producer_id = machine.producers.most_streams()
-    return Use(count, {"producer": str(producer_id)})
+    return Usage(count, {"producer": str(producer_id)})
 
 
-def _producer_streams_in_all(machine: StateMachine) -> Use | None:
+def _producer_streams_in_all(machine: StateMachine) -> Usage | None:
     used = _recent_count(machine.producers.pair_count, machine.producers.oldest_at, machine)
-    return Use(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
+    return Usage(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
-def _transactions_use(machine: StateMachine) -> Use:
-    return Use(_recent_count(machine.transactions.weight, machine.transactions.oldest_at, machine))
+def _transactions_use(machine: StateMachine) -> Usage:
+    return Usage(
+        _recent_count(machine.transactions.weight, machine.transactions.oldest_at, machine)
+    )
 
 
-_USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
-    "streams": lambda machine: Use(len(machine.streams)),
+_USES: Final[Mapping[str, Callable[[StateMachine], Usage | None]]] = {
+    "streams": lambda machine: Usage(len(machine.streams)),
     "positions": _positions_use,
-    "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
-    "kafka_groups": lambda machine: Use(machine.group_metadata.active_count),
-    "kafka_members": lambda machine: Use(machine.group_metadata.size),
+    "positions_in_all": lambda machine: Usage(machine.groups.position_table.count),
+    "kafka_groups": lambda machine: Usage(machine.group_metadata.active_count),
+    "kafka_members": lambda machine: Usage(machine.group_metadata.size),
     "kafka_transaction": _kafka_transaction_use,
-    "kafka_transactions": lambda machine: Use(machine.open_transactions.size),
-    "kafka_sides": lambda machine: Use(len(machine.staging_streams)),
+    "kafka_transactions": lambda machine: Usage(machine.open_transactions.size),
+    "kafka_sides": lambda machine: Usage(len(machine.staging_streams)),
     "open_jobs": _open_jobs_use,
-    "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
-    "tokens": lambda machine: Use(len(machine.tokens)),
+    "open_jobs_in_all": lambda machine: Usage(machine.groups.jobs.open_count),
+    "tokens": lambda machine: Usage(len(machine.tokens)),
     "partitions": _partitions_use,
     "indexes": _indexes_use,
     "idempotency_keys": _idempotency_keys_use,

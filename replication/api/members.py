@@ -68,7 +68,7 @@ class Members:
         else:
             as_voter = role == VOTER
         if as_voter or known is None or not (known.is_voter or known.becomes_voter):
-            await self._refuse_if_foreign(node, timeout_s)  # demoting it is always safe
+            await self._refuse_if_in_other_cluster(node, timeout_s)  # demoting it is always safe
         if node == self._core.node_id and not as_voter:
             await self._yield_leadership(timeout_s)
         if known is not None and known.address != address and self._is_alive(node):
@@ -206,7 +206,7 @@ class Members:
             raise NotCaughtUp("leadership transfer timed out")
         return leader
 
-    async def _refuse_if_foreign(self, node: str, timeout_s: float) -> None:
+    async def _refuse_if_in_other_cluster(self, node: str, timeout_s: float) -> None:
         """Raise MembershipConflict if `node` runs as a node of another cluster.
 
         It may have been stopped just now to rejoin, so wait for its last connection attempt to age

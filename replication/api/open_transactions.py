@@ -24,7 +24,7 @@ from ..state.commands import (
 )
 from ..state.machine import StateMachine
 from .groups import Groups
-from .writes import Writes, batch_of
+from .writes import Writes, build_append_command
 
 _DETAIL_CHARS_MAX = 500
 
@@ -87,7 +87,7 @@ class OpenTransactions:
         Raises the errors of an append, and LimitReached.
         """
         now_ms = self._writes.wall_ms()
-        batch = batch_of(append, now_ms, None)
+        batch = build_append_command(append, now_ms, None)
         if (refused := self._capacity_refusal(producer[0], batch)) is not None:
             raise refused
         command = HoldBatch(producer, sequence, batch, now_ms)
@@ -101,7 +101,7 @@ class OpenTransactions:
         table, staging_streams = self._machine.open_transactions, self._machine.staging_streams
         if not table.must_stage(producer_id, batch):
             return None
-        own, most = table.staged_of(producer_id), LIMITS["kafka_sides"].most
+        own, most = table.staged_writes(producer_id), LIMITS["kafka_sides"].most
         if batch.stream not in own and len(staging_streams) >= most:
             if len(own) >= most:
                 return refusal("kafka_sides", NEWEST_LEVEL, {}, LimitReached)
@@ -131,7 +131,10 @@ class OpenTransactions:
 
         Raises StaleMember, LimitReached.
         """
-        writes = [replace(self._groups.command_of(each), committer=committer) for each in commits]
+        writes = [
+            replace(self._groups.build_commit_command(each), committer=committer)
+            for each in commits
+        ]
         size = sum(len(each.metadata) for each in commits)
         command = HoldOffsets(producer, writes, self._writes.wall_ms())
         await self._writes.call(command, timeout_s, body_bytes=size)

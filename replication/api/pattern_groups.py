@@ -10,7 +10,7 @@ from time import thread_time
 from typing import Final, NamedTuple
 
 from ..errors import NotReady
-from ..model.patterns import is_global_order, patterns_of
+from ..model.patterns import compile_patterns, is_global_order
 from ..state.positions import Position, PositionTable
 from ..streams.global_order.order import GlobalOrder, LogGap, RecordsRemoved
 
@@ -71,7 +71,7 @@ class PatternGroups:
                     await asyncio.sleep(0)
 
     async def _measure(self, name: str) -> _Measurement:
-        table, order, patterns = self._positions, self._order, patterns_of(name[1:])
+        table, order, patterns = self._positions, self._order, compile_patterns(name[1:])
         positions = {
             group: table.find(group, name) or Position() for group in table.groups_in(name)
         }

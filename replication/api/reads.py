@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 
 from ...common.contains import Contains
-from ...common.where import Groups, names_of
+from ...common.where import Groups, field_names
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
@@ -159,7 +159,7 @@ class Reads(BatchReads):
 
     def filter_for(self, stream: Stream, where: Groups | None, contains: Contains | None) -> Query:
         """Return the filter that the decoder applies to the records of a stream."""
-        sources = {} if where is None else self.sources_in(stream, names_of(where))
+        sources = {} if where is None else self.sources_in(stream, field_names(where))
         return scan_filter(where, tuple(sources.items()), contains)
 
     def idempotency_receipt(self, stream: str, key: str) -> Receipt:
@@ -389,10 +389,10 @@ class Reads(BatchReads):
         self._engine.read_barrier(partial(resolve, future))
         return await future
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""
         if self.order.is_used:
-            self.order.applied()
+            self.order.on_applied()
         for name in self._machine.changed:
             for waiter in self._change_waiters.get(name, ()):
                 resolve(waiter)

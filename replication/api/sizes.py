@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ...storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
-from ...storage.batches.codec import CODEC_KAFKA, unpack
+from ...storage.batches.codec import CODEC_KAFKA, decompress
 from ...storage.batches.record import decode_rows, header_counts, row_size
 from ..errors import RecordTooLarge
 from ..state.commands import AppendBatch, Command, Transact
@@ -45,7 +45,7 @@ def _record_too_large(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
             f" exceeds max.message.bytes ({limit_bytes})"
         )
         return RecordTooLarge(detail, limit_bytes=limit_bytes)
-    body, name = unpack(append.codec, append.body, BODY_BYTES_MAX), "a record"
+    body, name = decompress(append.codec, append.body, BODY_BYTES_MAX), "a record"
     if sum(header_counts(body)) <= _DECODED_HEADERS_MAX:
         sizes = list(map(row_size, decode_rows(body)))
         name = f"records[{sizes.index(max(sizes))}]"

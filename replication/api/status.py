@@ -20,7 +20,7 @@ from ..raft.members import Member
 from ..runtime import clock
 from ..transport.peers import Peers
 from .backups import ARCHIVE, ARCHIVE_GAPS, BACKUPS, VERIFIED, VERIFY_FAILURES
-from .limits import uses
+from .limits import limit_usage
 from .reads import lag_ms
 
 STREAMS_SAMPLED = 100
@@ -235,7 +235,7 @@ class Status:
         """Return the use of every limit of the replicated state, cached for a few seconds."""
         began, version = clock.now(), self._state_version()
         if began >= self._check_at and version != self._limits_version:
-            self._limits, self._limits_version = list(uses(self._engine.machine)), version
+            self._limits, self._limits_version = list(limit_usage(self._engine.machine)), version
             ended = clock.now()
             self._check_at = ended + max(LIMITS_S, 100 * (ended - began))
         return self._limits
@@ -330,7 +330,7 @@ class Status:
             machine.groups.jobs.removed.totals,
         )
 
-    def damaged(self, count_max: int) -> list[DamagedPlace]:
+    def damaged_ranges(self, count_max: int) -> list[DamagedPlace]:
         """Return the first `count_max` damaged ranges that are being repaired."""
         return self._engine.background.repairs.damaged_ranges(count_max)
 

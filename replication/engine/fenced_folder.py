@@ -19,7 +19,7 @@ from ...storage.segments.store import Store
 from ..config import ReplicaConfig
 from ..model.partitions import base_stream_name, partitions_of
 from ..streams.inspection.export import shared_until
-from ..streams.snapshots.staging import keep_as_piece
+from ..streams.snapshots.staging import stage_as_piece
 from .forced_recovery import NotConfirmed, apply_all, write_applied
 from .recovery import Recovered, open_folder
 
@@ -116,7 +116,7 @@ def rejoin(
         apply_all(recovered)
         write_applied(recovered)
         recovered.stream_files.sync()
-        unshared = _count_unshared(recovered, fence, files)
+        unshared = _count_unshared_records(recovered, fence, files)
     if unshared and save is not None:
         with StoppedFolder.open(path, files) as stopped:
             save(stopped, unshared)
@@ -135,12 +135,14 @@ def rejoin(
                 if not generation_of(segment) and (
                     size := _truncate_to_shared(files, segment, fence)
                 ):
-                    keep_as_piece(files, folder, int(stream), segment)
+                    stage_as_piece(files, folder, int(stream), segment)
                     kept_bytes += size
     return RejoinResult(node, fence.new_cluster_id, kept_bytes, unshared)
 
 
-def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) -> dict[str, int]:
+def _count_unshared_records(
+    recovered: Recovered, fence: Succession, files: FileSystem
+) -> dict[str, int]:
     """Return the number of offsets that only the old cluster has, for each stream with any."""
     counts = {}
     for name, stream in sorted(recovered.machine.streams.items()):

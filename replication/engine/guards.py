@@ -176,7 +176,7 @@ class Guard:
             is_watched = any(base_stream_name(name) == command.name for name in self.watches)
             return Verdict.WAIT if is_watched else Verdict.HOLDS
         if isinstance(command, EndTransaction):
-            staged = self._machine.open_transactions.staged_of(command.producer[0])
+            staged = self._machine.open_transactions.staged_writes(command.producer[0])
             if any(name in self.watches for name in staged):
                 return Verdict.WAIT  # its staged records are only in files
             # Its held batches can still change, so they are matched once it is applied.

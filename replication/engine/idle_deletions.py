@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from ..model.partitions import base_stream_name
 from ..runtime import clock
 from ..state.commands import AlterStream, DeleteStream
-from ..state.idle_streams import candidates, is_idle, streams_in_use
+from ..state.idle_streams import deletion_candidates, is_idle, streams_in_use
 from ..state.machine import StateMachine
 from ..state.settings import DELETE_IDLE
 from ..state.stream import Stream
@@ -82,7 +82,7 @@ class IdleDeletions:
 
     def _due_commands(self, now_ms: int) -> Iterator[AlterStream | DeleteStream]:
         machine, wall_ms = self._machine, self._clocks.wall_ms()
-        streams = list(candidates(machine))
+        streams = list(deletion_candidates(machine))
         before, self._in_use = self._in_use, streams_in_use(machine, streams, now_ms)
         self._has_unscanned_use = False
         for name in chain(before, self._in_use):
@@ -114,4 +114,4 @@ class IdleDeletions:
     def _next_due_at(self, now_ms: int) -> float:
         if any(until_ms > now_ms for until_ms in self._used_until.values()):
             return now_ms  # that use will have to be saved
-        return min(map(self._due_at, candidates(self._machine)), default=math.inf)
+        return min(map(self._due_at, deletion_candidates(self._machine)), default=math.inf)

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final, Protocol, TypeAlias
 
 from ...storage.batches.batch import BODY_BYTES_MAX, Batch
-from ...storage.batches.codec import CODEC_KAFKA, unpack
+from ...storage.batches.codec import CODEC_KAFKA, decompress
 from ...storage.batches.kafka import is_small, stored_kafka_batch
 from ...storage.batches.record import StoredRecord, decode_rows
 from ...storage.errors import UnpacksTooLarge
@@ -263,11 +263,11 @@ class Matcher:
 
 def small_body(batch: Batch | AppendBatch, bytes_max: int) -> Buffer | None:
     """Return the uncompressed native body; None if the records expand beyond `bytes_max`."""
-    if batch.codec == CODEC_KAFKA:  # beyond its limit, `unpack` returns placeholders
+    if batch.codec == CODEC_KAFKA:  # beyond its limit, `decompress` returns placeholders
         is_fit = is_small(stored_kafka_batch(batch.body), bytes_max)
-        return unpack(batch.codec, batch.body, BODY_BYTES_MAX) if is_fit else None
+        return decompress(batch.codec, batch.body, BODY_BYTES_MAX) if is_fit else None
     try:
-        return unpack(batch.codec, batch.body, bytes_max)
+        return decompress(batch.codec, batch.body, bytes_max)
     except UnpacksTooLarge:
         return None
 

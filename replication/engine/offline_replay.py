@@ -58,11 +58,11 @@ def _compact_next(machine: StateMachine, files: StreamFiles) -> None:
         work = RunWork(files, stream_id, run)
         while (outcome := work.step()[1]) is not Outcome.DONE:
             if outcome is not Outcome.CONTINUES:
-                work.run = _adopt(stream, work)
+                work.run = _accept_local_segment(stream, work)
     machine.mark_compacted(stream_id, lambda each: each is run)
 
 
-def _adopt(stream: Stream, work: RunWork) -> CompactedRun:
+def _accept_local_segment(stream: Stream, work: RunWork) -> CompactedRun:
     """Accept a segment with the leader's records in other bytes, and return its run.
 
     Another version of a compression library causes that. A node would fetch the leader's segment,

@@ -110,7 +110,7 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
             epoch = min(epoch, self.of(self.forks[at].term - 1))
         return epoch, end
 
-    def is_foreign(self, epoch: int, offset: int, term: int, log_start_offset: int) -> bool:
+    def is_divergent(self, epoch: int, offset: int, term: int, log_start_offset: int) -> bool:
         """Return whether a consumer's `epoch` and `offset` come from a divergent history.
 
         `term` is the current Raft term. An epoch that is outdated only by elections is accepted:

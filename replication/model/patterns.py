@@ -18,7 +18,7 @@ _short_patterns: Final = lru_cache(1024)(Patterns)
 _long_patterns: Final = lru_cache(8)(Patterns)
 
 
-def patterns_of(text: str) -> Patterns:
+def compile_patterns(text: str) -> Patterns:
     """Return cached `Patterns`: compiling takes longer than reading a page of records.
 
     A list of streams may have a megabyte, so only a few long ones are kept.

@@ -275,7 +275,7 @@ class DoneJobs(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True, slots=True)
-class JobsWork:
+class WorkerRequest:
     """A worker's request: its reports on jobs, and how many more it wants."""
 
     group: str

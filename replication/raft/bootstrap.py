@@ -36,7 +36,7 @@ class Bootstrap:
         """Ids of the nodes that the bootstrap does not wait for."""
         self._learners_until = clock.now() + LEARNERS_S
 
-    def introduced(self, hello: Hello) -> None:
+    def on_introduced(self, hello: Hello) -> None:
         self._hellos[hello.node] = hello
 
     def exclude_lost(self, lost: frozenset[str]) -> None:

@@ -52,8 +52,8 @@ COMMIT_NOTICE_S = 0.001
 class Proposal(Protocol):
     """The waiter for a proposed entry. Exactly one of its methods is called, once."""
 
-    def applied(self, result: Any) -> None: ...
-    def unknown(self) -> None:
+    def on_applied(self, result: Any) -> None: ...
+    def on_unknown_outcome(self) -> None:
         """Report that leadership was lost: the entry may still be committed."""
 
 
@@ -171,21 +171,21 @@ class RaftCore(LeaderRole):
         handler = self._HANDLERS.get(type(message))
         return handler is not None and handler(self, self._node(peer), message) is not False
 
-    def connected(self, peer: str) -> None:
+    def on_connected(self, peer: str) -> None:
         """Record a new connection to `peer`; a leader resends the unacknowledged entries.
 
         Messages in flight on the old connection are lost.
         """
-        super().connected(peer)
+        super().on_connected(peer)
         node = self._node(peer)
         if self.is_leader and node in self._progress:
             acked = self._progress[node].acked
             self._next[node] = (acked or self._wal.last_index) + 1
             self._kick = True
 
-    def introduced(self, peer: str, disk_id: str) -> None:
+    def on_introduced(self, peer: str, disk_id: str) -> None:
         is_new = self._disk_ids.get(peer) != disk_id
-        super().introduced(peer, disk_id)
+        super().on_introduced(peer, disk_id)
         if is_new and self._progress.pop(self._node(peer), None) is not None:
             # Acknowledgements from the peer's previous disk do not apply to this one.
             self._sync_progress()
@@ -203,9 +203,9 @@ class RaftCore(LeaderRole):
     def _on_applied(self, index: int, result: Any) -> None:
         proposal = self._waiting.pop(index, None)
         if proposal is not None:
-            proposal.applied(result)
+            proposal.on_applied(result)
 
-    def _leadership_lost(self) -> None:
+    def _on_leadership_lost(self) -> None:
         is_planned = self._transfer is not None and self._transfer.sent
         event = "transferred leadership" if is_planned else "lost leadership"
         logger.log(
@@ -221,7 +221,7 @@ class RaftCore(LeaderRole):
         self._reads.fail()
         waiting, self._waiting = self._waiting, {}
         for proposal in waiting.values():
-            proposal.unknown()
+            proposal.on_unknown_outcome()
 
     # ---- members, on the leader
 

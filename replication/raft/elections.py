@@ -185,7 +185,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         voters, heard = self.members.newest.voters(), self._disk_ids
         self._counted = {node for node in self._others if voters[node.id] == heard.get(node.id)}
 
-    def introduced(self, peer: str, disk_id: str) -> None:
+    def on_introduced(self, peer: str, disk_id: str) -> None:
         """Record the disk id that `peer` sent when it opened a connection."""
         self._disk_ids[peer] = disk_id
         self._update_voters()
@@ -199,12 +199,12 @@ class Elections(SyncObj):  # type: ignore[misc]
 
     # ---- connections
 
-    def connected(self, peer: str) -> None:
+    def on_connected(self, peer: str) -> None:
         """Record that a connection to `peer` is open."""
         self.gate._onNodeConnected(self._node(peer))
         self._campaign_soon_if_leaderless()
 
-    def disconnected(self, peer: str) -> None:
+    def on_disconnected(self, peer: str) -> None:
         """Record a broken connection. If `peer` was leader, it is likely dead: campaign early."""
         node = self._node(peer)
         self.gate.forget(peer)
@@ -224,7 +224,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._pre_vote = None
             self._deadline = min(self._deadline, clock.now() + self._campaign_delay_s())
 
-    def still_receiving(self, peer: str) -> bool:
+    def on_still_receiving(self, peer: str) -> bool:
         """Treat a partly received message from the leader as a heartbeat.
 
         Always returns False, meaning that no tick is needed.
@@ -367,9 +367,9 @@ class Elections(SyncObj):  # type: ignore[misc]
         self.is_leader = state == LEADER
         if was_leader:
             self._deadline = clock.now() + self._election_timeout()
-            self._leadership_lost()
+            self._on_leadership_lost()
 
-    def _leadership_lost(self) -> None:
+    def _on_leadership_lost(self) -> None:
         """Fail all proposals and reads that wait for this node as the leader."""
         raise NotImplementedError
 

@@ -111,7 +111,7 @@ class TimedWait:
         self._decided = threading.Lock()
         """Lock taken by whichever is first: the job that ends, or the loop that gives up."""
 
-    def ended(self, result: Future[Any]) -> None:
+    def on_done(self, result: Future[Any]) -> None:
         """Deliver the job's result; called on the worker thread."""
         self._result = result
         if self._decided.acquire(blocking=False):
@@ -152,7 +152,7 @@ class SerialExecutor:
         After a timeout, returns None and calls `done` on the event loop when the job ends.
         """
         wait = TimedWait(partial(self._deliver, done))
-        self._jobs.put((job, wait.ended))
+        self._jobs.put((job, wait.on_done))
         return wait.result(timeout_s)
 
     def _run(self) -> None:
@@ -204,7 +204,7 @@ class AsyncioRuntime:
             thread.close()
 
 
-def check(done: Future[Any]) -> None:
+def raise_if_failed(done: Future[Any]) -> None:
     """Raise the job's exception, if any; its result does not matter."""
     done.result()
 
@@ -218,7 +218,10 @@ class Jobs:
         self._guard = guard
 
     def run(
-        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None] = check
+        self,
+        thread: WorkerThread,
+        job: Callable[[], T],
+        done: Callable[[Future[T]], None] = raise_if_failed,
     ) -> None:
         """Run `job` on the worker thread, then `done` on the loop."""
         self._runtime.run(thread, job, partial(self._guard, done))

@@ -334,7 +334,7 @@ class GroupTable:
         """
         if self._stream_limit_refusal(stream) is None:
             return None
-        for group, name, position in self.position_table.uncommitted():
+        for group, name, position in self.position_table.uncommitted_positions():
             if position.lease is None or not self.left_ms(position.lease):
                 self._remove(group, name)
         return self._stream_limit_refusal(stream)
@@ -355,7 +355,7 @@ class GroupTable:
         return GroupMeta(self.time_ms, self._last_timestamp, self._next_lease)
 
     def dump(self) -> Copy:
-        """Return a shallow copy of the positions, for `rows_of`."""
+        """Return a shallow copy of the positions, for `to_rows`."""
         return self.position_table.dump()
 
     def load_meta(self, meta: GroupMeta) -> None:

@@ -29,7 +29,7 @@ class State(Protocol):
     open_transactions: OpenTransactionTable
 
 
-def candidates(machine: State) -> Iterator[Stream]:
+def deletion_candidates(machine: State) -> Iterator[Stream]:
     """Yield the first partition of each stream that has the setting, if that partition is empty."""
     for name, stream in machine.streams.items():
         is_candidate = (
@@ -41,7 +41,9 @@ def candidates(machine: State) -> Iterator[Stream]:
 
 def due_deletions(machine: State, now_ms: int) -> Iterator[str]:
     """Yield the names of the streams whose deletion apply would accept at log time `now_ms`."""
-    return (each.name for each in candidates(machine) if is_idle(machine, each.name, now_ms))
+    return (
+        each.name for each in deletion_candidates(machine) if is_idle(machine, each.name, now_ms)
+    )
 
 
 def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> set[str]:

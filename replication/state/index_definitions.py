@@ -25,7 +25,7 @@ class IndexDefinition:
     """A unique id, reassigned whenever the definition changes and never reused."""
     kind: str
     on: str
-    """Specification of the indexed value, parsed by `storage.indexes.values.source_of`.
+    """Specification of the indexed value, parsed by `storage.indexes.values.parse_source`.
 
     An index with an invalid specification has no entries.
     """

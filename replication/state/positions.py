@@ -122,7 +122,7 @@ class PositionTable:
             if group in each.by_group
         )
 
-    def uncommitted(self) -> list[Row]:
+    def uncommitted_positions(self) -> list[Row]:
         """Return the positions without a committed offset: they hold a lease, or held one."""
         return [(*key, self._streams[key[1]].by_group[key[0]]) for key in self._uncommitted]
 
@@ -184,14 +184,14 @@ class PositionTable:
     # ---- the checkpoint
 
     def dump(self) -> Copy:
-        """Return a shallow copy of the positions, for `rows_of`."""
+        """Return a shallow copy of the positions, for `to_rows`."""
         return [(stream, each.by_group.copy()) for stream, each in self._streams.items()]
 
     def rows(self) -> Iterator[Row]:
-        return rows_of((stream, each.by_group) for stream, each in self._streams.items())
+        return to_rows((stream, each.by_group) for stream, each in self._streams.items())
 
 
-def rows_of(dumped: Iterable[tuple[str, Mapping[str, Position]]]) -> Iterator[Row]:
+def to_rows(dumped: Iterable[tuple[str, Mapping[str, Position]]]) -> Iterator[Row]:
     for stream, positions in dumped:
         for group, position in positions.items():
             yield group, stream, position

@@ -44,7 +44,7 @@ def retention_start(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
     newest = stream.segments.newest() if len(stream.segments) == 1 else None
     if newest is not None and not 0 <= age_ms_max < now_ms - newest.last_at:
         return before  # the case of most small streams, which are checked every few seconds
-    if not policy.deletes(stream.config) or policy.is_immutable(stream.config):
+    if not policy.has_delete_policy(stream.config) or policy.is_immutable(stream.config):
         return before
     bytes_min = stream.number("retention.bytes")
     records_min = stream.number("retention.records")
@@ -79,7 +79,7 @@ def growth_limits(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[floa
     Streams that retention does not limit, or limits already, are left out.
     """
     for stream in streams:
-        if not policy.deletes(stream.config) or policy.is_immutable(stream.config):
+        if not policy.has_delete_policy(stream.config) or policy.is_immutable(stream.config):
             continue
         pace = sum(_recent_bytes(row, now_ms) for row in stream.segments) / RECENT_MS
         ends_ms = [*_times_to_limits(stream, now_ms, pace)] if pace else []

@@ -32,11 +32,11 @@ APPEND_BYTES: Final = 4 << 20
 _FRAMING_BYTES: Final = 64 << 10
 
 
-def compacts(config: StreamConfig) -> bool:
+def has_compact_policy(config: StreamConfig) -> bool:
     return "compact" in _policies(config)
 
 
-def deletes(config: StreamConfig) -> bool:
+def has_delete_policy(config: StreamConfig) -> bool:
     return "delete" in _policies(config)
 
 
@@ -68,7 +68,7 @@ def conflicting_setting(config: StreamConfig) -> tuple[str, str] | None:
     """Return a setting that conflicts with another one, and the reason."""
     if not is_immutable(config):
         return None
-    if compacts(config):
+    if has_compact_policy(config):
         return POLICY, "an immutable stream cannot be compacted"
     if config.get(DELETE_IDLE, -1) != -1:
         return DELETE_IDLE, "an immutable stream cannot be deleted"

@@ -54,11 +54,11 @@ SILENT_LINK_MS = 5_000
 class Inbox(Protocol):
     """The receiver of messages and connection events: the engine."""
 
-    def introduced(self, peer: str, hello: Hello) -> None: ...
+    def on_introduced(self, peer: str, hello: Hello) -> None: ...
     def receive(self, peer: str, message: Message) -> None: ...
-    def connected(self, peer: str) -> None: ...
-    def disconnected(self, peer: str) -> None: ...
-    def still_receiving(self, peer: str) -> None: ...
+    def on_connected(self, peer: str) -> None: ...
+    def on_disconnected(self, peer: str) -> None: ...
+    def on_still_receiving(self, peer: str) -> None: ...
 
 
 class Hub(Protocol):
@@ -78,15 +78,15 @@ class Hub(Protocol):
     def identity_error(self, transport: asyncio.Transport, node: str | None) -> str | None:
         """Return why the other end's certificate does not prove it is `node` (None: any node)."""
 
-    def introduced(self, link: Inbound, hello: Hello) -> None:
+    def on_introduced(self, link: Inbound, hello: Hello) -> None:
         """Admit the connection `link`, which has sent `hello`, or raise Refused."""
 
-    def lost(self, link: Outbound) -> None: ...
+    def on_link_lost(self, link: Outbound) -> None: ...
     def refuse(self, peer: str, reason: str) -> None:
         """Record that the node reached by dialling `peer` could not prove that it is `peer`."""
 
     def on_refused(self, peer: str, refusal: Refusal) -> None: ...
-    def replaced(self, peer: str, succession: Succession) -> None:
+    def on_cluster_replaced(self, peer: str, succession: Succession) -> None:
         """Record that `peer`, at its listed address, reports that this cluster was replaced."""
 
 
@@ -163,7 +163,7 @@ class Inbound(asyncio.BufferedProtocol):
             return
         self._make_room(consumed)
         if self._held and self._peer is not None:
-            self._peers.inbox.still_receiving(self._peer)
+            self._peers.inbox.on_still_receiving(self._peer)
 
     def _make_room(self, consumed: int) -> None:
         """Move an incomplete frame to the buffer's start, or grow or shrink the buffer."""
@@ -208,7 +208,7 @@ class Inbound(asyncio.BufferedProtocol):
             if not isinstance(message, Hello):
                 raise BadFrame("the first frame is not a hello")
             self.hello = message
-            peers.introduced(self, message)
+            peers.on_introduced(self, message)
             self._peer = message.node
             if self._deadline is not None:
                 self._deadline.cancel()
@@ -244,13 +244,13 @@ class Outbound(asyncio.Protocol):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_LINK_MS)
         self.send(self._peers.hello(self.peer))
         self._peers.outbound[self.peer] = self
-        self._peers.inbox.connected(self.peer)
+        self._peers.inbox.on_connected(self.peer)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError):
             self.was_refused = True
             self._peers.on_refused(self.peer, Refusal(ssl_error_text(exc), is_stranger=False))
-        self._peers.lost(self)
+        self._peers.on_link_lost(self)
 
     def data_received(self, data: bytes) -> None:
         """Read a refusal, the only frame that can come back."""
@@ -269,7 +269,7 @@ class Outbound(asyncio.Protocol):
                 self.was_refused = True
                 self._peers.on_refused(self.peer, message)
                 if message.succession is not None and self._is_listed:
-                    self._peers.replaced(self.peer, message.succession)
+                    self._peers.on_cluster_replaced(self.peer, message.succession)
         except BadFrame as error:
             logger.warning(
                 "invalid response from a peer", extra={"peer": self.peer, "reason": str(error)}

@@ -146,9 +146,9 @@ class Peers:
         """Deliver events to `inbox` from now on, first announcing the open connections to it."""
         self._inbox = inbox
         for peer, link in self.inbound.items():
-            inbox.introduced(peer, link.hello)
+            inbox.on_introduced(peer, link.hello)
         for peer in self.outbound:
-            inbox.connected(peer)
+            inbox.on_connected(peer)
 
     async def close(self) -> None:
         self._closed = True
@@ -185,11 +185,11 @@ class Peers:
         if link is not None:
             link.send(message)
 
-    def lost(self, link: Outbound) -> None:
+    def on_link_lost(self, link: Outbound) -> None:
         """Notify Raft that `link` broke, and dial again."""
         if self.outbound.get(link.peer) is link:
             del self.outbound[link.peer]
-            self.inbox.disconnected(link.peer)
+            self.inbox.on_disconnected(link.peer)
         if not self._closed and link.peer in self.addresses:
             pause_s = REFUSED_REDIAL_S if link.was_refused else REDIAL_S
             self._dial_soon(link.peer, random.uniform(*pause_s))
@@ -267,7 +267,7 @@ class Peers:
             return None
         return f"its certificate is for {named or 'no node'}"
 
-    def introduced(self, link: Inbound, hello: Hello) -> None:
+    def on_introduced(self, link: Inbound, hello: Hello) -> None:
         """Admit the connection `link`, which has sent `hello`, or raise Refused."""
         unproven = self.identity_error(link.transport, hello.node)
         refusal = Refusal(unproven, is_stranger=False) if unproven is not None else None
@@ -279,7 +279,7 @@ class Peers:
             reason = "this data is in use at another address; if it moved, run `cute cluster add`"
             refusal = Refusal(reason, is_stranger=False)
         if refusal is None and hello.node not in self.addresses:
-            refusal = self._admit_unlisted(hello)
+            refusal = self._admit_new_member(hello)
         if refusal is not None:
             if unproven is None and old is None and hello.node != self.node_id:
                 self.other_clusters.record(hello, self.members)
@@ -297,7 +297,7 @@ class Peers:
         self.hellos[hello.node], self._machines[hello.node] = hello, link.machine
         if hello.node not in self.outbound and not self._closed:
             self._start(self._dial_once(hello.node))
-        self.inbox.introduced(hello.node, hello)
+        self.inbox.on_introduced(hello.node, hello)
 
     def _is_id_in_use(self, hello: Hello, old: Inbound | None) -> bool:
         """Return whether another running node already uses the node id in `hello`."""
@@ -317,7 +317,7 @@ class Peers:
             return False
         return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
 
-    def _admit_unlisted(self, hello: Hello) -> Refusal | None:
+    def _admit_new_member(self, hello: Hello) -> Refusal | None:
         """Admit a node that this node's config does not list yet, and dial it back.
 
         Returns a refusal if there are too many such nodes. See `admission_refusal` for which ones
@@ -354,7 +354,7 @@ class Peers:
             reason = {"peer": peer, "reason": refusal.reason}
             logger.warning("another node refuses this one", extra=reason)
 
-    def replaced(self, peer: str, succession: Succession) -> None:
+    def on_cluster_replaced(self, peer: str, succession: Succession) -> None:
         """Fence this node if `succession` replaces its cluster, and drop inbound connections.
 
         Peers learn of the fence when they redial.

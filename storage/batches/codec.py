@@ -14,8 +14,8 @@ from typing import Final
 
 from ..errors import CorruptBatch, UnpacksTooLarge
 from ..filesystem import Buffer
-from .compression import lz4, unpack_lz4, unpack_zstd, zstd
-from .kafka import unpack_kafka
+from .compression import decompress_lz4, decompress_zstd, lz4, zstd
+from .kafka import to_native_body
 from .position_table import CODEC_POSITIONS, without_positions
 
 CODEC_NONE: Final = 0
@@ -45,7 +45,7 @@ def codec_name(codec: int) -> str:
     return next((name for name, known in codecs.items() if known == codec), str(codec))
 
 
-def pack(codec: int, body: bytes) -> tuple[int, bytes]:
+def compress(codec: int, body: bytes) -> tuple[int, bytes]:
     """Return the codec used and the compressed `body`; CODEC_NONE if compression does not pay."""
     if codec == CODEC_NONE or len(body) < _TINY_BYTES:
         return CODEC_NONE, body
@@ -57,7 +57,7 @@ def pack(codec: int, body: bytes) -> tuple[int, bytes]:
     return codec, packed
 
 
-def unpack(codec: int, body: Buffer, bytes_max: int) -> Buffer:
+def decompress(codec: int, body: Buffer, bytes_max: int) -> Buffer:
     """Return the decompressed body, at most `bytes_max` long; an uncompressed one is not copied.
 
     Raises UnpacksTooLarge, and CorruptBatch for anything but one whole frame of a known codec.
@@ -67,11 +67,11 @@ def unpack(codec: int, body: Buffer, bytes_max: int) -> Buffer:
             raise UnpacksTooLarge(None, 0, f"batch body exceeds {bytes_max} bytes")
         return body
     if codec == CODEC_ZSTD:
-        return unpack_zstd(body, bytes_max, ZSTD_WINDOW_LOG_MAX)
+        return decompress_zstd(body, bytes_max, ZSTD_WINDOW_LOG_MAX)
     if codec == CODEC_LZ4:
-        return unpack_lz4(body, bytes_max)
+        return decompress_lz4(body, bytes_max)
     if codec == CODEC_KAFKA:
-        return unpack_kafka(body, bytes_max)
+        return to_native_body(body, bytes_max)
     if codec - CODEC_POSITIONS in CODECS.values():
-        return unpack(codec - CODEC_POSITIONS, without_positions(body), bytes_max)
+        return decompress(codec - CODEC_POSITIONS, without_positions(body), bytes_max)
     raise CorruptBatch(None, 0, f"unknown codec {codec}")

@@ -26,7 +26,7 @@ _SNAPPY_BLOCKS: Final = b"\x82SNAPPY\0"
 """The magic of Java's snappy framing; two 4-byte numbers follow it, then blocks."""
 
 
-def unpack_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
+def decompress_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
     """Decompress one zstd frame whose window is at most 2 ** `window_log_max` bytes.
 
     Raises UnpacksTooLarge, CorruptBatch.
@@ -40,10 +40,10 @@ def unpack_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
         plain: bytes = decompressor.decompress(body, bytes_max + 1)
     except library.ZstdError as error:
         raise CorruptBatch(None, 0, f"zstd: {error}") from error
-    return _checked(plain, decompressor, bytes_max)
+    return _checked_output(plain, decompressor, bytes_max)
 
 
-def unpack_lz4(body: Buffer, bytes_max: int) -> bytes:
+def decompress_lz4(body: Buffer, bytes_max: int) -> bytes:
     """Decompress one lz4 frame. Raises UnpacksTooLarge, CorruptBatch."""
     if bytes(body[:4]) != _LZ4_MAGIC:
         raise CorruptBatch(None, 0, "lz4: not a frame (bad magic number)")
@@ -54,35 +54,35 @@ def unpack_lz4(body: Buffer, bytes_max: int) -> bytes:
         plain: bytes = decompressor.decompress(body, yield_max)
     except RuntimeError as error:
         raise CorruptBatch(None, 0, f"lz4: {error}") from error
-    return _checked(plain, decompressor, bytes_max)
+    return _checked_output(plain, decompressor, bytes_max)
 
 
-def unpack_gzip(body: Buffer, bytes_max: int) -> bytes:
+def decompress_gzip(body: Buffer, bytes_max: int) -> bytes:
     """Decompress one gzip member. Raises UnpacksTooLarge, CorruptBatch."""
     decompressor = zlib.decompressobj(_GZIP_BITS)
     try:
         plain = decompressor.decompress(body, bytes_max + 1)
     except zlib.error as error:
         raise CorruptBatch(None, 0, f"gzip: {error}") from error
-    return _checked(plain, decompressor, bytes_max)
+    return _checked_output(plain, decompressor, bytes_max)
 
 
-def unpack_snappy(body: Buffer, bytes_max: int) -> bytes:
+def decompress_snappy(body: Buffer, bytes_max: int) -> bytes:
     """Decompress raw snappy, or Java's blocks of it. Raises UnpacksTooLarge, CorruptBatch."""
     if bytes(body[: len(_SNAPPY_BLOCKS)]) != _SNAPPY_BLOCKS:
-        return _unpack_snappy_text(body, bytes_max)
+        return _decompress_raw_snappy(body, bytes_max)
     view, at, parts = memoryview(body), len(_SNAPPY_BLOCKS) + 8, []
     while at < len(view):
         end = at + 4 + int.from_bytes(view[at : at + 4], "big")
         if end > len(view):
             raise CorruptBatch(None, 0, "snappy: last block is truncated")
-        parts.append(_unpack_snappy_text(view[at + 4 : end], bytes_max))
+        parts.append(_decompress_raw_snappy(view[at + 4 : end], bytes_max))
         bytes_max -= len(parts[-1])
         at = end
     return b"".join(parts)
 
 
-def _unpack_snappy_text(body: Buffer, bytes_max: int) -> bytes:
+def _decompress_raw_snappy(body: Buffer, bytes_max: int) -> bytes:
     library = cramjam()
     try:
         if library.snappy.decompress_raw_len(body) > bytes_max:
@@ -92,7 +92,7 @@ def _unpack_snappy_text(body: Buffer, bytes_max: int) -> bytes:
         raise CorruptBatch(None, 0, str(error)) from error
 
 
-def _checked(plain: bytes, decompressor: Any, bytes_max: int) -> bytes:
+def _checked_output(plain: bytes, decompressor: Any, bytes_max: int) -> bytes:
     # Decompressors are asked for one byte above the limit: that byte shows the excess.
     if len(plain) > bytes_max:
         raise UnpacksTooLarge(None, 0, f"decompressed size exceeds {bytes_max} bytes")

@@ -12,7 +12,7 @@ import struct
 from bisect import bisect_left
 from typing import Final
 
-from ...common.headers import from_stored, pairs_of
+from ...common.headers import from_stored, to_pairs
 from ..filesystem import Buffer
 from .batch import Batch
 from .codec import CODEC_KAFKA
@@ -87,7 +87,7 @@ def _build_from_records(
 
 def _encode_record(row: Row, later: int, delta: int) -> bytes | bytearray:
     key, value, headers, _ = row
-    pairs = pairs_of(from_stored(headers)) if headers else ()
+    pairs = to_pairs(from_stored(headers)) if headers else ()
     count = _encode_varint(len(pairs))
     head = b"".join(
         (

@@ -32,7 +32,7 @@ def source_of(reference: Batch) -> tuple[int, int]:
     return staging_id, start
 
 
-def rebased_to(reference: Batch, batch: Batch, chain: bytes) -> Batch:
+def rebase_batch(reference: Batch, batch: Batch, chain: bytes) -> Batch:
     """Return a staged batch with the offsets, timestamp, term and Raft index of `reference`."""
     return build_batch(
         batch.body,
@@ -55,7 +55,7 @@ def resolve_batches(reference: Batch, batches: Iterable[Batch]) -> Iterator[Batc
     """
     due = reference.base_offset
     for batch in batches:
-        rebased = rebased_to(reference, batch, reference.chain)
+        rebased = rebase_batch(reference, batch, reference.chain)
         if rebased.base_offset != due:
             break
         due = rebased.next_offset

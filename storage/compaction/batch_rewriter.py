@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..batches.batch import Batch, build_batch, with_chain
-from ..batches.codec import CODEC_KAFKA, CODEC_NONE, pack
+from ..batches.codec import CODEC_KAFKA, CODEC_NONE, compress
 from ..batches.position_table import CODEC_POSITIONS, PositionRun, with_positions
 from ..batches.record import Row, SparseRow, encode_rows, encode_sparse_rows
 from ..filesystem import Buffer
@@ -71,7 +71,7 @@ class BatchRewriter:
         assert batch.base_offset == self._end_offset
         assert len(bitmap) == batch.count
         if batch.codec == CODEC_KAFKA and 1 in bitmap:
-            yield from self._keep_kafka(batch, bitmap)
+            yield from self._filter_kafka_batch(batch, bitmap)
             return
         is_whole = batch.count > 0 and 0 not in bitmap
         if is_whole and (batch.size >= PASSED_BYTES_MIN or _codec_of(batch) != CODEC_NONE):
@@ -94,7 +94,7 @@ class BatchRewriter:
         self._track_position(batch, (batch.index, batch.number))
         self._end_offset = batch.next_offset
 
-    def _keep_kafka(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
+    def _filter_kafka_batch(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
         if self._rows:
             yield from self._finish_batch(batch.base_offset)
         out = filter_kafka_batch(batch, bitmap, self._base_offset, self.chain)
@@ -157,7 +157,7 @@ class BatchRewriter:
         span = end_offset - base_offset
         newest = max((each if row[3] is None else row[3] for _, each, row in rows), default=0)
         body = _encode_body(rows, base_offset, timestamp, is_dense=len(rows) == span)
-        codec, body = pack(CODEC_NONE if last.codec == CODEC_KAFKA else _codec_of(last), body)
+        codec, body = compress(CODEC_NONE if last.codec == CODEC_KAFKA else _codec_of(last), body)
         _, index, number = runs[-1] if self._keeps_positions else (0, last.index, last.number)
         if self._keeps_positions and len(runs) > 1:
             codec, body = codec | CODEC_POSITIONS, with_positions(runs, base_offset, body)

@@ -33,12 +33,12 @@ class WrongBitmap(StorageError):
     """A compaction bitmap does not match the batches that it is applied to."""
 
 
-def pack_bitmap(bitmap: Buffer) -> bytes:
+def compress_bitmap(bitmap: Buffer) -> bytes:
     return zlib.compress(bitmap, 1)
 
 
-def unpack_bitmap(packed: bytes) -> bytes:
-    """Decompress a bitmap packed by `pack_bitmap`. Raises ValueError for invalid input."""
+def decompress_bitmap(packed: bytes) -> bytes:
+    """Decompress a bitmap packed by `compress_bitmap`. Raises ValueError for invalid input."""
     decompressor = zlib.decompressobj()
     try:
         bitmap = decompressor.decompress(packed, BITMAP_RECORDS_MAX + 1)

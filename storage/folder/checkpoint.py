@@ -73,12 +73,12 @@ def load(files: FileSystem, folder: str) -> list[bytes] | None:
 
     Raises Damaged, OSError.
     """
-    remove_unfinished(files, folder)
+    remove_temporary_file(files, folder)
     path = path_in(folder)
     return read(files, path) if files.exists(path) else None
 
 
-def remove_unfinished(files: FileSystem, folder: str) -> None:
+def remove_temporary_file(files: FileSystem, folder: str) -> None:
     """Remove the temporary file left by an interrupted or failed `save`, if any."""
     path = path_in(folder) + TEMPORARY_SUFFIX
     if files.exists(path):

@@ -103,7 +103,7 @@ class _JsonParser(_Scanner):
             if token == b"[" and self._enters_arrays:
                 return self._parse_array(depth + 1)
         self._skip_item(token)
-        return _unescaped(token) if token.startswith(b'"') else self._parse_literal(token)
+        return _unescape(token) if token.startswith(b'"') else self._parse_literal(token)
 
     def _parse_object(self, depth: int) -> dict[str, Any]:
         members = {}
@@ -111,7 +111,7 @@ class _JsonParser(_Scanner):
         while token != b"}":
             if not token.startswith(b'"') or self._next_token() != b":":
                 raise ValueError("expected a member's name and a colon")
-            name = self._names.get(_unescaped(token))
+            name = self._names.get(_unescape(token))
             if name is None:
                 self._skip_item(self._next_token())
             else:
@@ -173,7 +173,7 @@ class _RawJson(_JsonParser):
         return token if token in _WORDS or _number(token) else OPAQUE
 
 
-def _unescaped(string: bytes) -> bytes:
+def _unescape(string: bytes) -> bytes:
     """Return the bytes of a quoted JSON string; an unknown escape stays as it is."""
     return _ESCAPES.sub(_decode_escapes, string[1:-1]) if b"\\" in string else string[1:-1]
 

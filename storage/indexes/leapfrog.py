@@ -149,7 +149,7 @@ class _Search:
     def _cursor(self, view: TreeView) -> lmdb.Cursor:
         cursor = self._cursors.get(view.tree)
         if cursor is None:
-            cursor, through = self._stack.enter_context(view.tree.reading(waits=self._waits))
+            cursor, through = self._stack.enter_context(view.tree.read_cursor(waits=self._waits))
             if cursor is None or through < view.through:
                 raise BadIndex("index is closed or in use, or covers fewer offsets than before")
             self._cursors[view.tree] = cursor

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET
 
 from ..batches.record import StoredRecord
-from .values import BAD_DOCUMENT, NULL, NUMBER, TEXT, UNKNOWN, Source, Value, value_of
+from .values import BAD_DOCUMENT, NULL, NUMBER, TEXT, UNKNOWN, Source, Value, to_value
 
 Cell: TypeAlias = Hashable
 """A value in the form that is cheapest to decode: a str, a number, None, or UNSET if it is missing.
@@ -38,7 +38,7 @@ def is_member(source: Source) -> bool:
     return source.member is not None and _DECODABLE_NAME.fullmatch(source.member) is not None
 
 
-def cell_of(value: Value) -> Cell:
+def to_cell(value: Value) -> Cell:
     if value.rank == TEXT:
         try:
             text: str = value.exact.decode()
@@ -74,13 +74,13 @@ def columns(
 
 
 def _cell_in(record: StoredRecord, source: Source) -> Cell:
-    return next(map(cell_of, source.values(record)), UNSET)
+    return next(map(to_cell, source.values(record)), UNSET)
 
 
 def _without_bools(cells: list[Cell]) -> list[Cell]:
     if bool not in set(map(type, cells)):
         return cells
-    return [value_of(cell) if type(cell) is bool else cell for cell in cells]
+    return [to_value(cell) if type(cell) is bool else cell for cell in cells]
 
 
 @lru_cache(maxsize=128)

@@ -61,7 +61,7 @@ class Block(NamedTuple):
         )
 
 
-def blocks_of(batches: Iterable[Batch]) -> tuple[list[Block], int]:
+def build_blocks(batches: Iterable[Batch]) -> tuple[list[Block], int]:
     """Return the blocks of the first of consecutive batches, in either order, and their cost.
 
     At least one batch is covered, and no further one after `JOB_BLOCKS` blocks or their cost.

@@ -195,7 +195,7 @@ class ValueIndex:
             # The mark is durable before the first unsynced commit.
             write_durably(f"{self._folder}/{_MARK}", boot_id())
         self.is_backfilling = backfill or os.path.exists(f"{self._folder}/{_MARK}")
-        self._map()
+        self._open_environment()
         with _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
             is_empty = not transaction.stat()["entries"]
@@ -242,7 +242,7 @@ class ValueIndex:
         try:
             if (reason := why_torn(f"{self._folder}/data.mdb")) is not None:
                 raise BadIndex(reason)
-            self._map()
+            self._open_environment()
             with _translating_errors():
                 self._renew_snapshot()
             if self._snapshot is None or self._snapshot.through != self.through:
@@ -290,7 +290,7 @@ class ValueIndex:
         through = _decode(packed).through if packed is not None else 0
         self._snapshot = _Snapshot(transaction, transaction.cursor(), through)
 
-    def _map(self) -> None:
+    def _open_environment(self) -> None:
         import lmdb
 
         try:
@@ -364,7 +364,7 @@ class ValueIndex:
             with self._block_readers():
                 self._env.close()
                 self.is_backfilling = False
-                self._map()  # `sync` is fixed when LMDB is opened
+                self._open_environment()  # `sync` is fixed when LMDB is opened
         if self._durable:
             os.unlink(f"{self._folder}/{_MARK}")
             OS_FILES.sync_folder(self._folder)
@@ -384,9 +384,9 @@ class ValueIndex:
 
         Only records in `offsets` and below `through` count: entries above it may be incomplete.
         Stops after `count_max` hits, or after visiting `visits_max` entries. Raises BadIndex.
-        If `reading` yields no cursor, the result covers no offsets.
+        If `read_cursor` yields no cursor, the result covers no offsets.
         """
-        with self.reading(waits=waits) as (cursor, through):
+        with self.read_cursor(waits=waits) as (cursor, through):
             if cursor is None:
                 return TreeResult(0, [], None)
             return find_entries(
@@ -394,7 +394,7 @@ class ValueIndex:
             )
 
     @contextmanager
-    def reading(self, *, waits: bool = True) -> Iterator[tuple[lmdb.Cursor | None, int]]:
+    def read_cursor(self, *, waits: bool = True) -> Iterator[tuple[lmdb.Cursor | None, int]]:
         """Yield a cursor on the last commit, and its `through`. Raises BadIndex.
 
         Yields None and 0 if the tree is closed; unless it `waits`, also if it is suspended or
@@ -435,7 +435,7 @@ class ValueIndex:
             os.replace(f"{other._folder}/data.mdb", data)
             self.through, self.witness, self._sum = other.through, other.witness, other._sum
             self.origin = other.origin
-            self._map()
+            self._open_environment()
         if self._durable:
             OS_FILES.sync_folder(self._folder)
 

@@ -39,7 +39,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from ...common.headers import HEADER_LIST, from_stored, pairs_of
+from ...common.headers import HEADER_LIST, from_stored, to_pairs
 from ..batches.kafka import UNREADABLE
 from ..batches.record import StoredRecord
 from .documents import raw_elements, scan
@@ -108,7 +108,7 @@ class _LargeArray(Collection[Value]):
 
     def __iter__(self) -> Iterator[Value]:
         for item in self._items:
-            if (value := item if type(item) is Value else value_of(item)) is not None:
+            if (value := item if type(item) is Value else to_value(item)) is not None:
                 yield value
 
     def __contains__(self, value: object) -> bool:
@@ -143,34 +143,36 @@ class Source(NamedTuple):
 
     def parse(self, term: bytes) -> Value:
         """Parse a search term: as text, or as a JSON scalar if the values are JSON."""
-        return parse_literal(term) if self.is_json else text(term)
+        return parse_literal(term) if self.is_json else text_value(term)
 
 
-def source_of(on: str) -> Source:
+def parse_source(on: str) -> Source:
     """Parse `key`, `header:NAME`, `header:NAME[]`, `value:` or `value:/pointer`.
 
     Raises ValueError for any other string.
     """
     kind, colon, rest = on.partition(":")
     if kind == "key" and not colon:
-        return Source(_key_values, _key_entries, needle=_length_prefixed)
+        return Source(_key_values, _key_entries, needle=_with_length_prefix)
     if kind == "header" and rest.endswith("[]") and rest != "[]":
-        return _source(partial(_header_elements, rest[:-2]), is_json=False, is_array=True)
+        return _build_source(partial(_header_elements, rest[:-2]), is_json=False, is_array=True)
     if kind == "header" and rest:
-        return _source(partial(_header_values, rest), is_json=False, is_array=False)
+        return _build_source(partial(_header_values, rest), is_json=False, is_array=False)
     if kind == "value" and colon:
         parts = _pointer_parts(rest)
-        source = _source(partial(_values_at_pointer, parts), is_json=True, is_array=_EACH in parts)
+        source = _build_source(
+            partial(_values_at_pointer, parts), is_json=True, is_array=_EACH in parts
+        )
         return source._replace(member=parts[0] if len(parts) == 1 and not source.is_array else None)
     raise ValueError("expected key, header:NAME, header:NAME[] or value:/json/pointer")
 
 
-def _length_prefixed(key: bytes) -> bytes:
+def _with_length_prefix(key: bytes) -> bytes:
     """Prefix a key with the last byte of its msgpack length, so `k17` does not match `k170`."""
     return bytes([len(key) & 0xFF]) + key
 
 
-def _source(values: Find, *, is_json: bool, is_array: bool) -> Source:
+def _build_source(values: Find, *, is_json: bool, is_array: bool) -> Source:
     def entries(records: Iterable[StoredRecord]) -> list[bytes]:
         found = (
             encode(value) + _OFFSET(record.offset) for record in records for value in values(record)
@@ -182,13 +184,13 @@ def _source(values: Find, *, is_json: bool, is_array: bool) -> Source:
 
 
 def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
-    """Return the tree keys for an index on record keys, three times as fast as `_source` would."""
+    """Return the tree keys for an index on record keys, three times as fast as `_build_source`."""
     return [
         encode(UNKNOWN) + _OFFSET(record.offset)
         if key is None
         else _TEXT_TAG + key + _END + _OFFSET(record.offset)
         if len(key) <= TEXT_BYTES_MAX and 0 not in key
-        else _TEXT_TAG + escaped(key) + _END + _OFFSET(record.offset)
+        else _TEXT_TAG + escape_for_key(key) + _END + _OFFSET(record.offset)
         for record in records
         if (key := record.key) is not None or is_placeholder(record)
     ]
@@ -218,7 +220,7 @@ def _header_elements(name: str, record: StoredRecord) -> Collection[Value]:
     headers = record.headers
     given = [headers[name]] if name in headers else []
     if HEADER_LIST in headers:  # Kafka's clients write an array as a repeated header
-        pairs = pairs_of(from_stored(headers))
+        pairs = to_pairs(from_stored(headers))
         given = [each for key, each in pairs if key == name and isinstance(each, str)]
     found = [element for each in given for element in _elements(each)]
     others = _header_values(f"{name}[]", record)
@@ -274,7 +276,7 @@ def _values_at_pointer(parts: list[str], record: StoredRecord) -> Collection[Val
         found = [child for item in found for child in _children(item, part)]
     if len(found) > _LISTED_MAX:
         return _LargeArray(found)
-    return [value for item in found if (value := value_of(item)) is not None]
+    return [value for item in found if (value := to_value(item)) is not None]
 
 
 def _children(item: Any, part: str) -> Sequence[Any]:
@@ -307,7 +309,7 @@ def _decode_document(data: bytes, parts: list[str]) -> Any:
     return scan(data, parts)
 
 
-def value_of(found: Any) -> Value | None:
+def to_value(found: Any) -> Value | None:
     """Return the Value of a decoded JSON or msgpack item; None if it cannot be indexed."""
     kind = type(found)
     if kind is str:
@@ -323,24 +325,24 @@ def value_of(found: Any) -> Value | None:
     return None
 
 
-def text(asked: bytes) -> Value:
+def text_value(asked: bytes) -> Value:
     return Value(TEXT, asked)
 
 
 def parse_literal(asked: bytes) -> Value:
     """Parse a search term as a JSON scalar; if it is not one, return it as a text value."""
     try:
-        found = value_of(msgspec.json.decode(asked))
+        found = to_value(msgspec.json.decode(asked))
     except BAD_DOCUMENT:
-        found = value_of(scan(asked, ())) if _ODD_LITERAL.fullmatch(asked) else None
-    return text(asked) if found is None else found
+        found = to_value(scan(asked, ())) if _ODD_LITERAL.fullmatch(asked) else None
+    return text_value(asked) if found is None else found
 
 
 def encode(value: Value) -> bytes:
     """Return the order-preserving encoding of `value` that index keys use."""
     rank = value.rank
     if rank == TEXT:
-        return _TEXT_TAG + escaped(value.exact) + _END
+        return _TEXT_TAG + escape_for_key(value.exact) + _END
     if rank == NUMBER:
         return _encode_number(value.exact)
     return bytes([rank])
@@ -351,10 +353,10 @@ def may_be_truncated(value: Value) -> bool:
     if value.rank == NUMBER:
         return math.isinf(_nearest_float(value.exact))
     # A text is cut one byte earlier if an escaped zero byte follows.
-    return value.rank == TEXT and len(escaped(value.exact)) >= TEXT_BYTES_MAX - 1
+    return value.rank == TEXT and len(escape_for_key(value.exact)) >= TEXT_BYTES_MAX - 1
 
 
-def escaped(data: bytes) -> bytes:
+def escape_for_key(data: bytes) -> bytes:
     """Return `data` truncated and with zero bytes escaped for an index key, without terminator."""
     cut = data[:TEXT_BYTES_MAX]
     if 0 not in cut:

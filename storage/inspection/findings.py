@@ -23,7 +23,9 @@ class Finding:
     """The Raft index of the entry expected at `position`, if the file belongs to the WAL."""
 
     @classmethod
-    def of(cls, error: Damaged | CorruptBatch, path: str, *, index: int | None = None) -> Finding:
+    def from_error(
+        cls, error: Damaged | CorruptBatch, path: str, *, index: int | None = None
+    ) -> Finding:
         return cls(path, error.position, error.reason, index=index)
 
     @property

@@ -50,7 +50,7 @@ class WalScan:
             try:
                 segments[sequence] = open_segment(self._files, self._folder, sequence)
             except Damaged as error:
-                yield Finding.of(error, error.path)
+                yield Finding.from_error(error, error.path)
         for before, sequence in zip([None, *sequences], sequences, strict=False):
             segment = segments.get(sequence)
             if segment is None:
@@ -73,7 +73,7 @@ class WalScan:
             try:
                 segment.check_follows(self.image)
             except Damaged as error:
-                yield Finding.of(error, error.path, index=self.image.last_index + 1)
+                yield Finding.from_error(error, error.path, index=self.image.last_index + 1)
                 self.image = None
         if self.image is None:
             self.image = Image(segment.header, Locations())
@@ -93,7 +93,7 @@ class WalScan:
             try:
                 torn_bytes = replay.torn_bytes()
             except Damaged as error:
-                yield Finding.of(error, error.path, index=due)
+                yield Finding.from_error(error, error.path, index=due)
                 self.image = None
                 return
             if torn_bytes and is_newest:

@@ -34,7 +34,7 @@ def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
         segments.unsynced_folders.append(posixpath.dirname(folder) or ".")
 
 
-def find(segments: SegmentList) -> tuple[int, int]:
+def load_segments(segments: SegmentList) -> tuple[int, int]:
     """Load `segments` from the folder's files, without a checkpoint.
 
     Returns the log start and end offsets. Raises Damaged.

@@ -134,7 +134,7 @@ def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: in
     except BaseException:
         store.close()
         raise
-    return Segment.adopt(files, folder, name, interval, store=store, walk=walk)
+    return Segment.from_scan(files, folder, name, interval, store=store, walk=walk)
 
 
 def _truncate_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:

@@ -1,8 +1,8 @@
 """The segments of one log's folder: the sealed ones, and the one that is written.
 
 Segments follow each other without a gap. One that leaves the list, trimmed or replaced, keeps its
-files until `remove_unlisted`. After an error in a method that writes, the state on disk is unknown:
-`log.py` handles that, and decides which offsets can be read.
+files until `remove_obsolete_files`. After an error in a method that writes, the state on disk is
+unknown: `log.py` handles that, and decides which offsets can be read.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class SegmentList:
             names.append(SegmentName(self.active.base_offset))
         return names
 
-    def compactable(self) -> list[SealedSegment]:
+    def compactable_segments(self) -> list[SealedSegment]:
         """Return the segments that can be compacted, oldest first: all but the newest."""
         known = self.sealed.all_segments()
         return known[:-1] if self.active is None else known
@@ -160,11 +160,11 @@ class SegmentList:
         self._replaced.update(each.name for each in replaced)
 
     @property
-    def has_unlisted(self) -> bool:
+    def has_obsolete_files(self) -> bool:
         """True if files of trimmed or replaced segments may still exist."""
         return self._has_trimmed or bool(self._replaced)
 
-    def remove_unlisted(self, kept: Sequence[SegmentName] = ()) -> None:
+    def remove_obsolete_files(self, kept: Sequence[SegmentName] = ()) -> None:
         """Remove the files of trimmed and replaced segments, except those in `kept`."""
         # Replaced segments go first: without a checkpoint, only their successor shows that they
         # are obsolete, and it may be trimmed itself.

@@ -181,7 +181,7 @@ def call_all(calls: Sequence[Callable[[], None]], threads_max: int) -> None:
     """Make the calls on several threads, including this one; raise the first error, if any."""
     waiting, errors = deque(calls), list[BaseException]()
 
-    def work() -> None:
+    def run_waiting_calls() -> None:
         while not errors:
             try:
                 call = waiting.popleft()
@@ -195,13 +195,13 @@ def call_all(calls: Sequence[Callable[[], None]], threads_max: int) -> None:
     helpers = []
     for _ in range(min(threads_max, len(calls) // 2) - 1):
         # A daemon, so that an fsync that hangs cannot keep the process from ending.
-        helper = threading.Thread(target=work, name="cute-fsync", daemon=True)
+        helper = threading.Thread(target=run_waiting_calls, name="cute-fsync", daemon=True)
         try:
             helper.start()
         except RuntimeError:  # the limit of threads is reached
             break
         helpers.append(helper)
-    work()
+    run_waiting_calls()
     for helper in helpers:
         helper.join()
     if errors:

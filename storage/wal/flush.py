@@ -65,7 +65,7 @@ class Flush:
                 _, last_index, term = change.entries[-1]
                 image.append(last_index + 1, term, end_position, locations)
             else:
-                image.change(change, end_position)
+                image.apply_change(change, end_position)
 
 
 def _encode(encoder: WalFrameEncoder, change: Change) -> _WrittenChange:

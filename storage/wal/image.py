@@ -106,7 +106,7 @@ class Image:
             self._locate_from = locations[-1].position + LOCATION_BYTES
         self.position = end_position
 
-    def change(self, change: Truncate | Reset | HardState, end_position: int) -> None:
+    def apply_change(self, change: Truncate | Reset | HardState, end_position: int) -> None:
         match change:
             case Truncate(from_index):
                 self.extents.truncate(from_index)

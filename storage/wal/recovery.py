@@ -19,7 +19,7 @@ from .frame import Entry, FrameKind
 from .image import Image
 from .locations import Locations
 from .replay import Replay, WalSegment, open_segment
-from .segment import WalWriter, drop_segments, list_segments, remove_unfinished
+from .segment import WalWriter, drop_segments, list_segments, remove_temporary_files
 
 _logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class Recovery:
 
         Fills the cache with the newest entries. On return all that was found is durable.
         """
-        remove_unfinished(self._files, self._folder)
+        remove_temporary_files(self._files, self._folder)
         leftovers, sequences = _split_at_gap(list_segments(self._files, self._folder))
         if not sequences:
             return None

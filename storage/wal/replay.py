@@ -104,11 +104,11 @@ class Replay:
             case FrameKind.ENTRY if index == image.last_index + 1:
                 image.append(index + 1, term, end_position, (Location(index, image.position),))
             case FrameKind.TRUNCATE if image.base_index < index <= image.last_index:
-                image.change(Truncate(index), end_position)
+                image.apply_change(Truncate(index), end_position)
             case FrameKind.RESET:
-                image.change(Reset(index, term), end_position)
+                image.apply_change(Reset(index, term), end_position)
             case FrameKind.HARD_STATE:
-                image.change(HardState(term, decode_vote(frame.payload)), end_position)
+                image.apply_change(HardState(term, decode_vote(frame.payload)), end_position)
             case _:
                 return False
         return True

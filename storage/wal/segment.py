@@ -102,7 +102,7 @@ def list_segments(files: FileSystem, folder: str) -> list[int]:
     ]
 
 
-def remove_unfinished(files: FileSystem, folder: str) -> None:
+def remove_temporary_files(files: FileSystem, folder: str) -> None:
     """Remove the temporary files of segments whose creation a crash interrupted."""
     for name in files.listdir(folder):
         if name.endswith(_NEW_SUFFIX):

@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType, structs
 from ...client import AsyncClient, Page, Receipt, Record, Refused, TxAppend, TxReceipt
 from ...client.api.read_options import ReadOptions
 from ...client.producer.producer import BatchingProducer
-from ...client.record import Data, records_of
+from ...client.record import Data, build_records
 from ..sim.engine.checks.history import Outcome
 from .observations import HEADER, Append, Observations, Read, record_digest
 
@@ -49,8 +49,8 @@ class ObservedClient(AsyncClient):
         idempotency_key: str | None = None,
         **options: Any,
     ) -> Receipt:
-        given = records_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
-        records, append = self._begin(stream, given, idempotency_key)
+        given = build_records(value, json=json, key=key, headers=headers, timestamp=timestamp)
+        records, append = self._begin_append(stream, given, idempotency_key)
         try:
             receipt = await super().produce(
                 stream, [*records], idempotency_key=idempotency_key, **options
@@ -72,7 +72,7 @@ class ObservedClient(AsyncClient):
         numbered = []
         for nth, each in enumerate(appends):
             key = None if idempotency_key is None else f"{idempotency_key}-{nth}"
-            records, append = self._begin(each.stream, records_of(each.records), key)
+            records, append = self._begin_append(each.stream, build_records(each.records), key)
             numbered.append(replace(each, records=[*records]))
             begun.append(append)
         try:
@@ -93,7 +93,7 @@ class ObservedClient(AsyncClient):
         send = producer.send
 
         async def observed_send(value: Value = UNSET, **fields: Any) -> Future[int]:
-            (record,), append = self._begin(stream, records_of(value, **fields))
+            (record,), append = self._begin_append(stream, build_records(value, **fields))
 
             def record_outcome(future: Future[int]) -> None:
                 # Retrieving the exception would hide it from the producer's own user.
@@ -122,7 +122,7 @@ class ObservedClient(AsyncClient):
         self._seen.forget(name)  # first: a caller cancelled meanwhile never learns of the deletion
         await super().delete_stream(name, **options)
 
-    def _begin(
+    def _begin_append(
         self, stream: str, given: Sequence[Record], idempotency_key: str | None = None
     ) -> tuple[list[Record], Append]:
         """Record the start of an append; return the records with id headers, and the `Append`."""

@@ -20,10 +20,10 @@ from ...node.cli.connect import ca_option, connected_client, json_option, token_
 from ...node.cli.output import print_json
 from ...node.setting_values import Number
 from ..cluster import CuteCluster
-from .drill import Drill, Event, Report, plan_of
+from .drill import Drill, Event, Report, fault_cycle
 from .faults import FAULTS
-from .page import VIOLATIONS_SHOWN, operations_text, page_of, violations_text
-from .workload import workload_of
+from .page import VIOLATIONS_SHOWN, operations_text, render_page, violations_text
+from .workload import parse_workload
 
 PERIOD_MS: Final = Number(1_000, 3_600_000, parse_period_ms, duration_text)
 """A drill's length: at most an hour, since all responses are kept in memory."""
@@ -99,10 +99,10 @@ def drill(
     seed = Random().randrange(10**6) if seed is None else seed
     try:
         seconds = PERIOD_MS(period) / 1000
-        work = workload_of(workload) if workload else None
+        work = parse_workload(workload) if workload else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    plan = plan_of(
+    plan = fault_cycle(
         _chosen_faults(faults, is_gentle=server is not None), faults == "all", Random(seed)
     )
 
@@ -118,7 +118,7 @@ def drill(
         again = {"--faults": faults, "--for": period, "--seed": str(seed)}
         again |= {"--workload": workload} if workload else {}
         again |= {"--server": mask_passwords(server)} if server else {}
-        html.write(page_of(report, shlex.join(["cute", "drill", *chain(*again.items())])))
+        html.write(render_page(report, shlex.join(["cute", "drill", *chain(*again.items())])))
     if as_json:
         print_json({"seed": seed, **report.to_dict()})
     else:

@@ -260,7 +260,7 @@ class Drill:
         return "no append of the workload was acknowledged" if self._is_idle() else ""
 
 
-def plan_of(names: Sequence[str], is_shuffled: bool, chance: Random) -> Iterator[str]:
+def fault_cycle(names: Sequence[str], is_shuffled: bool, chance: Random) -> Iterator[str]:
     """Yield the fault names in an endless cycle, reshuffled for each round if `is_shuffled`."""
     while True:
         yield from chance.sample(names, len(names)) if is_shuffled else names

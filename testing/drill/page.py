@@ -22,7 +22,7 @@ _NODE_PAGE: Final = Path(__file__).parents[2] / "node" / "ui"
 _DOTS: Final = {"PASS": "good", "FAIL": "bad", "VACUOUS": "warn"}
 
 
-def page_of(report: Report, command: str) -> str:
+def render_page(report: Report, command: str) -> str:
     """Return the HTML report; `command` is the command line that repeats the drill."""
     verdict = report.verdict
     return "\n".join(

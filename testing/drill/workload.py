@@ -33,7 +33,7 @@ class WorkloadFailed(Exception):
     """The workload did not survive the drill; the text says why."""
 
 
-def workload_of(text: str) -> Workload:
+def parse_workload(text: str) -> Workload:
     """Return the workload for `text`, which is either `module:function` or a command line.
 
     Raises ValueError if there is no such function or command.

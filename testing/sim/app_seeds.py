@@ -11,7 +11,7 @@ from typing import Final
 import xxhash
 
 from ...node.cli.output import print_json
-from .campaign import played, rerun_to_confirm
+from .campaign import play_seeds, rerun_to_confirm
 from .plan import Outcome, Plan, Verdict
 
 LINES_SHOWN: Final = 200
@@ -46,7 +46,7 @@ def run_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tupl
     seed is rerun to check determinism, unless it is the only seed and has passed.
     """
     tally, shown, reported_at = Tally(), None, time.monotonic()
-    with closing(played(plan, seeds, min(jobs, len(seeds)))) as outcomes:
+    with closing(play_seeds(plan, seeds, min(jobs, len(seeds)))) as outcomes:
         for outcome in outcomes:
             tally.add(outcome)
             if shown is None or tally.failed == [outcome.seed]:

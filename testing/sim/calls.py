@@ -17,7 +17,7 @@ from ...client.producer.send_window import SendWindow
 from ...client.record import Record
 from ...client.work.job import Job
 from ...client.work.worker import Worker
-from ...node.logs import facts_of
+from ...node.logs import extra_fields
 from .system.kernel import kernel
 
 TRACED: Final = (
@@ -73,7 +73,7 @@ def _log(text: str) -> None:
         kernel.process.on_output(text)
 
 
-def _traced(
+def _with_trace(
     method: Callable[..., Awaitable[Any]], words: Callable[..., str]
 ) -> Callable[..., Awaitable[Any]]:
     """Wrap `method` to record `words(*arguments)` and the outcome of each call."""
@@ -122,7 +122,7 @@ class _LogLines(logging.Formatter):
     """The format for a program that has not set up logging."""
 
     def format(self, record: logging.LogRecord) -> str:
-        facts = "".join(f" {name}={value!r}" for name, value in facts_of(record).items())
+        facts = "".join(f" {name}={value!r}" for name, value in extra_fields(record).items())
         error = f": {record.exc_info[1]!r}" if record.exc_info else ""
         return f"{record.levelname} {record.getMessage()}{facts}{error}"
 
@@ -131,15 +131,15 @@ def install() -> None:
     """Wrap the client's methods. `Client` binds them when it is imported, so call this first."""
     replaced: list[tuple[type, str, object]] = [
         *(
-            (AsyncClient, name, _traced(getattr(AsyncClient, name), _call_formatter(name)))
+            (AsyncClient, name, _with_trace(getattr(AsyncClient, name), _call_formatter(name)))
             for name in TRACED
         ),
         (
             SendWindow,
             "_send_with_retries",
-            _traced(SendWindow._send_with_retries, lambda *_: "the producer's batch"),
+            _with_trace(SendWindow._send_with_retries, lambda *_: "the producer's batch"),
         ),
-        (Consumer, "__aenter__", _traced(Consumer.__aenter__, _describe_consumer)),
+        (Consumer, "__aenter__", _with_trace(Consumer.__aenter__, _describe_consumer)),
         (Consumer, "take", _traced_take(Consumer.take)),
         (Worker, "take", _traced_take(Worker.take)),
     ]

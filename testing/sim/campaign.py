@@ -57,7 +57,7 @@ class SeedWorker:
         self._folder.cleanup()
 
 
-def played(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, None, None]:
+def play_seeds(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, None, None]:
     """Yield the outcome of each seed, in their order."""
     with ExitStack() as stack:
         players = [stack.enter_context(closing(SeedWorker(plan))) for _ in range(jobs)]
@@ -73,7 +73,7 @@ def played(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, No
 
 def rerun_to_confirm(plan: Plan, first: Outcome) -> Outcome:
     """Run a seed again in another interpreter; return an ERROR if the two runs differ."""
-    (second,) = played(plan, [first.seed], 1)
+    (second,) = play_seeds(plan, [first.seed], 1)
     if (second.verdict, second.trace) == (first.verdict, first.trace):
         return first
     pairs = zip_longest(first.history, second.history, fillvalue="(nothing more)")

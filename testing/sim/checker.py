@@ -27,7 +27,7 @@ EVENTUALLY_S: Final = 60.0
 """Time after the faults within which the `eventually` checks must pass."""
 
 
-def failure_of(check: Check, error: BaseException | None) -> str:
+def failure_reason(check: Check, error: BaseException | None) -> str:
     """Return why `check` failed: it raised `error`, or returned False."""
     if error is None:
         code = getattr(check.function, "__code__", None)
@@ -98,7 +98,7 @@ class Checker:
         for check in checks:
             try:
                 if self._run_check(check) is False:
-                    return failure_of(check, None)
+                    return failure_reason(check, None)
             except NotSimulated:
                 raise
             except Exception as error:
@@ -106,7 +106,7 @@ class Checker:
                     isinstance(error, CuteError) and error.retryable
                 )
                 if is_last or not is_early:
-                    return failure_of(check, error)
+                    return failure_reason(check, error)
         return None
 
     def _run_check(self, check: Check) -> object:

@@ -21,7 +21,7 @@ from ...node import node as node_module
 from ...node.config import NodeConfig
 from ...node.config_sources import load_config
 from ...node.event_loop import new_event_loop
-from ...node.logs import facts_of
+from ...node.logs import extra_fields
 from ...replication.config import ReplicaConfig
 from ...replication.engine.forced_recovery import force
 from ...replication.replica import Replica
@@ -132,9 +132,11 @@ class _Log(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
         if text == "became leader":
-            kernel.log(f"leads in term {facts_of(record)['term']}")
+            kernel.log(f"leads in term {extra_fields(record)['term']}")
         elif record.levelno >= logging.ERROR and text not in EXPECTED_ERRORS:
-            failure = f"{self._node.id} logged an error: {facts_of(record)} {self.format(record)}"
+            failure = (
+                f"{self._node.id} logged an error: {extra_fields(record)} {self.format(record)}"
+            )
             self._node.cluster.on_failure(failure)
 
 
@@ -161,7 +163,7 @@ class Node:
         self.machine = tcp.add_machine(self.id, _address(number))
         self.url = f"http://{_address(number)}:{HTTP_PORT + number}"
         self.config = _config(number)
-        self.disk = Disk(cluster.synced)
+        self.disk = Disk(cluster.run_sync_callbacks)
         self.process: NodeProcess | None = None
         self.is_lost = False
         """True if the machine is lost permanently."""
@@ -194,7 +196,7 @@ class Node:
 
     def wipe(self) -> None:
         self.kill()
-        self.disk = Disk(self.cluster.synced)
+        self.disk = Disk(self.cluster.run_sync_callbacks)
         self._lose_indexes()
 
     def _lose_indexes(self) -> None:
@@ -222,7 +224,7 @@ class Cluster:
                 node.config = replace(node.config, root_token_file=str(path))
         return self.root_token
 
-    def synced(self) -> None:
+    def run_sync_callbacks(self) -> None:
         waiting, self.on_sync = self.on_sync, []
         for call in waiting:
             call()

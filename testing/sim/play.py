@@ -14,7 +14,7 @@ from random import Random
 from types import FrameType, ModuleType
 from typing import Final, NoReturn
 
-from .checker import Checker, describe_error, failure_of
+from .checker import Checker, describe_error, failure_reason
 from .faults import Faults
 from .nodes import Cluster
 from .plan import FAULTS, Outcome, Plan, Verdict
@@ -139,11 +139,11 @@ class SeedRun:
         for check in self._instant_checks:
             try:
                 if check.function() is False:
-                    self._end(Verdict.FAIL, failure_of(check, None))
+                    self._end(Verdict.FAIL, failure_reason(check, None))
             except CannotWait:
                 pass  # as for a database that a program has locked: the checker can wait
             except Exception as error:
-                self._end(Verdict.FAIL, failure_of(check, error))
+                self._end(Verdict.FAIL, failure_reason(check, error))
 
     def on_error(self, who: str, error: BaseException) -> None:
         verdict = Verdict.ERROR if isinstance(error, NotSimulated) else Verdict.FAIL

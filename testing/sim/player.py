@@ -23,7 +23,7 @@ from typing import Final, NoReturn
 
 from .plan import Outcome, Plan, Verdict
 from .system import determinism
-from .system.install import block_unsimulated, install
+from .system.install import block_real_io, install
 from .system.kernel import kernel
 
 WARM_UP_S: Final = 3.0
@@ -108,7 +108,7 @@ def _run_seed(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) 
         os.chdir(f"{scratch}/files")
         tempfile.tempdir = os.getcwd()
         determinism.reseed(seed)
-        block_unsimulated(imported)
+        block_real_io(imported)
         play = SeedRun(plan, seed, report)
         _handle(signal.SIGALRM, play.check_progress)
         _set_timer(signal.ITIMER_REAL, STUCK_S, STUCK_S)

@@ -204,7 +204,7 @@ def _run_exit_hooks() -> None:
     """Run the exit hooks: the program's, and those that the client registered at its import."""
     run_exit_hooks()
     sync_client._flush_remaining()
-    producer._log_unclosed()
+    producer._log_unclosed_producers()
 
 
 def _waiting_frames(fiber: Fiber) -> Iterator[FrameType]:

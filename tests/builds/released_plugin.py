@@ -55,7 +55,7 @@ def is_excluded(item: pytest.Item) -> bool:
 
 
 def is_like(one: object, other: object) -> bool:
-    """Return whether two values are equal, counting any two texts of several words as equal."""
+    """Return whether two values are equal; any two multi-word strings count as equal."""
     if isinstance(one, str | bytes) and type(one) is type(other):
         return one == other or min(len(one.split()), len(other.split())) > 1
     if isinstance(one, list | tuple) and type(one) is type(other):

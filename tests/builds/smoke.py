@@ -17,7 +17,7 @@ import click
 
 from cute_logger import Client
 from cute_logger.node.cli import main
-from cute_logger.storage.batches.compression import cramjam, unpack_snappy
+from cute_logger.storage.batches.compression import cramjam, decompress_snappy
 from cute_logger.storage.indexes.segment_filter import SegmentFilter, load_filter
 
 CUTE = Path(sys.executable).with_name("cute")
@@ -55,7 +55,7 @@ def use_help() -> None:
 
 
 def use_storage() -> None:
-    assert unpack_snappy(bytes(cramjam().snappy.compress_raw(b"a" * 100)), 100) == b"a" * 100
+    assert decompress_snappy(bytes(cramjam().snappy.compress_raw(b"a" * 100)), 100) == b"a" * 100
     bloom = SegmentFilter(0, 1, 1)
     bloom.add([b"a"])
     bloom.save("filter", b"id")

@@ -15,16 +15,16 @@ from cute_logger.client.protocol import batches as batch_format
 from cute_logger.client.protocol.batches import (
     Cut,
     RecordRow,
+    decode_batches,
     pack_rows,
-    records_in,
-    row_of,
     row_size,
+    to_row,
 )
 from cute_logger.client.protocol.wire import MalformedResponse
 from cute_logger.client.record import Record
 from cute_logger.storage import Record as StoredLike
 from cute_logger.storage import build_batch, encode_records
-from cute_logger.storage.batches.codec import CODECS, pack
+from cute_logger.storage.batches.codec import CODECS, compress
 
 EVERYTHING = Cut(0, 2**63, None, 1 << 30)
 RECORDS = st.lists(
@@ -50,7 +50,7 @@ def newest(records: Sequence[Record]) -> int | None:
 
 def stored(values: Sequence[bytes], base_offset: int = 0, codec: str = "none") -> bytes:
     """Return a batch as a node stores it."""
-    used, body = pack(CODECS[codec], encode_records([StoredLike(value) for value in values]))
+    used, body = compress(CODECS[codec], encode_records([StoredLike(value) for value in values]))
     fields = {"count": len(values), "timestamp": 5, "max_timestamp": 5, "codec": used}
     return bytes(build_batch(body, base_offset=base_offset, **fields).data)
 
@@ -60,7 +60,7 @@ def stored(values: Sequence[bytes], base_offset: int = 0, codec: str = "none") -
 def test_a_batch_is_byte_for_byte_what_a_node_would_build(
     records: list[Record], producer: tuple[int, int, int] | None
 ) -> None:
-    sent = pack_rows([row_of(r) for r in records]).with_stamp(producer)
+    sent = pack_rows([to_row(r) for r in records]).to_batch(producer)
     producer_id, epoch, sequence = producer or (None, 0, 0)
     built = build_batch(
         encode_records(stored_like(records)),
@@ -78,9 +78,9 @@ def test_a_batch_is_byte_for_byte_what_a_node_would_build(
 @pytest.mark.parametrize("value", [b"", bytes(31), bytes(300), bytes(70_000)])
 def test_bare_value_becomes_a_row_without_metadata(value: bytes) -> None:
     alone, among_others = pack_rows([value]), pack_rows([value, RecordRow(b"k", None, None, 7)])
-    assert alone == pack_rows([row_of(Record(value))])
+    assert alone == pack_rows([to_row(Record(value))])
     assert among_others == pack_rows(
-        [RecordRow(None, value), row_of(Record(None, b"k", timestamp=7))]
+        [RecordRow(None, value), to_row(Record(None, b"k", timestamp=7))]
     )
     assert among_others.max_timestamp == 7
 
@@ -88,7 +88,7 @@ def test_bare_value_becomes_a_row_without_metadata(value: bytes) -> None:
 @settings(max_examples=100)
 @given(RECORDS)
 def test_row_size_estimate_is_close_to_the_encoded_size(records: list[Record]) -> None:
-    for row in map(row_of, records):
+    for row in map(to_row, records):
         assert abs(row_size(row) - (len(pack_rows([row]).body) - 1)) <= 10
 
 
@@ -98,10 +98,10 @@ def test_row_size_estimate_is_close_to_the_encoded_size(records: list[Record]) -
 def test_a_stored_batch_is_read_as_a_node_reads_it(
     codec: str, records: list[Record], base_offset: int
 ) -> None:
-    used, body = pack(CODECS[codec], encode_records(stored_like(records)))
+    used, body = compress(CODECS[codec], encode_records(stored_like(records)))
     fields = {"timestamp": 9, "max_timestamp": 9, "base_offset": base_offset, "codec": used}
     batch = build_batch(body, count=len(records), **fields)
-    found, next_offset = records_in(bytes(batch.data), EVERYTHING)
+    found, next_offset = decode_batches(bytes(batch.data), EVERYTHING)
     assert next_offset == batch.next_offset
     for ours, theirs in zip(found, batch.records(), strict=True):
         for name in ("offset", "timestamp", "key", "value", "headers"):
@@ -117,7 +117,7 @@ def test_a_node_unpacks_what_the_client_compressed(compression: str) -> None:
     batch = build_batch(
         packed.body, codec=packed.codec, count=10, base_offset=0, timestamp=0, max_timestamp=0
     )
-    assert packed.with_stamp() == batch.data
+    assert packed.to_batch() == batch.data
     assert [record.value for record in batch.records()] == [b"apples " * 20] * 10
     small = pack_rows([b"x"], compression)
     assert small.codec == 0
@@ -142,7 +142,7 @@ TEN = stored([b"%d" % n for n in range(4)]) + stored([b"%d" % n for n in range(4
 def test_requested_range_is_sliced_from_whole_batches(
     cut: Cut, offsets: Sequence[int], next_offset: int
 ) -> None:
-    records, then = records_in(TEN, cut)
+    records, then = decode_batches(TEN, cut)
     assert [record.offset for record in records] == [*offsets]
     assert [record.value for record in records] == [b"%d" % offset for offset in offsets]
     assert then == next_offset
@@ -158,7 +158,7 @@ def forged(body: bytes, **fields: int) -> bytes:
 def test_compacted_rows_carry_their_offsets() -> None:
     rows = [[None, b"a", None, 3, 1], [b"k", None, {"h": "x"}, 4, 7]]
     raw = forged(msgpack.packb(rows), count=2, span=9) + forged(b"\x90", count=0, span=5)
-    records, _ = records_in(raw, EVERYTHING)
+    records, _ = decode_batches(raw, EVERYTHING)
     assert records == [
         Record(b"a", timestamp=3, offset=101),
         Record(None, b"k", {"h": "x"}, 4, 107),
@@ -174,8 +174,8 @@ MALFORMED: dict[str, Callable[[], bytes]] = {
     "another codec": lambda: forged(b"\x90", codec=9),
     "no frame": lambda: forged(b"\x90", codec=1),
     "no lz4 frame": lambda: forged(b"\x90", codec=2),
-    "a cut frame": lambda: forged(bytes(pack(1, bytes(1000))[1])[:-1], codec=1),
-    "two frames": lambda: forged(bytes(pack(2, bytes(1000))[1]) * 2, codec=2),
+    "a cut frame": lambda: forged(bytes(compress(1, bytes(1000))[1])[:-1], codec=1),
+    "two frames": lambda: forged(bytes(compress(2, bytes(1000))[1]) * 2, codec=2),
     "other counts": lambda: forged(b"\x90"),
     "no rows": lambda: forged(b"\x91\xc0"),
     "short rows": lambda: forged(msgpack.packb([[None]])),
@@ -196,12 +196,12 @@ MALFORMED: dict[str, Callable[[], bytes]] = {
 @pytest.mark.parametrize("name", MALFORMED)
 def test_malformed_batch_raises_an_error(name: str) -> None:
     with pytest.raises(MalformedResponse):
-        records_in(MALFORMED[name](), EVERYTHING)
+        decode_batches(MALFORMED[name](), EVERYTHING)
 
 
 @pytest.mark.parametrize("codec", [1, 2])
 def test_decompression_bomb_raises_an_error(codec: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_format, "BODY_BYTES_MAX", 10_000)
-    _, bomb = pack(codec, bytes(1 << 20))
+    _, bomb = compress(codec, bytes(1 << 20))
     with pytest.raises(MalformedResponse, match="not exactly one compressed frame"):
-        records_in(forged(bomb, codec=codec), EVERYTHING)
+        decode_batches(forged(bomb, codec=codec), EVERYTHING)

@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from cute_logger.client.transport.connecting import connected
+from cute_logger.client.transport.connecting import connect_protocol
 from cute_logger.client.transport.framed import FramedConnection
 from cute_logger.client.transport.http import HttpConnection
 from cute_logger.common import frames
@@ -28,7 +28,7 @@ def close_unnoticed(peer: socket.socket, connection: FramedConnection | HttpConn
 
 async def test_closed_http_connection_is_not_reused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        connection = await connected(HttpConnection, *server.getsockname(), None)
+        connection = await connect_protocol(HttpConnection, *server.getsockname(), None)
         peer, _ = server.accept()
         await asyncio.sleep(0.01)
         was_usable = connection.is_usable
@@ -40,7 +40,7 @@ async def test_closed_http_connection_is_not_reused() -> None:
 
 async def test_closed_framed_connection_is_not_reused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        connection = await connected(FramedConnection, *server.getsockname(), None)
+        connection = await connect_protocol(FramedConnection, *server.getsockname(), None)
         peer, _ = server.accept()
         hello = frames.Hello(1, "n1", "n1")
         peer.sendall(frames.frame(frames.HELLO, 0, hello))

@@ -22,7 +22,7 @@ from cute_logger.client import (
     UnknownStream,
     errors,
 )
-from cute_logger.client.protocol.batches import Cut, RecordRow, pack_rows, records_in
+from cute_logger.client.protocol.batches import Cut, RecordRow, decode_batches, pack_rows
 from support.scripted_node import ScriptedNode
 
 COPIES = {
@@ -35,7 +35,7 @@ copied = pytest.mark.parametrize("copied", COPIES.values(), ids=COPIES)
 
 def stored_records() -> list[Record]:
     rows = [RecordRow(b"k", b"a", {"h": "x"}), b"b"]
-    return records_in(pack_rows(rows).with_stamp(), Cut(0, 2, None, 1 << 20))[0]
+    return decode_batches(pack_rows(rows).to_batch(), Cut(0, 2, None, 1 << 20))[0]
 
 
 @copied

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger import AsyncClient, Client, ClientUnusable, LogHandler, OutcomeUnknown
-from cute_logger.client.transport.connecting import connected
+from cute_logger.client.transport.connecting import connect_protocol
 from cute_logger.client.transport.trust import load_ca_context
 from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import HOST, certified, files_of
@@ -255,7 +255,7 @@ async def test_connection_cancelled_just_after_its_tls_handshake_is_closed_at_on
     with socket.create_server((HOST, 0)) as node:
         port = node.getsockname()[1]
         connecting = asyncio.create_task(
-            connected(Cancelling, HOST, port, load_ca_context(files.ca))
+            connect_protocol(Cancelling, HOST, port, load_ca_context(files.ca))
         )
         silent = await asyncio.to_thread(
             lambda: context.wrap_socket(node.accept()[0], server_side=True)

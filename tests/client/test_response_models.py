@@ -37,7 +37,7 @@ ANSWERS = [
     Answer("GET /v1/cluster", cluster.cluster_from, set()),
     Answer("POST /v1/cluster/members", cluster.node_from, set()),
     Answer(f"POST {_STREAM}/records", streams.receipt_from, set()),
-    Answer(f"GET {_STREAM}/records", partial(streams.page_from, stream="s"), {"partitions"}),
+    Answer(f"GET {_STREAM}/records", partial(streams.parse_page, stream="s"), {"partitions"}),
     Answer(f"GET {_STREAM}", streams.stream_info_from, set()),
     Answer("GET /v1/streams", streams.streams_from, set(), "streams"),
     Answer(f"GET {_STREAM}/indexes/{{index}}", indexes.index_from, {"records", "lag"}),

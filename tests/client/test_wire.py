@@ -9,8 +9,8 @@ import pytest
 
 from cute_logger.client import errors
 from cute_logger.client.protocol import wire
-from cute_logger.client.protocol.batches import pack_rows, row_of
-from cute_logger.client.record import Record, record_of, records_of
+from cute_logger.client.protocol.batches import pack_rows, to_row
+from cute_logger.client.record import Record, build_record, build_records
 
 
 def test_transaction_append_has_the_expected_msgpack_encoding() -> None:
@@ -34,7 +34,7 @@ def test_unset_fields_are_omitted_but_a_tombstone_is_nil() -> None:
 @pytest.mark.parametrize("value", [b"text", b"", b"\xff\r\n", "Ω".encode(), None])
 def test_json_shapes_keep_every_byte(value: bytes | None) -> None:
     record = Record(value, key=value, headers={"h": "1"}, timestamp=9, offset=4)
-    assert wire.record_from(json.loads(json.dumps(wire.json_shape(record)))) == record
+    assert wire.decode_record(json.loads(json.dumps(wire.json_shape(record)))) == record
 
 
 def test_binary_data_is_sent_as_base64() -> None:
@@ -46,7 +46,7 @@ def test_binary_data_is_sent_as_base64() -> None:
 @pytest.mark.parametrize("shape", [{"value": 5}, {"value_b64": "?"}, {"value_b64": 5}, []])
 def test_malformed_record_raises_an_error(shape: object) -> None:
     with pytest.raises(wire.MalformedResponse):
-        wire.record_from(shape)  # type: ignore[arg-type]
+        wire.decode_record(shape)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -59,15 +59,15 @@ def test_malformed_body_raises_an_error(content_type: str, body: bytes) -> None:
 
 
 def test_segments_and_parameters_are_percent_encoded() -> None:
-    assert wire.path_of("v1", "a/b?") == "/v1/a%2Fb%3F"
-    assert wire.query_of({"key": b"\xff&", "limit": 5, "until": None}) == "?key=%FF%26&limit=5"
-    assert wire.query_of({"until": None}) == ""
+    assert wire.build_path("v1", "a/b?") == "/v1/a%2Fb%3F"
+    assert wire.build_query({"key": b"\xff&", "limit": 5, "until": None}) == "?key=%FF%26&limit=5"
+    assert wire.build_query({"until": None}) == ""
 
 
 def answer(
     status: int, headers: dict[str, str] | None = None, **members: object
 ) -> errors.CuteError:
-    error = wire.error_from(
+    error = wire.response_error(
         status,
         {"Content-Type": "application/problem+json", **(headers or {})},
         json.dumps(members).encode(),
@@ -92,8 +92,8 @@ def test_possible_side_effect_makes_the_outcome_unknown() -> None:
 
 def test_foreign_5xx_response_is_an_unknown_outcome() -> None:
     html = {"Content-Type": "text/html"}
-    assert isinstance(wire.error_from(502, html, b"<p>"), errors.OutcomeUnknown)
-    assert type(wire.error_from(404, html, b"<p>")) is errors.Refused
+    assert isinstance(wire.response_error(502, html, b"<p>"), errors.OutcomeUnknown)
+    assert type(wire.response_error(404, html, b"<p>")) is errors.Refused
 
 
 def test_an_unknown_code_keeps_its_name() -> None:
@@ -112,7 +112,7 @@ def test_retry_after_is_read_in_seconds() -> None:
 
 
 def test_success_response_is_not_an_error() -> None:
-    assert wire.error_from(204, {}, b"") is None
+    assert wire.response_error(204, {}, b"") is None
 
 
 @pytest.mark.parametrize(
@@ -121,19 +121,19 @@ def test_success_response_is_not_an_error() -> None:
 )
 def test_a_value_of_the_wrong_type_is_a_type_error(wrong: object) -> None:
     with pytest.raises(TypeError):
-        records_of(wrong)  # type: ignore[arg-type]
+        build_records(wrong)  # type: ignore[arg-type]
 
 
 def test_record_with_a_separate_key_argument_is_refused() -> None:
     with pytest.raises(ValueError, match="in the Record itself"):
-        record_of(Record(b""), key=b"k")
+        build_record(Record(b""), key=b"k")
 
 
 def test_an_empty_batch_and_a_negative_timestamp_are_value_errors() -> None:
     with pytest.raises(ValueError, match="at least one"):
-        records_of([])
+        build_records([])
     with pytest.raises(ValueError, match="timestamp"):
-        record_of(b"", timestamp=-1)
+        build_record(b"", timestamp=-1)
 
 
 def test_a_record_is_a_frozen_value() -> None:
@@ -158,12 +158,12 @@ def test_subclasses_are_encoded_as_their_base_types() -> None:
 
     class Raw(bytes): ...
 
-    record = record_of(
+    record = build_record(
         Raw(b"v"), key=Text("k"), headers={Text("h"): Text("x")}, timestamp=Number(5)
     )
     assert record == Record(b"v", b"k", {"h": "x"}, 5)
-    assert pack_rows([row_of(record)]).body == msgpack.packb([[b"k", b"v", {"h": "x"}, 5]])
+    assert pack_rows([to_row(record)]).body == msgpack.packb([[b"k", b"v", {"h": "x"}, 5]])
 
 
 def test_text_is_sent_as_utf_8() -> None:
-    assert record_of("Ω", key="k") == Record("Ω".encode(), key=b"k")
+    assert build_record("Ω", key="k") == Record("Ω".encode(), key=b"k")

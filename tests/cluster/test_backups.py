@@ -17,7 +17,7 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.node.backup import create
-from cute_logger.node.backup.catalog import load, manifest_names
+from cute_logger.node.backup.catalog import load_manifest, manifest_names
 from cute_logger.node.backup.contents import check
 from cute_logger.node.backup.location import Folder
 from cute_logger.node.backup.progress import NO_PROGRESS
@@ -165,7 +165,7 @@ async def test_compaction_retention_and_deletion_continue_during_a_backup(
         await create.take(BackupCalls(client), place, NO_PROGRESS)
     known: dict[str, Any] = {}
     for name in reversed(manifest_names(place)):
-        check(place, load(place, name), NO_PROGRESS, known)
+        check(place, load_manifest(place, name), NO_PROGRESS, known)
     before = await newest(cleaning.urls[0], configs)
     assert len(before) == 40
     await lose_all_and_restore(cleaning, Path(place.url))

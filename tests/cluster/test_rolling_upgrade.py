@@ -132,7 +132,7 @@ async def test_rolling_upgrade_rollback_and_second_upgrade(
 
 
 async def claim(client: AsyncClient, name: str) -> None:
-    """Check that the digits `name` can be claimed once as a text id, distinct from that number."""
+    """Check that the string id `name` can be appended only once, and differs from that number."""
     record = Record(json.dumps({"id": name}).encode(), key=name.encode())
     with pytest.raises(ConditionFailed):
         await client.produce("ids", record, only_if=NoMatch("by-id", "7", -1))

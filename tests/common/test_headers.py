@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.common.headers import HEADER_LIST, from_stored, mapping_of, pairs_of, to_stored
+from cute_logger.common.headers import HEADER_LIST, from_stored, to_mapping, to_pairs, to_stored
 from support import awkward
 
 NAMES = st.sampled_from(["a", "b", "ü", HEADER_LIST]) | st.text(max_size=3)
 VALUES = st.none() | st.text(max_size=4) | st.binary(max_size=4)
-HOPS = to_stored(mapping_of([("hop", "a"), ("hop", "b")]))
+HOPS = to_stored(to_mapping([("hop", "a"), ("hop", "b")]))
 
 
 def as_read(value: str | bytes | None) -> str | bytes | None:
@@ -24,9 +24,9 @@ def as_read(value: str | bytes | None) -> str | bytes | None:
 
 @given(st.lists(st.tuples(NAMES, VALUES), max_size=4))
 def test_header_pairs_round_trip(pairs: list[tuple[str, str | bytes | None]]) -> None:
-    stored = to_stored(mapping_of(pairs))
+    stored = to_stored(to_mapping(pairs))
     assert all(isinstance(text, str) for text in stored.values())
-    assert pairs_of(from_stored(stored)) == [(name, as_read(value)) for name, value in pairs]
+    assert to_pairs(from_stored(stored)) == [(name, as_read(value)) for name, value in pairs]
 
 
 @pytest.mark.parametrize(
@@ -48,12 +48,12 @@ def test_list_header_among_other_headers_is_an_ordinary_header(headers: dict[str
 )
 def test_invalid_header_list_is_a_type_error(wrong: object) -> None:
     with pytest.raises(TypeError):
-        mapping_of(wrong)
+        to_mapping(wrong)
 
 
 @pytest.mark.parametrize("text", awkward.ODD_HEADER_LISTS, ids=range(len(awkward.ODD_HEADER_LISTS)))
 def test_a_forged_list_yields_only_text_that_can_be_encoded(text: str) -> None:
-    pairs = pairs_of(from_stored({"tags": "x", HEADER_LIST: text}))
+    pairs = to_pairs(from_stored({"tags": "x", HEADER_LIST: text}))
     encoded = [each.encode() for pair in pairs for each in pair if isinstance(each, str)]
     assert b"x" in encoded
 
@@ -61,4 +61,4 @@ def test_a_forged_list_yields_only_text_that_can_be_encoded(text: str) -> None:
 @pytest.mark.parametrize("pair", [("a", "\ud83d"), ("\ud83d", "a"), ("\ud83d", None)])
 def test_a_lone_surrogate_in_a_pair_is_refused(pair: tuple[str, str | None]) -> None:
     with pytest.raises(ValueError, match=r"header_list: .* lone surrogate"):
-        mapping_of([pair])
+        to_mapping([pair])

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 
 from cute_logger.client.transport.trust import current_tls_context, load_ca_context
 from cute_logger.common.tls.certificates import BadCertificate, Certificates
-from cute_logger.node.cli.certs.authority import opened
+from cute_logger.node.cli.certs.authority import load_or_create
 from support.certificates import HOST, certified, files_of
 
 FORMS: dict[str, Callable[[bytes], bytes]] = {
@@ -54,7 +54,7 @@ def test_node_client_and_certs_command_read_the_files(
     )
     assert not Certificates(files, "n1", HOST).current.fault
     assert len(load_ca_context(ca).get_ca_certs()) == 2
-    assert opened(tmp_path / "own")[0].certificate == authority.certificate
+    assert load_or_create(tmp_path / "own")[0].certificate == authority.certificate
     assert not any(b"PRIVATE" in Path(copy.name).read_bytes() for copy in copies)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client.transport.trust import load_ca_context
-from cute_logger.common.plain_text import PIECE_BYTES, NotPlainText, plain
+from cute_logger.common.plain_text import PIECE_BYTES, NotPlainText, to_plain_text
 from cute_logger.node.cli.certs.authority import Authority
 
 zipped = partial(gzip.compress, mtime=0)
@@ -41,13 +41,13 @@ def test_text_decodes_the_same_for_any_encoding_and_chunking(
 ) -> None:
     for chunks in [saved], bytes_of(saved):
         found: list[str] = []
-        assert b"".join(plain(chunks, found)) == TEXT.encode()
+        assert b"".join(to_plain_text(chunks, found)) == TEXT.encode()
         assert found == forms
 
 
 @pytest.mark.parametrize("saved", [b"", b"\x1f", b"\xff\xfd", b"\xef\xbb", b"\x00\xff", b"PK"])
 def test_other_bytes_pass_through_unchanged(saved: bytes) -> None:
-    assert b"".join(plain(bytes_of(saved))) == saved
+    assert b"".join(to_plain_text(bytes_of(saved))) == saved
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_other_bytes_pass_through_unchanged(saved: bytes) -> None:
 )
 def test_damaged_or_non_text_input_is_named_in_the_error(saved: bytes, reason: str) -> None:
     with pytest.raises(NotPlainText, match=reason):
-        b"".join(plain([saved]))
+        b"".join(to_plain_text([saved]))
 
 
 def test_chunk_is_yielded_as_soon_as_its_bytes_arrive() -> None:
@@ -71,13 +71,13 @@ def test_chunk_is_yielded_as_soon_as_its_bytes_arrive() -> None:
         yield b"first\n"
         raise AssertionError("nobody waits for more")
 
-    assert next(plain(growing())) == b"first\n"
+    assert next(to_plain_text(growing())) == b"first\n"
 
 
 def test_a_small_file_that_unpacks_to_much_takes_little_memory() -> None:
     bomb = gzip.compress(bytes(200 * PIECE_BYTES))
     tracemalloc.start()
-    assert sum(map(len, plain([bomb]))) == 200 * PIECE_BYTES
+    assert sum(map(len, to_plain_text([bomb]))) == 200 * PIECE_BYTES
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < 8 * PIECE_BYTES

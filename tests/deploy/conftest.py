@@ -10,7 +10,7 @@ from support import machines
 
 @pytest.fixture(scope="session")
 def product(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The product's installation, which machines have in `/opt/cute`."""
+    """The installed package, which each test machine has at `/opt/cute`."""
     reason = machines.why_not()
     if reason is not None:
         pytest.skip(reason)

@@ -7,7 +7,7 @@ from random import Random
 import hypothesis
 from hypothesis import strategies as st
 
-from cute_logger.common.headers import from_stored, pairs_of
+from cute_logger.common.headers import from_stored, to_pairs
 from support import awkward
 
 from .model import Content, Model, Partition
@@ -54,7 +54,7 @@ class Contents:
         return Content(
             random.choice(self.keys) if has_key else None,
             value,
-            tuple(pairs_of(from_stored(headers))),
+            tuple(to_pairs(from_stored(headers))),
             random.choice([None, EPOCH_MS + random.randrange(SPAN_MS)]),
             random.choice([None, headers]),
         )

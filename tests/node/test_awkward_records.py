@@ -20,7 +20,7 @@ from kafka.record import MemoryRecords
 from cute_logger import AsyncClient
 from cute_logger.client.protocol import wire
 from cute_logger.client.protocol.batches import RecordRow, pack_rows
-from cute_logger.common.headers import HEADER_LIST, from_stored, mapping_of, pairs_of, to_stored
+from cute_logger.common.headers import HEADER_LIST, from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE
 from cute_logger.common.units import MiB
 from cute_logger.node.http.handlers import events, reads
@@ -30,7 +30,7 @@ from cute_logger.replication.api import jobs
 from cute_logger.replication.model.types import Append
 from cute_logger.storage.batches import kafka_batch as conversion
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, Batch
-from cute_logger.storage.batches.codec import CODEC_ZSTD, pack
+from cute_logger.storage.batches.codec import CODEC_ZSTD, compress
 from cute_logger.storage.batches.kafka import UNREADABLE
 from cute_logger.storage.batches.record import Record, encode_records
 from support import awkward
@@ -56,7 +56,7 @@ FIXED_ROWS = [
     for headers in (
         *ODD_TIMES,
         *({"tags": "x", HEADER_LIST: text} for text in awkward.ODD_HEADER_LISTS),
-        to_stored(mapping_of(NESTED_LIST)),
+        to_stored(to_mapping(NESTED_LIST)),
     )
 ]
 
@@ -64,7 +64,7 @@ FIXED_ROWS = [
 async def append_rows(node: Node, stream: str, rows: list[RecordRow]) -> None:
     """Append a packed batch: like Kafka's, its `cute-not-before` headers are not checked."""
     sent = {
-        "data": io.BytesIO(pack_rows(rows).with_stamp()),
+        "data": io.BytesIO(pack_rows(rows).to_batch()),
         "headers": {"Content-Type": wire.BATCHES},
     }
     await node.call("POST", f"/v1/streams/{stream}/records", status=200, **sent)
@@ -86,7 +86,7 @@ async def check_every_reader(
 ) -> None:
     await node.create(name)
     await append_rows(node, name, rows)
-    pairs = [list(pairs_of(from_stored(row.headers or {}))) for row in rows]
+    pairs = [list(to_pairs(from_stored(row.headers or {}))) for row in rows]
     sent = [
         (row.key, row.value, row.timestamp, each) for row, each in zip(rows, pairs, strict=True)
     ]
@@ -103,9 +103,9 @@ async def check_every_reader(
     for url in path, f"/v1/log?streams={name}":
         for kind, decode in (wire.JSON, json.loads), (wire.MSGPACK, msgpack.unpackb):
             async with node.http.get(node.url(url), headers={"Accept": kind}) as response:
-                check(map(wire.record_from, decode(await response.read())["records"]))
+                check(map(wire.decode_record, decode(await response.read())["records"]))
     found = await node.call("POST", f"/v1/streams/{name}/search", status=200, json={"any": [[]]})
-    check(map(wire.record_from, found["records"]))
+    check(map(wire.decode_record, found["records"]))
     url = node.url(f"{path}?offset=0")
     async with node.http.get(url, headers={"Accept": wire.EVENT_STREAM}) as response:
         events: list[Any] = []
@@ -114,7 +114,7 @@ async def check_every_reader(
             assert line
             if line.startswith(b'data: {"offset"'):
                 events.append(json.loads(line[5:]))
-        check(map(wire.record_from, events))
+        check(map(wire.decode_record, events))
 
     (batch,) = MemoryRecords(bytes((await fetch(node, name))["records"]))
     assert [(each.key, each.value, each.timestamp, each.headers) for each in batch] == [
@@ -144,7 +144,7 @@ async def check_jobs(node: Node, name: str, rows: list[RecordRow]) -> None:
         offsets = [job["record"]["offset"] for job in taken["jobs"]]
         failed = [{"lease": taken["lease"], "offsets": offsets}]
         await node.call("POST", path, status=200, json={"failed": failed} | letters)
-    found = [wire.record_from(each) for each in (await node.read(dead))["records"]]
+    found = [wire.decode_record(each) for each in (await node.read(dead))["records"]]
     assert sorted(int(each.headers["cute-offset"]) for each in found) == [*range(len(rows))]
     for letter in found:
         row = rows[int(letter.headers["cute-offset"])]
@@ -240,7 +240,7 @@ async def test_a_stored_batch_that_unpacks_beyond_the_limit_reads_as_placeholder
 ) -> None:
     """0.3.0 stored such batches of dead letters."""
     await node.create("s")
-    _, body = pack(CODEC_ZSTD, encode_records([Record(bytes(MiB))] * 17))
+    _, body = compress(CODEC_ZSTD, encode_records([Record(bytes(MiB))] * 17))
     await node.replica.writes.append(Append("s", body, 17, MiB, codec=CODEC_ZSTD), timeout_s=60)
     await node.append("s", "next")
     records = (await node.read("s"))["records"]

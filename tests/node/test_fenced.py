@@ -81,4 +81,4 @@ async def test_fenced_node_names_its_successor_only_to_former_clients(
         with pytest.raises(
             NotReady, match=r"^this node is fenced and accepts only the root token$"
         ):
-            await freshness.caller_of(node.context, "made-up")
+            await freshness.authenticate(node.context, "made-up")

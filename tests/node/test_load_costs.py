@@ -84,7 +84,7 @@ def test_known_matches_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(record_loader, "KNOWN_MAX", 100)
     known = record_loader.KnownMatches()
     for search in range(1000):
-        known.keep(search, {7: 0})
+        known.store(search, {7: 0})
     assert 0 < sum(len(known.get(search, [7])) for search in range(1000)) <= 20
 
 

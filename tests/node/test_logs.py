@@ -15,7 +15,7 @@ from cute_logger.node.logs import (
     LoopErrors,
     RateLimit,
     RecentLogHandler,
-    facts_of,
+    extra_fields,
 )
 
 NO_FILE = {"exception": OSError(errno.EMFILE, "too many open files"), "socket": object()}
@@ -79,7 +79,7 @@ def test_errors_caused_by_unknown_clients_are_rate_limited_with_a_count() -> Non
 
     def passes(second: float, event: str, name: str = "cute_logger.x") -> dict[str, Any] | None:
         record = logging.makeLogRecord({"name": name, "msg": event, "created": 1000 + second})
-        return facts_of(record) if limit.filter(record) else None
+        return extra_fields(record) if limit.filter(record) else None
 
     assert passes(0, "refused a connection") == {}
     assert passes(1, "refused a connection") is passes(9, "refused a connection") is None

@@ -13,8 +13,8 @@ from cute_logger.client import AsyncClient, TxAppend, UnknownStream
 from cute_logger.node.cli import streams_command
 from cute_logger.replication import levels
 from cute_logger.replication.api import status
-from cute_logger.replication.api.limits import uses
-from cute_logger.replication.model.patterns import Patterns, patterns_of
+from cute_logger.replication.api.limits import limit_usage
+from cute_logger.replication.model.patterns import Patterns, compile_patterns
 from cute_logger.replication.state.commands import DeleteStream
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
@@ -79,7 +79,7 @@ async def test_selection_agrees_with_a_scan_of_all_streams(node, log, monkeypatc
             await log.trim(name, machine.streams[name].next_offset)
         else:
             await log.delete_stream(name)
-        patterns = patterns_of(rng.choice(["a*", "a*", "*", "*", "b1,*2"]))
+        patterns = compile_patterns(rng.choice(["a*", "a*", "*", "*", "b1,*2"]))
         after = machine.applied_index - rng.randint(0, 10)
         matching = [each for each in machine.streams.values() if patterns.match(each.name)]
         selection = order.select(patterns)
@@ -91,7 +91,7 @@ async def test_selection_agrees_with_a_scan_of_all_streams(node, log, monkeypatc
 
 async def test_limit_on_streams_is_announced_and_refuses_nothing(node, log, monkeypatch):
     def warning() -> str:
-        return next(each.detail for each in uses(machine) if each.name == "streams")
+        return next(each.detail for each in limit_usage(machine) if each.name == "streams")
 
     machine = node.replica._engine.machine
     await node.until(lambda: machine.feature_level == levels.NEWEST_LEVEL)

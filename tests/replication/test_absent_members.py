@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cute_logger.client.models.cluster import cluster_from
-from cute_logger.node.cli.health.doctor_command import report_of
+from cute_logger.node.cli.health.doctor_command import build_report
 from cute_logger.node.cli.health.findings import Survey
 from cute_logger.replication import levels
 from cute_logger.replication.api.groups import check_jobs_level
@@ -29,7 +29,7 @@ def doctor(node: Replica) -> tuple[str, list[str]]:
     unknown = dict.fromkeys(("clock_offset_ms", "file_limit"))
     info = replace(info, nodes=[replace(each, **unknown) for each in info.nodes])
     with ignoring_latency():
-        report = report_of(Survey({"n1": info}, {}))
+        report = build_report(Survey({"n1": info}, {}))
     return report["verdict"], [each["reason"] for each in report["findings"] + report["notes"]]
 
 

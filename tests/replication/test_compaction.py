@@ -33,7 +33,7 @@ from cute_logger.replication.streams.compaction.merging import RunWork
 from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
-from cute_logger.storage.compaction.bitmap import pack_bitmap
+from cute_logger.storage.compaction.bitmap import compress_bitmap
 from cute_logger.storage.compaction.newest_offsets import NewestOffsets
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.log.state import Compacted
@@ -67,7 +67,7 @@ def stream(cleaned_until: int = 0, **config: Any) -> Stream:
 
 def run(*bases: int, end: int, size: int = 150, records: int = 5) -> CompactedRun:
     inputs = [SegmentName(base) for base in bases]
-    return CompactedRun(inputs, end, pack_bitmap(b"\1"), size, records, DIGEST, BRIDGE)
+    return CompactedRun(inputs, end, compress_bitmap(b"\1"), size, records, DIGEST, BRIDGE)
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def test_snapshot_source_prefers_or_waits_for_a_nearby_node(
     assert near.source("n4", 50) is None
     peers["n1"] = PeerDistance(0.001, Reach(50, None, {}))
     assert near.source("n4", 50) == "n1"
-    near.failed("n1")
+    near.record_failure("n1")
     assert near.source("n4", 50) == "n4"
     now[0] += SHUN_S
     assert near.source("n4", 50) == "n1"

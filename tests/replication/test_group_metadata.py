@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.api.limits import uses
+from cute_logger.replication.api.limits import limit_usage
 from cute_logger.replication.errors import LeaseLost, LimitReached, StaleMember, UnknownGroup
 from cute_logger.replication.model.group_metadata import (
     MEMBER_BYTES,
@@ -90,7 +90,7 @@ def test_members_share_a_limit(applied: Applied, monkeypatch: pytest.MonkeyPatch
     applied(put(1, "a", "b"))
     assert applied(put(1, "a", name="x")).facts["limit"] == "kafka_members"
     assert applied(put(2, "a", "c")) is None
-    used = {each.name: each.used for each in uses(applied.machine)}
+    used = {each.name: each.used for each in limit_usage(applied.machine)}
     assert (used["kafka_groups"], used["kafka_members"]) == (1, 2 * MEMBER_BYTES)
 
 

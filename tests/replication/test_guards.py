@@ -28,9 +28,9 @@ from cute_logger.replication.state.commands import (
     Transact,
 )
 from cute_logger.replication.streams.search.query import Query, Term
-from cute_logger.storage.batches.codec import CODECS, pack
+from cute_logger.storage.batches.codec import CODECS, compress
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
-from cute_logger.storage.indexes.values import Source, source_of, text
+from cute_logger.storage.indexes.values import Source, parse_source, text_value
 from support.applied import Applied
 from support.guards import KEYS, ManualJobs, watch_of
 
@@ -39,7 +39,7 @@ def append(
     key: bytes, *, stream: str = "s", codec: int = 0, once: str | None = None
 ) -> AppendBatch:
     body = encode_records([Record(b"v", key=key, headers={"a": "b"})])
-    codec, packed = pack(codec, body)
+    codec, packed = compress(codec, body)
     digest = xxhash.xxh3_128_digest(body)
     return AppendBatch(stream, packed, 1, 2, 0, None, None, None, once, digest, codec)
 
@@ -84,7 +84,7 @@ class Leader:
     def apply(self) -> None:
         payload, entry = self.under_way.pop(0)
         index = self.machine.applied_index + 1
-        entry.applied(self.machine.apply(index, 1, memoryview(payload)))
+        entry.on_applied(self.machine.apply(index, 1, memoryview(payload)))
 
 
 @pytest.fixture
@@ -185,7 +185,7 @@ def test_in_flight_transaction_counts_as_a_conflict(leader: Leader) -> None:
 def test_an_entry_whose_outcome_is_unknown_is_not_waited_for(leader: Leader) -> None:
     leader.add(append(b"k"))
     leader.propose()
-    leader.under_way.pop()[1].unknown()
+    leader.under_way.pop()[1].on_unknown_outcome()
     leader.add(append(b"k"), guarded=True)
     assert leader.propose() == 1
 
@@ -350,8 +350,8 @@ class CountedSource:
 
     def __init__(self, on: str) -> None:
         self.count = 0
-        self._values = source_of(on).values
-        self.source = source_of(on)._replace(values=self._counted, needle=lambda value: b"")
+        self._values = parse_source(on).values
+        self.source = parse_source(on)._replace(values=self._counted, needle=lambda value: b"")
 
     def _counted(self, record: StoredRecord) -> Any:
         self.count += len(values := self._values(record))
@@ -359,7 +359,7 @@ class CountedSource:
 
 
 def bulk(records: list[Record], codec: int = 0) -> AppendBatch:
-    codec, body = pack(codec, encode_records(records))
+    codec, body = compress(codec, encode_records(records))
     return AppendBatch("s", body, len(records), 2, 0, None, None, None, None, b"", codec)
 
 
@@ -433,10 +433,12 @@ def test_error_in_a_check_refuses_only_that_append(leader: Leader, count: int, c
 
 def test_table_agrees_with_the_queries_themselves() -> None:
     dice, words = random.Random(1), ["a", "b", "c", "d", "e", "f"]
-    sources = [KEYS, source_of("header:tags[]")]
+    sources = [KEYS, parse_source("header:tags[]")]
 
     def term() -> Term:
-        return Term(dice.choice(sources), [text(each.encode()) for each in dice.sample(words, 2)])
+        return Term(
+            dice.choice(sources), [text_value(each.encode()) for each in dice.sample(words, 2)]
+        )
 
     def record(offset: int) -> StoredRecord:
         headers = {"tags": json.dumps(dice.sample(words, dice.randrange(3)))}

@@ -26,15 +26,15 @@ class Inbox:
         self.heard: set[str] = set()
         self.dialled: set[str] = set()
 
-    def introduced(self, peer: str, hello: Hello) -> None:
+    def on_introduced(self, peer: str, hello: Hello) -> None:
         self.heard.add(peer)
 
-    def connected(self, peer: str) -> None:
+    def on_connected(self, peer: str) -> None:
         self.dialled.add(peer)
 
     def receive(self, peer: str, message: object) -> None: ...
-    def disconnected(self, peer: str) -> None: ...
-    def still_receiving(self, peer: str) -> None: ...
+    def on_disconnected(self, peer: str) -> None: ...
+    def on_still_receiving(self, peer: str) -> None: ...
 
 
 Start = Callable[[str], Coroutine[Any, Any, Inbox]]

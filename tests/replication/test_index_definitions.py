@@ -22,7 +22,7 @@ from cute_logger.replication.state.commands import (
     DropIndex,
 )
 from cute_logger.replication.state.index_definitions import INDEXES_MAX, IndexDefinition
-from cute_logger.replication.streams.search.cursors import pack_cursor, unpack_cursor
+from cute_logger.replication.streams.search.cursors import decode_cursor, encode_cursor
 from cute_logger.storage.indexes.tree_entries import Hit
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
@@ -98,7 +98,7 @@ def test_checkpoint_without_indexes_has_the_old_format(applied: Applied) -> None
 
 @pytest.mark.parametrize("position", [7, Hit(b"\5abc\0\0", 2**62)])
 def test_cursor_round_trips(position: int | Hit) -> None:
-    cursor = unpack_cursor(pack_cursor(1, 2, b"digest", 3, position))
+    cursor = decode_cursor(encode_cursor(1, 2, b"digest", 3, position))
     assert (cursor.stream_id, cursor.index_id, cursor.applied_index) == (1, 2, 3)
     assert (cursor.hit or cursor.offset) == position
 
@@ -107,4 +107,4 @@ def test_cursor_round_trips(position: int | Hit) -> None:
 @given(st.one_of(st.text(max_size=30), st.text("lwEBAcQIAgMHwA", max_size=40)))
 def test_invalid_cursor_is_refused(text: str) -> None:
     with pytest.raises(BadSearch):
-        unpack_cursor(text)
+        decode_cursor(text)

@@ -17,7 +17,7 @@ from cute_logger.replication.streams.indexes import rebuild, steps
 from cute_logger.replication.streams.indexes import tree_content as index_contents
 from cute_logger.replication.streams.search.terms import SearchRequest, Terms
 from cute_logger.storage.batches.record import Record, StoredRecord
-from cute_logger.storage.indexes.values import encode, source_of
+from cute_logger.storage.indexes.values import encode, parse_source
 from support.indexed import Indexed
 
 KEYS = [None, b"", b"a", b"b", b"\0", b"\0\xff", b"long" * 200, b"long" * 200 + b"er"]
@@ -46,12 +46,12 @@ asked = st.one_of(
 
 
 def expected(records: list[StoredRecord], on: str, asked: SearchRequest) -> list[int]:
-    wanted = Terms(asked, source_of(on))
+    wanted = Terms(asked, parse_source(on))
     first = max if asked.is_descending else min
     found: list[Any] = [
         (first(map(encode, values)), record.offset)
         for record in records
-        if (values := list(wanted.accepted(wanted.source.values(record))))
+        if (values := list(wanted.matching_values(wanted.source.values(record))))
     ]
     return [offset for _, offset in sorted(found, reverse=asked.is_descending)]
 

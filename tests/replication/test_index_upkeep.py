@@ -17,7 +17,7 @@ from cute_logger.replication.model.types import RequestedTerm
 from cute_logger.replication.state.commands import DeleteStream
 from cute_logger.replication.streams.indexes import indexer
 from cute_logger.replication.streams.indexes.filter_content import FilterContent
-from cute_logger.replication.streams.indexes.tree_content import TreeContent, find_source
+from cute_logger.replication.streams.indexes.tree_content import TreeContent, value_extractor
 from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches import codec
 from cute_logger.storage.batches.codec import CODEC_ZSTD
@@ -38,9 +38,9 @@ KINDS = pytest.mark.parametrize("kind", ["btree", "bloom"])
 def node(tmp_path: Path) -> Iterator[Indexed]:
     node = Indexed(str(tmp_path))
     node.create(**{"segment.bytes": MIB, "cleanup.policy": "compact"})
-    find_source.cache_clear()
+    value_extractor.cache_clear()
     yield node
-    find_source.cache_clear()
+    value_extractor.cache_clear()
     node.crash()
 
 
@@ -120,8 +120,10 @@ def test_step_is_bounded_by_decompressed_bytes(
         node.append(Record(bytes(MIB // 2), b"%d" % number), codec=CODEC_ZSTD)
     node.seal()
     node.define("i", kind, "key")
-    unpacked, unpack = [], codec.unpack_zstd
-    monkeypatch.setattr(codec, "unpack_zstd", lambda *given: unpacked.append(1) or unpack(*given))
+    unpacked, unpack = [], codec.decompress_zstd
+    monkeypatch.setattr(
+        codec, "decompress_zstd", lambda *given: unpacked.append(1) or unpack(*given)
+    )
     for _ in range(30):
         node.turn()
         assert len(unpacked) <= 2

@@ -21,7 +21,7 @@ from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import NoRoom, ValueIndex
-from cute_logger.storage.indexes.values import encode, text
+from cute_logger.storage.indexes.values import encode, text_value
 from support.indexed import Indexed
 
 ONE = SearchRequest(eq=b"k1")
@@ -209,7 +209,7 @@ def test_a_tree_that_lost_an_entry_is_built_again(
     opened = tree(node).tree
     assert opened is not None
     with opened._env.begin(write=True) as transaction:
-        assert transaction.delete(entry(encode(text(b"k1")), whole[-1]))
+        assert transaction.delete(entry(encode(text_value(b"k1")), whole[-1]))
     fill(node, 5)
     node.settle()
     assert node.find("i", ONE) == [*whole[:-1], 61], "nobody has looked since"

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.replication.api.limits import uses
+from cute_logger.replication.api.limits import limit_usage
 from cute_logger.replication.errors import LimitReached, ProducerExpired
 from cute_logger.replication.state import groups
 from cute_logger.replication.state.commands import RaiseLevel
@@ -18,7 +18,7 @@ from support.group_feed import GroupFeed
 
 
 def used(applied: Applied) -> dict[str, tuple[int, dict[str, str]]]:
-    return {each.name: (each.used, each.owner) for each in uses(applied.machine)}
+    return {each.name: (each.used, each.owner) for each in limit_usage(applied.machine)}
 
 
 def test_stream_at_its_group_limit_does_not_affect_others(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.api.limits import uses
+from cute_logger.replication.api.limits import limit_usage
 from cute_logger.replication.errors import (
     LimitReached,
     OutOfOrderSequence,
@@ -177,7 +177,7 @@ def test_transactions_have_individual_and_shared_size_limits(
     assert isinstance(till.send(len(LARGE), *LARGE), LimitReached)
     noted = CommitOffset("g", "t", 1, None, 0, metadata="x" * 2_000, may_be_ahead=True)
     assert isinstance(till.feed(HoldOffsets(other.holder, [noted], 0)), Throttled)
-    used = {each.name: each for each in uses(till.feed.machine)}
+    used = {each.name: each for each in limit_usage(till.feed.machine)}
     assert used["kafka_transaction"].owner == {"producer": str(till.holder[0])}
     assert 2_000 < used["kafka_transactions"].used < 3_000
     till.end()

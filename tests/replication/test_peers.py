@@ -25,13 +25,13 @@ class Connected:
         self.peers: set[str] = set()
         self.losses = 0
 
-    def introduced(self, peer: str, hello: Hello) -> None: ...
+    def on_introduced(self, peer: str, hello: Hello) -> None: ...
     def receive(self, peer: str, message: Message) -> None: ...
-    def still_receiving(self, peer: str) -> None: ...
-    def connected(self, peer: str) -> None:
+    def on_still_receiving(self, peer: str) -> None: ...
+    def on_connected(self, peer: str) -> None:
         self.peers.add(peer)
 
-    def disconnected(self, peer: str) -> None:
+    def on_disconnected(self, peer: str) -> None:
         self.peers.discard(peer)
         self.losses += 1
 

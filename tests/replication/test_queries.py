@@ -228,7 +228,7 @@ def test_conditions_leave_the_loop_for_a_while_after_a_page_fault(
 def test_the_loop_does_not_wait_for_a_tree_that_is_in_use(committed: Counting, monkeypatch) -> None:
     tree = committed.indexer.tree(committed.stream, committed.stream.indexes["tag"].id).tree
     with ExitStack() as other_reader:
-        other_reader.enter_context(tree.reading())
+        other_reader.enter_context(tree.read_cursor())
 
         async def run(job):
             other_reader.close()

@@ -62,18 +62,18 @@ class Thief:
         """The messages that it has received from nodes."""
         self._messages = messages
 
-    def connected(self, peer: str) -> None:
+    def on_connected(self, peer: str) -> None:
         for message in self._messages:
             self.peers.emit(peer, message)
 
-    def introduced(self, peer: str, hello: Hello) -> None:
+    def on_introduced(self, peer: str, hello: Hello) -> None:
         self.got.append(hello)
 
     def receive(self, peer: str, message: Message) -> None:
         self.got.append(message)
 
-    def disconnected(self, peer: str) -> None: ...
-    def still_receiving(self, peer: str) -> None: ...
+    def on_disconnected(self, peer: str) -> None: ...
+    def on_still_receiving(self, peer: str) -> None: ...
 
     async def knocks(self, cluster: Cluster) -> None:
         """Wait until all running nodes have rejected this node, or one has accepted it."""
@@ -119,7 +119,7 @@ async def test_key_of_a_removed_node_grants_no_access(
 async def test_a_removal_holds_after_a_crash_without_a_leader(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that starts alone learns only from a checkpoint that the removal was committed."""
+    """Without a leader, a restarted node needs a checkpoint to know the removal was committed."""
     monkeypatch.setattr(reports, "LEADERLESS_S", 0.1)
     cluster = await make_cluster(4, timing=FAST, limits=Limits(checkpoint_s=3600))
     leader = await cluster.leader()

@@ -152,7 +152,7 @@ async def test_range_damaged_on_all_replicas_is_refused_until_a_copy_returns(
         an_index_interval_on = lost.next_offset + 10
         assert (await node.reads.read("s", an_index_interval_on, bytes_max=1)).batches
         assert (await node.reads.read("s", lost.base_offset - 1, bytes_max=1)).batches
-        (place,) = node.status.damaged(10)
+        (place,) = node.status.damaged_ranges(10)
         assert (place.stream, place.segment, place.position) == ("s", lost.base_offset, 0)
         assert place.offset == lost.base_offset
         assert set(place.copies.values()) == {repair.DAMAGED}

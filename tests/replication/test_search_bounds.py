@@ -14,7 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cute_logger.replication.model.types import RequestedTerm
-from cute_logger.replication.streams.indexes.tree_content import find_source
+from cute_logger.replication.streams.indexes.tree_content import value_extractor
 from cute_logger.replication.streams.search.query_pages import QueryRequest
 from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches import codec, kafka
@@ -91,11 +91,11 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Metered]:
         return counting
 
     monkeypatch.setattr(values, "_values_at_pointer", parse)
-    monkeypatch.setattr(codec, "unpack_zstd", counted(codec.unpack_zstd))
+    monkeypatch.setattr(codec, "decompress_zstd", counted(codec.decompress_zstd))
     monkeypatch.setattr(kafka, "_records_of", counted(kafka._records_of))
-    find_source.cache_clear()
+    value_extractor.cache_clear()
     yield node
-    find_source.cache_clear()
+    value_extractor.cache_clear()
     node.crash()
 
 

@@ -14,7 +14,7 @@ from cute_logger.replication.streams.search.query import Term
 from cute_logger.replication.streams.search.record_loader import RecordCache, RecordLoader
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
-from cute_logger.storage.indexes.values import source_of, text
+from cute_logger.storage.indexes.values import parse_source, text_value
 from support.indexed import Indexed, drive
 
 
@@ -81,7 +81,7 @@ def test_large_records_are_held_a_few_at_a_time(node: Counting) -> None:
 @pytest.mark.parametrize("length", [3, 40, 300, 70_000])
 def test_byte_search_does_not_match_a_longer_key(length: int) -> None:
     key = b"k" * length
-    term = Term(source_of("key"), [text(key)])
+    term = Term(parse_source("key"), [text_value(key)])
     assert term.may_be_in(encode_records([Record(b"v", key)]))
     assert not term.may_be_in(encode_records([Record(b"v", key + b"0")]))
 
@@ -108,10 +108,10 @@ def test_scattered_records_are_loaded_in_one_job_then_cached(node: Counting) -> 
 def test_record_cache_is_bounded(monkeypatch) -> None:
     monkeypatch.setattr(fetching, "CACHE_BYTES", 100_000)
     cache, record = RecordCache(), StoredRecord(0, 0, None, b"", {})
-    cache.keep(1, {0: (record, 0), 1: (record, 1_000)}, 0)
+    cache.store(1, {0: (record, 0), 1: (record, 1_000)}, 0)
     assert [*cache.get(1, [0, 1], 0)] == [0], "a large one is not kept"
     for offset in range(2, 1_000):
-        cache.keep(1, {offset: (record, 0)}, 0)
+        cache.store(1, {offset: (record, 0)}, 0)
         assert cache.get(1, [0], 0), "one that is used stays"
     assert 50 < len(cache.get(1, range(1_000), 0)) < 200
     assert not cache.get(2, range(1_000), 0)

@@ -15,8 +15,8 @@ from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.sections import (
     BadCheckpoint,
     Snapshot,
+    decode_meta,
     log_states,
-    meta_of,
     restore,
 )
 from cute_logger.storage.log.log import LogState
@@ -105,8 +105,8 @@ def test_changes_during_a_checkpoint_write_are_not_in_it() -> None:
 
 def test_partial_section_readers_refuse_malformed_input() -> None:
     with pytest.raises(BadCheckpoint):
-        meta_of([])
+        decode_meta([])
     with pytest.raises(BadCheckpoint):
-        meta_of([msgspec.msgpack.encode(STREAM)])
+        decode_meta([msgspec.msgpack.encode(STREAM)])
     with pytest.raises(BadCheckpoint):
         log_states([msgspec.msgpack.encode(with_log([]))])

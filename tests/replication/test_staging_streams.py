@@ -30,7 +30,7 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.kafka import open_transactions
-from cute_logger.replication.streams.compaction.materialization import run_for
+from cute_logger.replication.streams.compaction.materialization import build_run
 from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.storage.compaction.merge import MergedSegment
 from support.applied import lower
@@ -60,7 +60,7 @@ def settle(till: Till, number: int = 0) -> Any:
     made = MergedSegment(
         reference.size_bytes, reference.end_offset - reference.base_offset, bytes(16), bytes(16)
     )
-    return till.feed(CompactStream("s", stream.id, run_for(reference, made), 0, 0))
+    return till.feed(CompactStream("s", stream.id, build_run(reference, made), 0, 0))
 
 
 def test_only_the_largest_partition_leaves_memory(till: Till) -> None:

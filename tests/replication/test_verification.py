@@ -10,7 +10,7 @@ import pytest
 from cute_logger.replication.state.sections import log_states
 from cute_logger.replication.streams.inspection.verification import Verification
 from cute_logger.replication.streams.snapshots.catchup import UNSYNCED_BYTES_MAX
-from cute_logger.replication.streams.snapshots.staging import Staging, plan
+from cute_logger.replication.streams.snapshots.staging import Staging, plan_pieces
 from cute_logger.storage import DataFolder, Wal, WrongFormat
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.findings import Finding
@@ -139,7 +139,7 @@ def test_a_segment_that_is_short_or_missing_is_damage(clean: Path, name: str) ->
 
 
 def test_another_streams_segment_does_not_pass(clean: Path, torn: Path) -> None:
-    """Each batch is valid by itself; only the digest chain, or its end, shows the mismatch."""
+    """Each batch is valid by itself; only the digest chain or its last digest shows a mismatch."""
     theirs = (torn / f"{SEALED}.log").read_bytes()
     (clean / f"{SEALED}.log").write_bytes(theirs)
     damages, _, _ = verify(clean)
@@ -200,7 +200,7 @@ class TestStaged:
             staging = Staging(OS_FILES, folder)
             staging.begin()
             staging.write_checkpoint(0, (clean / "checkpoint").read_bytes())
-            for piece in plan(log_states(staging.checkpoint_sections()), {}):
+            for piece in plan_pieces(log_states(staging.checkpoint_sections()), {}):
                 store = (
                     clean / "streams" / f"{piece.stream_id:010d}" / f"{piece.base_offset:020d}.log"
                 )
@@ -212,7 +212,7 @@ class TestStaged:
             staging = Staging(OS_FILES, folder)
             for path in staging.unsynced_paths():
                 staging.make_durable(path, UNSYNCED_BYTES_MAX)
-            staging.commit(plan(log_states(staging.checkpoint_sections()), {}), {})
+            staging.commit(plan_pieces(log_states(staging.checkpoint_sections()), {}), {})
 
     def pieces(self, path: Path) -> list[Path]:
         return sorted(path.rglob("*.piece"))

@@ -24,8 +24,8 @@ from cute_logger.storage.batches.codec import (
     CODEC_ZSTD,
     CODECS,
     codec_name,
-    pack,
-    unpack,
+    compress,
+    decompress,
 )
 from cute_logger.storage.errors import UnpacksTooLarge
 
@@ -46,26 +46,26 @@ packing = pytest.mark.parametrize("codec", PACKED, ids=codec_name)
 @given(st.binary(max_size=300), st.integers(0, 40))
 def test_compression_round_trips(codec: int, piece: bytes, times: int) -> None:
     plain = piece * times
-    used, packed = pack(codec, plain)
+    used, packed = compress(codec, plain)
     assert used in (codec, CODEC_NONE)
-    assert bytes(unpack(used, memoryview(packed), len(plain))) == plain
+    assert bytes(decompress(used, memoryview(packed), len(plain))) == plain
     assert len(packed) <= len(plain)
 
 
 @packing
 def test_incompressible_data_stays_uncompressed(codec: int) -> None:
     for plain in (b"", b"short", os.urandom(5000)):
-        assert pack(codec, plain) == (CODEC_NONE, plain)
+        assert compress(codec, plain) == (CODEC_NONE, plain)
 
 
 @packing
 def test_a_limit_is_exact(codec: int) -> None:
-    _, packed = pack(codec, PLAIN)
-    assert unpack(codec, packed, len(PLAIN)) == PLAIN
+    _, packed = compress(codec, PLAIN)
+    assert decompress(codec, packed, len(PLAIN)) == PLAIN
     with pytest.raises(UnpacksTooLarge):
-        unpack(codec, packed, len(PLAIN) - 1)
+        decompress(codec, packed, len(PLAIN) - 1)
     with pytest.raises(UnpacksTooLarge):
-        unpack(CODEC_NONE, PLAIN, len(PLAIN) - 1)
+        decompress(CODEC_NONE, PLAIN, len(PLAIN) - 1)
 
 
 def empty_skippable_frame() -> bytes:
@@ -90,14 +90,14 @@ def empty_skippable_frame() -> bytes:
 def test_anything_but_one_whole_frame_is_corrupt(
     codec: int, damage: Callable[[bytes], bytes], reason: str
 ) -> None:
-    _, packed = pack(codec, PLAIN)
+    _, packed = compress(codec, PLAIN)
     with pytest.raises(CorruptBatch, match=reason):
-        unpack(codec, damage(bytes(packed)), MIB)
+        decompress(codec, damage(bytes(packed)), MIB)
 
 
 def test_an_unknown_codec_is_corrupt() -> None:
     with pytest.raises(CorruptBatch, match="unknown codec 3"):
-        unpack(3, PLAIN, MIB)
+        decompress(3, PLAIN, MIB)
 
 
 def test_a_zstd_window_of_more_than_8_mib_is_corrupt() -> None:
@@ -105,13 +105,13 @@ def test_a_zstd_window_of_more_than_8_mib_is_corrupt() -> None:
     stream = zstd.ZstdCompressor(options=options)
     packed = stream.compress(bytes(10)) + stream.flush()
     with pytest.raises(CorruptBatch, match="memory"):
-        unpack(CODEC_ZSTD, packed, MIB)
+        decompress(CODEC_ZSTD, packed, MIB)
 
 
 def test_a_zstd_frame_that_needs_a_dictionary_is_corrupt() -> None:
     dictionary = zstd.train_dict([b"apples %d pears %d" % (i, i * 7) for i in range(2000)], 1000)
     with pytest.raises(CorruptBatch, match="zstd"):
-        unpack(CODEC_ZSTD, zstd.compress(PLAIN, zstd_dict=dictionary), MIB)
+        decompress(CODEC_ZSTD, zstd.compress(PLAIN, zstd_dict=dictionary), MIB)
 
 
 def zstd_bomb(size: int, *, tells: bool) -> bytes:
@@ -140,7 +140,7 @@ def test_a_bomb_takes_little_memory(codec: int, tells: bool) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(UnpacksTooLarge):
-            unpack(codec, bomb, 4 * MIB)
+            decompress(codec, bomb, 4 * MIB)
         assert tracemalloc.get_traced_memory()[1] < 12 * MIB
     finally:
         tracemalloc.stop()
@@ -149,17 +149,17 @@ def test_a_bomb_takes_little_memory(codec: int, tells: bool) -> None:
 RESIDENT = """
 import resource, sys
 from pathlib import Path
-from cute_logger.storage.batches.codec import unpack
+from cute_logger.storage.batches.codec import decompress
 from cute_logger.storage.errors import UnpacksTooLarge
 
 def peak():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 codec, bomb = int(sys.argv[1]), sys.stdin.buffer.read()
-unpack(codec, bytes.fromhex(sys.argv[2]), 100)
+decompress(codec, bytes.fromhex(sys.argv[2]), 100)
 before = peak()
 try:
-    unpack(codec, bomb, 4 << 20)
+    decompress(codec, bomb, 4 << 20)
 except UnpacksTooLarge:
     print(peak() - before)
 """
@@ -168,7 +168,7 @@ except UnpacksTooLarge:
 @packing
 def test_bomb_takes_little_native_memory(codec: int) -> None:
     """Native allocations are not traced, so a separate process measures the memory."""
-    _, small = pack(codec, bytes(100))
+    _, small = compress(codec, bytes(100))
     answer = subprocess.run(
         [sys.executable, "-c", RESIDENT, str(codec), bytes(small).hex()],
         input=BOMBS[codec](256 * MIB, tells=False),
@@ -181,7 +181,7 @@ def test_bomb_takes_little_native_memory(codec: int) -> None:
 @pytest.mark.parametrize("name", CODECS)
 def test_a_batch_of_any_codec_holds_the_same_records(name: str) -> None:
     body = encode_records([Record(b"apples " * 50, b"k", {"h": "x"}), Record(None)])
-    codec, packed = pack(CODECS[name], body)
+    codec, packed = compress(CODECS[name], body)
     assert codec == CODECS[name]
     fields = {"count": 2, "base_offset": 7, "timestamp": 9, "max_timestamp": 9}
     batch = parse_batch(build_batch(packed, codec=codec, **fields).data)
@@ -202,7 +202,7 @@ def test_batch_with_an_invalid_compressed_frame_is_corrupt(codec: int) -> None:
 def test_neither_library_is_loaded_before_it_is_needed() -> None:
     code = (
         "import sys, cute_logger.storage, cute_logger.storage.batches.codec as c; "
-        "c.unpack(0, b'', 9); print([n for n in sys.modules if 'lz4' in n or 'zstd' in n])"
+        "c.decompress(0, b'', 9); print([n for n in sys.modules if 'lz4' in n or 'zstd' in n])"
     )
     answer = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, check=True)
     assert answer.stdout.strip() == b"[]"

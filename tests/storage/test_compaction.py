@@ -31,7 +31,7 @@ from cute_logger.storage.compaction.batch_rewriter import (
     PASSED_BYTES_MIN,
     BatchRewriter,
 )
-from cute_logger.storage.compaction.bitmap import pack_bitmap, unpack_bitmap
+from cute_logger.storage.compaction.bitmap import compress_bitmap, decompress_bitmap
 from cute_logger.storage.compaction.merge import Merge, Run
 from cute_logger.storage.compaction.newest_offsets import NewestOffsets
 from cute_logger.storage.filesystem import Buffer, OsFileSystem
@@ -393,12 +393,12 @@ def test_batch_with_inconsistent_record_offsets_is_corrupt() -> None:
 
 
 def test_bitmap_must_be_binary_and_bounded() -> None:
-    assert unpack_bitmap(pack_bitmap(b"\0\1\1")) == b"\0\1\1"
-    for wrong in (b"", b"nonsense", pack_bitmap(b"\2"), pack_bitmap(bytes(5_000_000))):
+    assert decompress_bitmap(compress_bitmap(b"\0\1\1")) == b"\0\1\1"
+    for wrong in (b"", b"nonsense", compress_bitmap(b"\2"), compress_bitmap(bytes(5_000_000))):
         with pytest.raises(
             ValueError, match=r"invalid bitmap|bitmap (is truncated|exceeds|contains)"
         ):
-            unpack_bitmap(wrong)
+            decompress_bitmap(wrong)
 
 
 def test_keys_of_any_length_are_distinguished() -> None:

@@ -13,7 +13,7 @@ from cute_logger.storage.batches.batch import (
     parse_batch,
     without_position_table,
 )
-from cute_logger.storage.batches.codec import CODEC_NONE, CODEC_ZSTD, pack
+from cute_logger.storage.batches.codec import CODEC_NONE, CODEC_ZSTD, compress
 from cute_logger.storage.batches.position_table import (
     CODEC_POSITIONS,
     decode_positions,
@@ -29,7 +29,7 @@ def appended(rng: random.Random) -> list[Batch]:
     for _ in range(80):
         count = rng.randint(1, 4)
         records = [Record(bytes(rng.choice((5, 90, 90, 700)))) for _ in range(count)]
-        codec, body = pack(
+        codec, body = compress(
             rng.choice((CODEC_NONE, CODEC_NONE, CODEC_ZSTD)), encode_records(records)
         )
         where = {"base_offset": offset, "term": 7, "index": index, "number": number}

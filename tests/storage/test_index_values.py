@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cute_logger.common.headers import HEADER_LIST, mapping_of, to_stored
+from cute_logger.common.headers import HEADER_LIST, to_mapping, to_stored
 from cute_logger.replication.streams.search.query import Term
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.indexes import documents
@@ -29,8 +29,8 @@ from cute_logger.storage.indexes.values import (
     encode,
     may_be_truncated,
     parse_literal,
-    source_of,
-    value_of,
+    parse_source,
+    to_value,
 )
 from support import awkward
 from support.extent import extent
@@ -41,7 +41,7 @@ def record(value: bytes | None, key: bytes | None = None, **headers: str) -> Sto
 
 
 def one(on: str, of: StoredRecord) -> Value | None:
-    (value,) = source_of(on).values(of) or [None]
+    (value,) = parse_source(on).values(of) or [None]
     return value
 
 
@@ -116,7 +116,7 @@ def test_keys_and_headers_are_texts() -> None:
     assert one("key", record(b"v")) is None
     assert one("header:h:x", record(b"v", None, **{"h:x": "5"})) == Value(TEXT, b"5")
     assert one("header:h", record(None)) is None
-    assert source_of("key").parse(b"5") == Value(TEXT, b"5")
+    assert parse_source("key").parse(b"5") == Value(TEXT, b"5")
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_keys_and_headers_are_texts() -> None:
 )
 def test_other_sources_are_refused(on: str) -> None:
     with pytest.raises(ValueError, match=r"expected|pointer"):
-        source_of(on)
+        parse_source(on)
 
 
 def test_search_term_is_parsed_as_json_when_possible() -> None:
@@ -169,8 +169,8 @@ def test_another_msgpack_field_does_not_hide_a_record(other: bytes) -> None:
 @given(awkward.documents())
 def test_fields_are_found_among_awkward_ones(document: awkward.Document) -> None:
     stored = record(document.data)
-    assert one("value:/id", stored) == value_of(document.id)
-    assert list(source_of("value:/tags/*").values(stored)) == [*map(value_of, document.tags)]
+    assert one("value:/id", stored) == to_value(document.id)
+    assert list(parse_source("value:/tags/*").values(stored)) == [*map(to_value, document.tags)]
 
 
 @pytest.mark.parametrize(
@@ -225,7 +225,7 @@ def test_the_scanners_agree_with_the_strict_decoders(
     tree: object, pointers: list[list[str]]
 ) -> None:
     forms = json.dumps(tree).encode(), json.dumps(tree, indent=1).encode(), msgpack.packb(tree)
-    sources = [source_of("value:" + "".join(f"/{part}" for part in each)) for each in pointers]
+    sources = [parse_source("value:" + "".join(f"/{part}" for part in each)) for each in pointers]
     strict = [source.values(record(form)) for source in sources for form in forms]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(values_module, "DECODED_BYTES_MAX", 1)
@@ -235,7 +235,7 @@ def test_the_scanners_agree_with_the_strict_decoders(
 def assert_bytes_do_not_rule_out(value: bytes, key: bytes | None, headers: dict[str, str]) -> None:
     body = encode_records([Record(value, key, headers)])
     for on in "key", "header:tags", "header:tags[]", "value:", "value:/id", "value:/tags/*":
-        source, stored = source_of(on), StoredRecord(0, 0, key, value, headers)
+        source, stored = parse_source(on), StoredRecord(0, 0, key, value, headers)
         assert all(Term(source, [each]).may_be_in(body) for each in source.values(stored))
         assert len(source.entries([stored])) <= len(source.values(stored))
 
@@ -250,7 +250,7 @@ def test_the_byte_search_never_rules_out_a_match(
 
 def test_the_byte_search_sees_text_that_a_header_list_spells_in_base64() -> None:
     headers = {"tags": "x", HEADER_LIST: '[["tags",{"b64":"Z2lmdA=="}],["tags","x"]]'}
-    assert Value(TEXT, b"gift") in source_of("header:tags[]").values(record(b"", **headers))
+    assert Value(TEXT, b"gift") in parse_source("header:tags[]").values(record(b"", **headers))
     assert_bytes_do_not_rule_out(b"", None, headers)
 
 
@@ -272,7 +272,7 @@ def test_no_value_raises(value: bytes) -> None:
         ({"tags": '[1.50, "x\\n", true, ["deep"], {"a": 1}]'}, ["1.50", "x\n", "true"]),
         ({"tags": "[" * 100_000 + "]" * 100_000}, ["[" * 100_000 + "]" * 100_000]),
         ({"tags[]": '["a"]', "other": "b"}, ['["a"]']),
-        (to_stored(mapping_of([("tags", "a"), ("tags", None), ("tags", '["b"]')])), ["a", "b"]),
+        (to_stored(to_mapping([("tags", "a"), ("tags", None), ("tags", '["b"]')])), ["a", "b"]),
         ({"tags": '["a", NaN, x]'}, ["a", "NaN", '["a", NaN, x]']),
         ({"tags": '["a", "\\ud83d"]'}, ["a", "\ud83d", '["a", "\\ud83d"]']),
     ],
@@ -281,7 +281,7 @@ def test_no_value_raises(value: bytes) -> None:
 def test_a_header_gives_the_elements_of_its_array(
     headers: dict[str, str], found: list[str]
 ) -> None:
-    values = source_of("header:tags[]").values(record(b"", None, **headers))
+    values = parse_source("header:tags[]").values(record(b"", None, **headers))
     assert list(values) == [Value(TEXT, each.encode(errors="surrogatepass")) for each in found]
 
 
@@ -300,12 +300,12 @@ def test_a_header_gives_the_elements_of_its_array(
 )
 def test_a_star_gives_every_element(on: str, document: object, found: list[object]) -> None:
     for value in (json.dumps(document).encode(), msgpack.packb(document)):
-        assert list(source_of(on).values(record(value))) == list(map(value_of, found))
+        assert list(parse_source(on).values(record(value))) == list(map(to_value, found))
 
 
 def test_a_record_has_each_entry_once() -> None:
     tags = [1, 1.0, "a", "a", "x" * 500 + "1", "x" * 500 + "2"]
-    entries = source_of("value:/*").entries([record(json.dumps(tags).encode())])
+    entries = parse_source("value:/*").entries([record(json.dumps(tags).encode())])
     assert len(entries) == len(set(entries)) == 3
 
 
@@ -313,7 +313,7 @@ def test_a_record_has_each_entry_once() -> None:
 def test_plain_elements_of_a_large_array_are_scanned_in_runs(monkeypatch, element) -> None:
     monkeypatch.setattr(documents, "_token", Mock(wraps=documents._token))
     data = json.dumps([element] * 20_000, ensure_ascii=False).encode()
-    assert [*map(value_of, documents.scan(data, ["*"]))] == [value_of(element)] * 20_000
+    assert [*map(to_value, documents.scan(data, ["*"]))] == [to_value(element)] * 20_000
     assert documents._token.call_count < 20
 
 
@@ -329,7 +329,7 @@ def test_runs_give_the_same_entries_as_single_elements(elements: list[tuple[byte
 
     def scanned() -> object:
         try:
-            return [*map(value_of, documents.scan(data, ["*"]))], documents.raw_elements(data)
+            return [*map(to_value, documents.scan(data, ["*"]))], documents.raw_elements(data)
         except ValueError:
             return None
 

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatch
 
-from cute_logger.common.headers import mapping_of, to_stored
+from cute_logger.common.headers import to_mapping, to_stored
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch, build_batch, parse_batch
-from cute_logger.storage.batches.codec import CODEC_KAFKA, unpack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, decompress
 from cute_logger.storage.batches.kafka import (
     KAFKA_HEADER_SIZE,
     KAFKA_RECORDS_MAX,
@@ -72,8 +72,8 @@ def test_kafka_records_are_read_like_native_ones(compression: int) -> None:
     batch = kept(data)
     wanted = [
         StoredRecord(40, 1_700_000_000_000, b"k", b"apples", {}),
-        StoredRecord(41, 1_700_000_000_300, None, b"pears" * 50, to_stored(mapping_of(SOME[1][3]))),
-        StoredRecord(42, 1_699_999_999_000, b"k", None, to_stored(mapping_of(SOME[2][3]))),
+        StoredRecord(41, 1_700_000_000_300, None, b"pears" * 50, to_stored(to_mapping(SOME[1][3]))),
+        StoredRecord(42, 1_699_999_999_000, b"k", None, to_stored(to_mapping(SOME[2][3]))),
     ]
     assert batch.records() == wanted
     assert batch.records_at([41]) == list(batch.records_from(41, few=True))[:1] == wanted[1:2]
@@ -185,6 +185,6 @@ def test_garbage_with_a_valid_checksum_reads_as_placeholders(data: bytes, reason
 def test_maximum_placeholder_count_fits_the_body_limit() -> None:
     count = KAFKA_RECORDS_MAX
     data = forged(kafka_batch(), attributes=1, count=count, last_offset_delta=count - 1)
-    unpacked = unpack(CODEC_KAFKA, data, BODY_BYTES_MAX)
+    unpacked = decompress(CODEC_KAFKA, data, BODY_BYTES_MAX)
     assert len(unpacked) <= BODY_BYTES_MAX
     assert len(decode_rows(unpacked)) == count

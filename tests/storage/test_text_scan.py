@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.common.contains import contains_filter
 from cute_logger.storage.batches.batch import Batch, build_batch
-from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, CODEC_ZSTD, pack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, CODEC_ZSTD, compress
 from cute_logger.storage.batches.record import encode_rows, encode_sparse_rows
 from cute_logger.storage.batches.text_finder import finder_of
 from cute_logger.storage.batches.text_scan import TextScan
@@ -22,7 +22,7 @@ def batch_of(values: list[bytes | None], form: str = "plain", key: bytes | None 
     rows, count = [(key, value, None, 1) for value in values], len(values)
     codec, body, span = CODEC_NONE, encode_rows(rows), count
     if form == "zstd":
-        codec, body = pack(CODEC_ZSTD, body)
+        codec, body = compress(CODEC_ZSTD, body)
     elif form == "kafka":
         codec, body = CODEC_KAFKA, kafka_batch([(1, key, value, []) for value in values])
     elif form == "compacted":

@@ -37,7 +37,7 @@ SEGMENT_BYTES: Final = 64 * 1024
 
 
 def why_not() -> str | None:
-    """Return the reason why an arena cannot run on this machine, or None."""
+    """Return why this machine cannot run the fault-injection cluster (`Arena`), or None."""
     return netns.why_not() or disks.why_not()
 
 

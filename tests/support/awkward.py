@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgpack
 from hypothesis import strategies as st
 
-from cute_logger.common.headers import HEADER_LIST, mapping_of, to_stored
+from cute_logger.common.headers import HEADER_LIST, to_mapping, to_stored
 
 ODD_JSON = [
     b"NaN",
@@ -165,6 +165,6 @@ forged_headers = st.sampled_from(ODD_HEADER_LISTS).map(
 )
 """Headers with a `cute-header-list` that the client wrote itself."""
 headers = (
-    plain_headers | forged_headers | header_pairs.map(lambda pairs: to_stored(mapping_of(pairs)))
+    plain_headers | forged_headers | header_pairs.map(lambda pairs: to_stored(to_mapping(pairs)))
 )
 """Any headers in their stored form, a mapping of text."""

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from cute_logger.common.tls.certificates import TlsFiles
-from cute_logger.node.cli.certs.authority import Authority, opened, write
+from cute_logger.node.cli.certs.authority import Authority, load_or_create, write_files
 
 HOST = "127.0.0.1"
 
@@ -28,10 +28,10 @@ def certified(folder: Path, *nodes: str, host: str = HOST, days: float = 365) ->
     The certificates are expired if `days` is negative.
     """
     folder.mkdir(exist_ok=True)
-    authority, is_new = opened(folder)
-    write(folder, authority.files if is_new else {})
+    authority, is_new = load_or_create(folder)
+    write_files(folder, authority.files if is_new else {})
     for node in nodes:
-        write(folder, authority.issue_certificate(node, {host}, days))
+        write_files(folder, authority.issue_certificate(node, {host}, days))
     return authority
 
 
@@ -66,5 +66,7 @@ def sign(folder: Path, name: str, common_name: str, names: Iterable[x509.General
         .sign(ca_key, hashes.SHA256())
     )
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    write(folder, {f"{name}.pem": certificate.public_bytes(Encoding.PEM), f"{name}-key.pem": pem})
+    write_files(
+        folder, {f"{name}.pem": certificate.public_bytes(Encoding.PEM), f"{name}-key.pem": pem}
+    )
     return files_of(folder, name)

@@ -30,7 +30,7 @@ from cute_logger.replication.raft.messages import (
 )
 from cute_logger.replication.transport.links import HELLO_BYTES_MAX
 from cute_logger.storage.batches.batch import build_batch
-from cute_logger.storage.batches.codec import CODEC_ZSTD, pack
+from cute_logger.storage.batches.codec import CODEC_ZSTD, compress
 
 from .door import append, batch
 from .processes import http
@@ -82,7 +82,7 @@ def _append(count: int) -> bytes:
 
 def _bomb() -> bytes:
     """Return a batch of a few KB that decompresses to 64 MiB."""
-    codec, body = pack(CODEC_ZSTD, bytes(64 * MIB))
+    codec, body = compress(CODEC_ZSTD, bytes(64 * MIB))
     batch = build_batch(body, codec=codec, count=1, base_offset=0, timestamp=0, max_timestamp=0)
     return _post(bytes(batch.data), "application/vnd.cute.batch")
 

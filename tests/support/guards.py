@@ -11,9 +11,9 @@ from cute_logger.replication.engine.matching import ExcludedRecords
 from cute_logger.replication.runtime.runtime import FinishedFuture
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.query import Query, Term
-from cute_logger.storage.indexes.values import Source, source_of, text
+from cute_logger.storage.indexes.values import Source, parse_source, text_value
 
-KEYS = source_of("key")
+KEYS = parse_source("key")
 
 
 class ManualJobs:
@@ -39,5 +39,5 @@ def watch_of(
     """Return a pending condition: no record from offset `start` on has `value` in `source`."""
     watch = StreamConditions(stream)
     watch.checked_to = start
-    watch.add(ExcludedRecords(Query([[Term(source, [text(value)])]]), start))
+    watch.add(ExcludedRecords(Query([[Term(source, [text_value(value)])]]), start))
     return watch

@@ -80,7 +80,7 @@ async def served_by(url: str, stream: str) -> list[bytes | None]:
 
 @contextlib.asynccontextmanager
 async def load_on(cluster: ProcessCluster) -> AsyncIterator[History]:
-    """Keep appending during the block; no append may fail, and all nodes must serve each once."""
+    """Append during the block; check that no append fails and each node has each record once."""
     async with AsyncClient(cluster.urls) as client:
         await client.create_stream("load")
     history = History(cluster.urls, "load")

@@ -32,7 +32,7 @@ from cute_logger.replication.streams.search.query_pages import QueryRequest, que
 from cute_logger.replication.streams.search.searches import Searches
 from cute_logger.replication.streams.search.terms import SearchRequest
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, compress
 from cute_logger.storage.batches.kafka import parse_kafka_batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
@@ -107,7 +107,7 @@ class Indexed:
 
     def append(self, *records: Record, codec: int = CODEC_NONE) -> None:
         batch = self.applied.batch(*[b""] * len(records))
-        codec, body = pack(codec, encode_records(list(records)))
+        codec, body = compress(codec, encode_records(list(records)))
         self.applied(msgspec.structs.replace(batch, body=body, codec=codec))
         self._write()
 

@@ -21,7 +21,7 @@ from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.disk.work_context import WorkContext
 from cute_logger.replication.streams.snapshots.catchup import Catchup
-from cute_logger.replication.streams.snapshots.staging import Piece, Staging, plan
+from cute_logger.replication.streams.snapshots.staging import Piece, Staging, plan_pieces
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.segments.names import store_path
 from cute_logger.storage.wal.wal import Wal
@@ -96,7 +96,7 @@ def fetched(seed: int) -> tuple[SimDisk, Staging, list[Piece], dict[int, LocalEx
     staging.begin()
     staging.write_checkpoint(0, read_all(source, checkpoint.path_in(leader.folder.path)))
     local = node.stream_files.local_extents({})
-    pieces = plan(snapshot.log_states(staging.checkpoint_sections()), local)
+    pieces = plan_pieces(snapshot.log_states(staging.checkpoint_sections()), local)
     for piece in pieces:
         path = store_path(leader.folder.stream_folder(piece.stream_id), piece.base_offset)
         staging.write_piece(piece, piece.start, read_all(source, path, piece.start))

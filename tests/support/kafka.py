@@ -9,7 +9,7 @@ from typing import Any
 
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
-from cute_logger.node.kafka.protocol.envelope import bytes_of, parse_response
+from cute_logger.node.kafka.protocol.envelope import encode_request, parse_response
 from cute_logger.node.kafka.protocol.messages import MESSAGES, Message
 from cute_logger.replication.engine import engine
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -29,7 +29,7 @@ class KafkaEnd:
         """Send a request, and return the value to pass to `answer`."""
         message = BY_NAME[name]
         version = message.newest if version is None else version
-        self.writer.writelines(bytes_of(message, version, "test", fields))
+        self.writer.writelines(encode_request(message, version, "test", fields))
         return message, version
 
     async def frame(self) -> bytes:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from cute_logger.testing.sim.campaign import played
+from cute_logger.testing.sim.campaign import play_seeds
 from cute_logger.testing.sim.plan import USUAL_FAULTS, Outcome, Plan, Verdict
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -39,7 +39,7 @@ def play(
 ) -> list[Outcome]:
     """Return the outcomes of the seeds, up to and including the first that does not pass."""
     outcomes = []
-    with closing(played(Plan(str(scenario), list(faults), seconds), seeds, 1)) as each:
+    with closing(play_seeds(Plan(str(scenario), list(faults), seconds), seeds, 1)) as each:
         for outcome in each:
             outcomes.append(outcome)
             if outcome.verdict is not Verdict.PASS:
@@ -49,7 +49,7 @@ def play(
 
 def play_cases(scenario: Path, names: Sequence[str]) -> dict[str, Outcome]:
     """Run a scenario that picks its case by the seed, without faults; return outcomes by name."""
-    outcomes = played(Plan(str(scenario), [], 1.0), range(len(names)), 1)
+    outcomes = play_seeds(Plan(str(scenario), [], 1.0), range(len(names)), 1)
     return dict(zip(names, outcomes, strict=True))
 
 

@@ -14,9 +14,9 @@ import pytest
 
 from cute_logger import AsyncClient
 from cute_logger.testing import CuteCluster
-from cute_logger.testing.drill.drill import Drill, Report, plan_of
-from cute_logger.testing.drill.page import page_of
-from cute_logger.testing.drill.workload import workload_of
+from cute_logger.testing.drill.drill import Drill, Report, fault_cycle
+from cute_logger.testing.drill.page import render_page
+from cute_logger.testing.drill.workload import parse_workload
 from support.command import cute, start_cute
 
 WORKLOADS = """
@@ -78,7 +78,7 @@ def module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 async def drilled(cluster: CuteCluster, workload: str, *faults: str) -> Report:
     """Run a drill that injects each fault once."""
-    drill = Drill(cluster.urls, cluster, workload_of(workload), Random(1), lambda event: None)
+    drill = Drill(cluster.urls, cluster, parse_workload(workload), Random(1), lambda event: None)
     return await drill.run(iter(faults), 60)
 
 
@@ -114,17 +114,17 @@ async def test_without_a_fault_nothing_is_proven(cluster: CuteCluster) -> None:
     drill = Drill(cluster.urls, cluster, None, Random(1), lambda event: None)
     report = await drill.run(iter(()), 60)
     assert report.verdict == "VACUOUS"
-    assert "VACUOUS: no fault was injected" in page_of(report, "cute drill")
+    assert "VACUOUS: no fault was injected" in render_page(report, "cute drill")
 
 
 @pytest.mark.parametrize("text", ["shop_workloads:is_not_async", "shop_workloads:no", "no:thing"])
 def test_uncallable_workload_is_refused(module: Path, text: str) -> None:
     with pytest.raises(ValueError, match=text):
-        workload_of(text)
+        parse_workload(text)
 
 
 def test_the_same_seed_is_the_same_order() -> None:
-    one, other = (plan_of("abcdef", True, Random(7)) for _ in range(2))
+    one, other = (fault_cycle("abcdef", True, Random(7)) for _ in range(2))
     assert [next(one) for _ in range(20)] == [next(other) for _ in range(20)]
 
 

@@ -22,17 +22,17 @@ from ...backup.catalog import (
     BadBackup,
     backups_in,
     first_after_rollbacks,
-    load,
+    load_manifest,
     time_text,
 )
-from ...backup.location import location_at
+from ...backup.location import parse_location
 from ..connect import (
     async_command,
-    client_of,
     connected_client,
+    create_client,
     json_option,
     server_option,
-    urls_of,
+    server_urls,
 )
 from ..option_types import span_ms
 from ..output import byte_progress, print_json, print_table
@@ -109,7 +109,7 @@ async def create(
 
     began = time.monotonic()
     with report_errors():
-        location = location_at(url)
+        location = parse_location(url)
         async with connected_client(server) as client:
             info = await client.cluster()
         async with connected_client(_followers_first(info, server)) as client:
@@ -146,7 +146,7 @@ async def create(
 def _followers_first(info: ClusterInfo, server: str | None) -> str:
     """Return the nodes to ask, followers first: they have less to do than the leader."""
     followers = [node.http for node in info.nodes if node.connected and node.state == "follower"]
-    return ",".join([*(url for url in followers if url), *urls_of(server)])
+    return ",".join([*(url for url in followers if url), *server_urls(server)])
 
 
 def _at_least_ms(minimum: int, text: str) -> Callable[[click.Context, click.Parameter, str], int]:
@@ -192,8 +192,8 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
     from ...backup.archiver import Archiver
 
     with report_errors():
-        location = location_at(url)
-        async with client_of(Calls, server) as reads, client_of(Calls, server) as reports:
+        location = parse_location(url)
+        async with create_client(Calls, server) as reads, create_client(Calls, server) as reports:
             archiver = Archiver(
                 BackupCalls(reads),
                 BackupCalls(reports),
@@ -235,13 +235,13 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
     """
     found, damages = [], []
     with report_errors():
-        location = location_at(url)
+        location = parse_location(url)
         if location.url.startswith("/") and not os.path.isdir(location.url):
             raise BadBackup(f"no such folder: {location.url}")
         files = backups_in(location, *([known_owner(location, cluster_id)] if cluster_id else []))
         for name in (names := [each.name for each in files]):
             try:
-                found.append(load(location, name))
+                found.append(load_manifest(location, name))
             except BadBackup as error:
                 damages.append(str(error))
         archives = archives_in(location, names)

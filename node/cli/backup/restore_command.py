@@ -14,7 +14,7 @@ import click
 from cute_logger.common.moments import moment_text
 
 from ...backup.catalog import time_text
-from ...backup.location import location_at
+from ...backup.location import parse_location
 from ...backup.point_in_time import BackupRollForward, RestorePoint
 from ..connect import json_option
 from ..option_types import LocalPath
@@ -97,7 +97,7 @@ def restore(
     if until is not None and until.stream is None:
         print(f"restoring up to {moment_text(until.timestamp, exact=True)}", file=sys.stderr)
     with report_errors():
-        location = location_at(url)
+        location = parse_location(url)
         owner = chosen_owner(location, cluster_id)
     target = planning.RestoreTarget(until, until_index, until_deleted)
     with report_errors(), byte_progress("restoring") as bar:

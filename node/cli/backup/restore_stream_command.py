@@ -12,7 +12,7 @@ from cute_logger.common.units import count_text
 from cute_logger.storage.errors import StorageError
 
 from ...backup.catalog import time_text
-from ...backup.location import location_at
+from ...backup.location import parse_location
 from ...backup.owners import InvalidChoice
 from ...backup.point_in_time import RestorePoint
 from ..connect import async_command, connected_client, is_pattern, json_option, server_option
@@ -81,7 +81,7 @@ async def restore_stream(
     logging.getLogger("cute_logger").setLevel(logging.ERROR)  # as in `restore`
     async with connected_client(server) as client:
         with report_errors(), byte_progress("restoring") as bar:
-            location = location_at(url)
+            location = parse_location(url)
             owner = chosen_owner(location, cluster_id, (await client.cluster()).cluster_id)
             try:
                 plan = await plan_stream_restore(

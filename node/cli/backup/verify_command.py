@@ -11,8 +11,8 @@ import click
 from cute_logger.common.defaults import DEFAULT_SERVERS
 from cute_logger.common.units import count_text
 
-from ...backup.location import BackupLocation, location_at
-from ..connect import FIRST_CONTACT_S, client_of, json_option, server_option, urls_of
+from ...backup.location import BackupLocation, parse_location
+from ..connect import FIRST_CONTACT_S, create_client, json_option, server_option, server_urls
 from ..output import ByteBar, byte_progress, print_result
 from .options import report_errors, url_argument
 from .owners import known_owner, owner_option
@@ -41,7 +41,7 @@ def verify(url: str, cluster_id: str | None, server: str | None, as_json: bool) 
     from ...backup import verify as library
 
     with report_errors():
-        location = location_at(url)
+        location = parse_location(url)
         owners = [known_owner(location, cluster_id)] if cluster_id else []
         with byte_progress("verifying") as bar:
             show = partial(_print_damage, None if as_json else bar)
@@ -77,15 +77,17 @@ async def _report_to_cluster(
     from cute_logger.client.api.base import Calls
     from cute_logger.client.transport.endpoints import split_urls
 
-    from ...backup.verify import report
+    from ...backup.verify import report_verification
 
-    is_named, known = urls_of(server) != split_urls(DEFAULT_SERVERS), len(found.damages)
+    is_named, known = server_urls(server) != split_urls(DEFAULT_SERVERS), len(found.damages)
     try:
-        async with client_of(Calls, server) as client:
+        async with create_client(Calls, server) as client:
             info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)
             if owners and info.cluster_id not in owners:
                 return []
-            warning = await report(BackupCalls(client), info.cluster_id, location, found)
+            warning = await report_verification(
+                BackupCalls(client), info.cluster_id, location, found
+            )
     except (CuteError, OSError, click.UsageError) as error:
         warning = f"the result is not recorded in the cluster: {error}"
     if warning is not None and is_named:

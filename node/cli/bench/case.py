@@ -140,7 +140,9 @@ def prefill_assignment(
     )
 
 
-def assignments_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Assignment]:
+def build_assignments(
+    case: Case, servers: Sequence[str], streams: Sequence[str]
+) -> list[Assignment]:
     """Divide the case among worker processes. Producer or reader i uses stream i modulo the number
     of streams.
     """

@@ -67,7 +67,7 @@ class Histogram:
         return histogram
 
 
-def merged(histograms: Iterable[Histogram]) -> Histogram:
+def merge_histograms(histograms: Iterable[Histogram]) -> Histogram:
     whole = Histogram()
     for histogram in histograms:
         whole.merge(histogram)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import cycle, islice
 
 from .case import DUE_BYTES, Assignment, Kind
-from .results import Share
+from .results import WorkerResult
 from .target import Sender, Target
 
 POOL_BYTES = 4 * 1024 * 1024
@@ -55,11 +55,11 @@ def due_times(start: float, rate: float, count: int) -> Iterator[float]:
 
 async def run_assignment(
     assignment: Assignment, open_target: OpenTarget, started: Callable[[], Awaitable[float]]
-) -> Share:
+) -> WorkerResult:
     """Open the clients, wait for the workers' common start time, run the assignment, and return its
     results.
     """
-    share = Share()
+    share = WorkerResult()
     targets = _open_targets(assignment, open_target)
     try:
         start = await started()
@@ -95,7 +95,7 @@ class _Load:
     scheduled time, so a stall cannot hide latency.
     """
 
-    def __init__(self, assignment: Assignment, window: Window, share: Share) -> None:
+    def __init__(self, assignment: Assignment, window: Window, share: WorkerResult) -> None:
         self._assignment = assignment
         self._case = assignment.case
         self._window = window

@@ -7,13 +7,13 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
 from .case import Case, Kind
-from .histogram import Histogram, merged
+from .histogram import Histogram, merge_histograms
 
 PERCENTS = (50.0, 90.0, 99.0, 99.9)
 
 
 @dataclass(slots=True)
-class Share:
+class WorkerResult:
     records: int = 0
     """Number of records acknowledged or delivered in the measurement window."""
     total: int = 0
@@ -93,14 +93,14 @@ class Outcome:
             "seconds": round(self.seconds, 3),
             "records_per_s": round(self.records_per_s, 1),
             "mb_per_s": round(self.mb_per_s, 3),
-            "latency_ms": _rounded(self.latency_ms),
+            "latency_ms": _round_figures(self.latency_ms),
             "client_cpu_us_per_record": round(self.client_cpu_us, 2),
             "errors": self.errors,
             "error": self.error,
         }
 
 
-def aggregate_counts(case: Case, shares: Sequence[tuple[str, Share]]) -> Outcome:
+def aggregate_counts(case: Case, shares: Sequence[tuple[str, WorkerResult]]) -> Outcome:
     """Aggregate the results of all workers; `shares` pairs each worker's role with its results."""
     counting = "read" if case.kind in (Kind.CATCH_UP, Kind.TAIL) else "produce"
     counted = [share for role, share in shares if role == counting]
@@ -114,9 +114,9 @@ def aggregate_counts(case: Case, shares: Sequence[tuple[str, Share]]) -> Outcome
         errors=sum(share.errors for share in everyone),
         error=next((share.error for share in everyone if share.error), None),
         client_cpu_s=sum(share.cpu_s for share in everyone),
-        latencies=merged(share.latencies for share in counted),
+        latencies=merge_histograms(share.latencies for share in counted),
     )
 
 
-def _rounded(figures: dict[str, float] | None) -> dict[str, float] | None:
+def _round_figures(figures: dict[str, float] | None) -> dict[str, float] | None:
     return figures and {name: round(figure, 3) for name, figure in figures.items()}

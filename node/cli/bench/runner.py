@@ -10,8 +10,8 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from .case import Assignment, Case, assignments_of, prefill_assignment
-from .results import Outcome, Share, aggregate_counts
+from .case import Assignment, Case, build_assignments, prefill_assignment
+from .results import Outcome, WorkerResult, aggregate_counts
 from .target import Target
 
 WORKER = (sys.executable, "-P", "-m", "cute_logger.node.cli.bench.worker")
@@ -49,7 +49,7 @@ async def measure(
             share = (await _run_workers([fill], worker, FILL_S))[0]
             if share.errors:
                 raise WorkerFailed(f"could not append the records to read: {share.error}")
-        assignments = assignments_of(case, servers, streams)
+        assignments = build_assignments(case, servers, streams)
         shares = await _run_workers(
             assignments, worker, case.warm_up_s + case.seconds + END_S, begins
         )
@@ -81,7 +81,7 @@ async def _run_workers(
     command: Sequence[str],
     timeout_s: float,
     begins: Callable[[], None] = lambda: None,
-) -> list[Share]:
+) -> list[WorkerResult]:
     """Run each assignment in a process of its own. Raises WorkerFailed, TimeoutError."""
     workers = [await _start_worker(command) for _ in assignments]
     try:
@@ -95,7 +95,9 @@ async def _run_workers(
         for worker in workers:
             await _send_line(worker, repr(start))
         async with asyncio.timeout(timeout_s):
-            shares = [Share.from_dict(json.loads(await _read_line(worker))) for worker in workers]
+            shares = [
+                WorkerResult.from_dict(json.loads(await _read_line(worker))) for worker in workers
+            ]
             await asyncio.gather(*(worker.wait() for worker in workers))
             return shares
     finally:

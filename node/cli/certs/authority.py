@@ -112,7 +112,7 @@ class Authority:
         }
 
 
-def opened(folder: Path) -> tuple[Authority, bool]:
+def load_or_create(folder: Path) -> tuple[Authority, bool]:
     """Return the CA in the folder, and whether it is new and still has to be written.
 
     Raises OSError, ValueError.
@@ -126,7 +126,7 @@ def opened(folder: Path) -> tuple[Authority, bool]:
         raise ValueError(f"{certificate}, {key}: {error}") from error
 
 
-def write(folder: Path, files: Mapping[str, bytes]) -> None:
+def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
     """Replace each file atomically. Raises OSError.
 
     The new file keeps the old one's owner and mode, where permitted.

@@ -47,14 +47,14 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
     """
     from cute_logger.storage.filesystem import make_folders
 
-    from .authority import opened, write
+    from .authority import load_or_create, write_files
 
     hosts_of = dict(map(_parse_node, nodes))
     if len(hosts_of) < len(nodes):
         raise click.UsageError("--node: duplicate node id")
     try:
         make_folders(str(folder), 0o777)
-        authority, is_new = opened(folder)
+        authority, is_new = load_or_create(folder)
         files = authority.files if is_new else {}
         for node, hosts in hosts_of.items():
             path = folder / f"{node}.pem"
@@ -62,7 +62,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
                 click.echo(f"{path} already exists; use --renew to replace it", err=True)
             else:
                 files |= authority.issue_certificate(node, hosts, days)
-        write(folder, files)
+        write_files(folder, files)
     except ValueError as error:
         raise click.ClickException(str(error)) from error
     written = [str(folder / name) for name in files]

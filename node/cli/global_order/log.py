@@ -47,7 +47,7 @@ async def read_global_order(
 
     `options` are as in `read_log`.
     """
-    await warn_of_unmatched(client, streams)
+    await warn_of_unmatched_patterns(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
@@ -75,7 +75,7 @@ async def tail_global_order(
     """Yield the records of the global order from `start` on, or the newest `last` records, and then
     new records as they arrive.
     """
-    await warn_of_unmatched(client, streams)
+    await warn_of_unmatched_patterns(client, streams)
     options: dict[str, Any] = {**filters, **_range_options(start, None)}
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
@@ -104,7 +104,7 @@ async def index_at(client: AsyncClient, streams: str, position: Position) -> int
 
     A non-negative number is returned unchanged; a negative one counts records from the end.
     """
-    await warn_of_unmatched(client, streams)
+    await warn_of_unmatched_patterns(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
             streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
@@ -183,7 +183,7 @@ async def _first_records(pages: Pages, count: int) -> tuple[list[Record], int]:
     return records[:count], end
 
 
-async def warn_of_unmatched(client: AsyncClient, streams: str) -> None:
+async def warn_of_unmatched_patterns(client: AsyncClient, streams: str) -> None:
     """Report on stderr each name or pattern that matches no stream: it may be misspelt."""
     for each in checked_patterns(streams).split(","):
         if not (await client.read_log_page(each, until=0)).streams:

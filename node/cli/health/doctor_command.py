@@ -20,7 +20,7 @@ from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.endpoints import without_password
 from cute_logger.client.transport.trust import load_ca_context, system_tls_context
 
-from ..connect import async_command, client_of, json_option, server_option, urls_of
+from ..connect import async_command, create_client, json_option, server_option, server_urls
 from ..output import print_json
 from .findings import Finding, Survey, diagnose, notes
 from .quorum import tolerable_failures, voters_of
@@ -43,11 +43,11 @@ async def doctor(server: str | None, as_json: bool) -> int:
     Exit status: 0 if healthy, 1 if something needs attention, 2 if appends are not possible. Each
     finding names its runbook in docs/runbooks.
     """
-    survey = await survey_cluster(urls_of(server))
+    survey = await survey_cluster(server_urls(server))
     findings = diagnose(survey)
     code = _exit_code(findings)
     if as_json:
-        print_json(report_of(survey))
+        print_json(build_report(survey))
         return code
     info = survey.best_view() if survey.views else None
     print(f"{VERDICTS[code]}: {_summary(info, findings)}")
@@ -62,7 +62,7 @@ def _exit_code(findings: list[Finding]) -> int:
     return 2 if any(finding.is_down for finding in findings) else 1 if findings else 0
 
 
-def report_of(survey: Survey) -> dict[str, object]:
+def build_report(survey: Survey) -> dict[str, object]:
     """Return the verdict and all findings and notes as a dict for JSON output."""
     findings = diagnose(survey)
     info = survey.best_view() if survey.views else None
@@ -112,7 +112,7 @@ def _with_masked_urls(by_url: dict[str, T]) -> dict[str, T]:
 
 async def _query_node(url: str) -> ClusterInfo | str:
     try:
-        async with client_of(ClusterCalls, url) as client:
+        async with create_client(ClusterCalls, url) as client:
             return await client.cluster(timeout=RESPONSE_S)
     except CuteError as error:
         return str(error)
@@ -125,7 +125,7 @@ async def survey_cluster(urls: list[str]) -> Survey:
     for url, view in survey.views.items():
         if view.leader == view.node:
             with suppress(CuteError):
-                async with client_of(GroupCalls, given.get(url, url)) as client:
+                async with create_client(GroupCalls, given.get(url, url)) as client:
                     return replace(survey, groups=await client.groups(timeout=RESPONSE_S))
     return survey
 

@@ -13,7 +13,7 @@ from cute_logger.client.models.groups import GroupInfo
 from cute_logger.common.removed_jobs import TRIMMED
 from cute_logger.common.units import approx_duration, approx_size
 
-from .quorum import majority_of, tolerable_failures, voters_of
+from .quorum import quorum_size, tolerable_failures, voters_of
 
 CLOCK_OFF_MS: Final = 1_000
 FSYNC_SLOW_MS: Final = 100
@@ -81,7 +81,7 @@ def diagnose(survey: Survey) -> list[Finding]:
     clusters = [*other_cluster_findings(survey, info)]
     if info.fenced_by is not None:
         return clusters
-    own = {url: view for url, view in survey.views.items() if not _is_foreign(view, info)}
+    own = {url: view for url, view in survey.views.items() if not _is_other_cluster(view, info)}
     survey = replace(survey, views=own)
     if info.leader is None:
         files = [*_tls_file_findings(survey), *_old_copy_findings(survey)]
@@ -106,7 +106,7 @@ def diagnose(survey: Survey) -> list[Finding]:
     ]
 
 
-def _is_foreign(view: ClusterInfo, info: ClusterInfo) -> bool:
+def _is_other_cluster(view: ClusterInfo, info: ClusterInfo) -> bool:
     return None not in (view.cluster_id, info.cluster_id) and view.cluster_id != info.cluster_id
 
 
@@ -116,7 +116,7 @@ def other_cluster_findings(survey: Survey, info: ClusterInfo) -> Iterator[Findin
     """
     others: dict[str | None, dict[str, ClusterInfo]] = {}
     for view in survey.views.values():
-        if view.fenced_by is None and _is_foreign(view, info):
+        if view.fenced_by is None and _is_other_cluster(view, info):
             others.setdefault(view.cluster_id, {})[view.node] = view
     for cluster_id, views in others.items():
         nodes = ", ".join(sorted(views))
@@ -201,7 +201,7 @@ def _no_leader_findings(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     if info.cluster_id is None:
         yield Finding("not_founded", _why_no_cluster(info, missing), "first-start", is_down=True)
         return
-    needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
+    needed = f"{quorum_size(info)} of {len(voters_of(info))} voters are needed"
     reason = f"no leader: {needed}. Reachable: {there}; {missing or 'no other node is missing'}"
     yield Finding("no_leader", reason, "no-leader", is_down=True)
     learners = [node.id for node in info.nodes if node.id in _responding_nodes(survey)]
@@ -231,7 +231,7 @@ def _disk_findings(info: ClusterInfo) -> Iterator[Finding]:
         return
     voters = voters_of(info)
     roomy = sum(node.connected and not node.disk_is_short for node in voters)
-    refused = roomy < majority_of(info) or any(node.id == info.leader for node in short)
+    refused = roomy < quorum_size(info) or any(node.id == info.leader for node in short)
     for node in short:
         free = approx_size(node.disk_free_bytes or 0)
         if _has_fewer_inodes(node, reserves=1):

@@ -11,14 +11,14 @@ def voters_of(info: ClusterInfo) -> list[NodeInfo]:
     return [node for node in info.nodes if node.role == "voter"]
 
 
-def majority_of(info: ClusterInfo) -> int:
+def quorum_size(info: ClusterInfo) -> int:
     """Return how many voters it takes to append."""
     return len(voters_of(info)) // 2 + 1
 
 
 def tolerable_failures(info: ClusterInfo) -> int:
     """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
-    return sum(node.connected for node in voters_of(info)) - majority_of(info)
+    return sum(node.connected for node in voters_of(info)) - quorum_size(info)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,16 +45,16 @@ def stop_verdict(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
     silent = [each for each in others if not each.connected]
     behind = [each for each in others if each.connected and (each.match_index or 0) < commit_index]
     ready = len(others) - len(silent) - len(behind)
-    if ready >= majority_of(info):
+    if ready >= quorum_size(info):
         handing = ". It leads, and hands leadership over first" if node == info.leader else ""
         return Verdict(
-            True, f"{ready} others have everything, {majority_of(info)} are needed{handing}"
+            True, f"{ready} others have everything, {quorum_size(info)} are needed{handing}"
         )
     reasons = [f"{_join_ids(silent)} cannot be reached"] if silent else []
     reasons += [f"{_join_ids(behind)} has yet to catch up"] if behind else []
     return Verdict(
         False,
-        f"without {node} appends would stop: {majority_of(info)} voters are needed, and "
+        f"without {node} appends would stop: {quorum_size(info)} voters are needed, and "
         f"{' and '.join(reasons) or 'there are no others'}",
     )
 

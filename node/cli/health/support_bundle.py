@@ -25,9 +25,9 @@ from cute_logger.replication.levels import build_version
 
 from ....client.transport.endpoints import without_password
 from ...config import SETTINGS
-from ..connect import async_command, connected_client, server_option, urls_of
+from ..connect import async_command, connected_client, server_option, server_urls
 from ..option_types import LocalPath
-from .doctor_command import report_of, survey_cluster, tls_context
+from .doctor_command import build_report, survey_cluster, tls_context
 from .findings import Survey
 
 LOG_BYTES_MAX: Final = 16 << 20
@@ -62,13 +62,13 @@ async def support_bundle(
     they name are not read. It does contain stream names. Run it on each machine to collect that
     node's log.
     """
-    survey = await survey_cluster(urls_of(server))
+    survey = await survey_cluster(server_urls(server))
     found: dict[str, bytes] = {
         "about.txt": f"cute {build_version()}, Python {sys.version}\n".encode(),
-        "doctor.json": _encode_json(report_of(survey)),
+        "doctor.json": _encode_json(build_report(survey)),
         "streams.json": _encode_json(await _fetch_streams(server)),
     }
-    given = {without_password(url): url for url in urls_of(server)}
+    given = {without_password(url): url for url in server_urls(server)}
     for url, answer in _responses(survey).items():
         name = url.split("//")[-1].replace(":", "-").replace("/", "-")
         found[f"{name}/cluster.json"] = _encode_json(answer)

@@ -16,7 +16,7 @@ from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.endpoints import without_password
 
-from ..connect import client_of, responding_client, urls_of
+from ..connect import create_client, responding_client, server_urls
 
 RESPONSE_S: Final = 3.0
 """Timeout for a node's status in the check before a membership or leadership change; long enough
@@ -40,7 +40,7 @@ async def fetch_views(urls: Sequence[str], timeout_s: float = RESPONSE_S) -> dic
     """
 
     async def view_at(url: str) -> ClusterInfo | None:
-        async with client_of(_SingleNodeClient, url) as client:
+        async with create_client(_SingleNodeClient, url) as client:
             return await client.view(timeout_s)
 
     views = zip(urls, await asyncio.gather(*map(view_at, urls)), strict=True)
@@ -54,7 +54,7 @@ async def single_cluster_client(server: str | None) -> AsyncIterator[ClusterCall
     Fenced nodes do not count: they change nothing, and send clients to their successor.
     """
     async with responding_client(ClusterCalls, server) as client:
-        if len(urls := urls_of(server)) > 1:
+        if len(urls := server_urls(server)) > 1:
             clusters: dict[str, list[str]] = {}
             for url, view in (await fetch_views(urls)).items():
                 if view.cluster_id is not None and view.fenced_by is None:

@@ -20,17 +20,17 @@ from cute_logger.common.where import FieldTerm, Groups, TermLiteral, source_name
 from ..connect import async_command, connected_client, is_pattern, server_option, stream_argument
 from ..filters import (
     Filters,
+    build_filters,
     filter_options,
-    filters_of,
+    option_time_ms,
     parse_terms,
     terms_argument,
-    time_of,
     warn_of_scanned,
 )
 from ..global_order.log import read_global_order
 from ..global_order.partitions import merge_by_time
 from ..option_types import Position, PositionType
-from ..output import escaped
+from ..output import escape_controls
 from ..read_command import (
     FORMATS,
     Format,
@@ -43,7 +43,7 @@ from ..read_command import (
     partitions_of,
 )
 from ..surrounding import context_counts, surrounding_options
-from .query_text import describe_query, values_of
+from .query_text import describe_query, term_values
 
 
 @click.command(
@@ -138,10 +138,10 @@ async def search(
     hint = "; --after takes an offset"
     bounds = {
         "after": after,
-        "from_time": time_of("--from", start, hint),
-        "to_time": time_of("--to", stop, hint),
+        "from_time": option_time_ms("--from", start, hint),
+        "to_time": option_time_ms("--to", stop, hint),
     }
-    filters = filters_of(None, level, contains, ignore_case=ignore_case)
+    filters = build_filters(None, level, contains, ignore_case=ignore_case)
     options: dict[str, Any] = {
         "order": "desc" if is_descending else "asc",
         "limit": min(1000, count_max or 1000),
@@ -163,7 +163,7 @@ async def search(
         async with connected_client(server) as client:
             if eq is None and after is None and await _is_scanned(client, stream, groups):
                 warn_of_scanned(groups)
-                filters = filters_of(groups, level, contains, ignore_case=ignore_case)
+                filters = build_filters(groups, level, contains, ignore_case=ignore_case)
                 order = {"is_reverse": is_descending, "consistency": consistency, **filters}
                 some = read_global_order(client, stream, start or Position(), stop, **order)
                 await output.print(client, stream, some)
@@ -180,7 +180,7 @@ async def search(
     async with connected_client(server) as client:
         labels = await _partition_labels(client, stream, all_partitions=all_partitions)
         is_quoted = is_text and (await client.index(stream, index)).on.startswith("value:")
-        term = _quoted if is_quoted else TypedTerm
+        term = _quote_term if is_quoted else TypedTerm
         pages = partial(
             client.search_pages,
             stream,
@@ -253,7 +253,7 @@ async def _find_matches(
 
 
 def _print_note(text: str) -> None:
-    print(escaped(text), file=sys.stderr)
+    print(escape_controls(text), file=sys.stderr)
 
 
 def _filter_suffix(options: dict[str, Any]) -> str:
@@ -281,15 +281,15 @@ async def _search_by_query(
     sources = {term.name: source_named(term.name, indexes) for term in terms}
     if groups and _uses_indexes(groups, indexes):
         # In this form, nodes of every version take the query, and it can hold any bytes.
-        items = [[(t.name, values_of(t, sources[t.name])) for t in group] for group in groups]
+        items = [[(t.name, term_values(t, sources[t.name])) for t in group] for group in groups]
         pages = partial(client.query_pages, stream, items, **options)
     else:
         warn_of_scanned(groups, [name for name, on in sources.items() if on in indexes.values()])
-        where = filters_of(groups, None, None, ignore_case=False)
+        where = build_filters(groups, None, None, ignore_case=False)
         pages = partial(client.query_pages, stream, [], **options, **where)
     found = _find_matches(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
     count = await output.print(client, stream, found)
-    values = [value for term in terms for value in values_of(term, sources[term.name])]
+    values = [value for term in terms for value in term_values(term, sources[term.name])]
     if groups and count and not all(isinstance(value, str | bytes) for value in values):
         _print_note(f"these records have {describe_query(groups, sources)}")
     elif output.count_max != 0 and not count:
@@ -313,7 +313,7 @@ async def _check_field(client: AsyncClient, stream: str, name: str, options: Fil
         )
 
 
-def _quoted(text: str) -> TypedTerm:
+def _quote_term(text: str) -> TypedTerm:
     """Return `text` as a search term that a `value:` index matches as exactly that string, on nodes
     of every version.
     """

@@ -15,7 +15,7 @@ from cute_logger.common.where import FieldTerm, Groups
 _scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | float | bool | None)
 
 
-def values_of(term: FieldTerm, source: str) -> list[TermValue]:
+def term_values(term: FieldTerm, source: str) -> list[TermValue]:
     """Return a term's values; on a JSON source, a bare one is a JSON scalar if it parses as one."""
     is_json = source.startswith("value:")
     return [
@@ -38,7 +38,7 @@ def describe_query(groups: Groups, sources: Mapping[str, str]) -> str:
     """Return a query in words, with each value as it was understood."""
 
     def describe_term(term: FieldTerm) -> str:
-        values = " or ".join(map(_format_value, values_of(term, sources[term.name])))
+        values = " or ".join(map(_format_value, term_values(term, sources[term.name])))
         return f"{'anything but ' * term.is_negated}{values} in {sources[term.name]}"
 
     return "; or ".join(", and ".join(map(describe_term, group)) for group in groups)

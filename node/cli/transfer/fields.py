@@ -10,11 +10,11 @@ import msgspec
 from cute_logger.client import Record
 from cute_logger.common.moments import LocalTimeMode, looks_like_seconds, moment_text, timestamp_us
 
-from ...json_fields import field_ms, field_text, fields_of
+from ...json_fields import field_ms, field_text, raw_fields
 from ..option_types import has_zone
 
 
-class Fields:
+class FieldExtractor:
     """A converter of JSON objects to records. Each kind of note goes to stderr once."""
 
     def __init__(self, key_field: str | None, time_field: str | None, *, is_rows: bool) -> None:
@@ -26,7 +26,7 @@ class Fields:
     def record_of(self, line: bytes, number: int) -> Record:
         """Return a record whose value is `line`, unchanged. Raises click.ClickException."""
         place = f"{self._unit} {number}"
-        if (fields := fields_of(line)) is None:
+        if (fields := raw_fields(line)) is None:
             hint = (
                 "; use --rows for CSV, arrays and multi-line JSON" if self._unit == "line" else ""
             )

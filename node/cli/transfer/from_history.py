@@ -12,7 +12,7 @@ import msgspec
 
 from cute_logger.client import Record
 
-from ...backup.location import location_at
+from ...backup.location import parse_location
 from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
 from ..backup.options import report_errors
 from ..history_command import require_extra
@@ -58,19 +58,19 @@ def _read_history(
 ) -> Iterator[tuple[str | None, list[Record]]]:
     """Yield records with the name of their partition; check first that no file is missing."""
     from ...history.inventory import select_files
-    from ...history.parquet import records_in
+    from ...history.parquet import read_records
 
     if os.path.isfile(url):
         if generations:
             raise click.UsageError("--generation applies to a location, not to a single file")
         named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(url))
         with open(url, "rb") as file:
-            for records in records_in([file]):
+            for records in read_records([file]):
                 yield named and f"@{named[1]}", records
         return
     if named := _STREAM_FOLDER.fullmatch(url):
         url, stream = named[1] or ".", named[2]
-    location = location_at(url)
+    location = parse_location(url)
     catalogs = [*catalogs_in(location, COMMITS, stream)]
     if not catalogs:
         raise HistoryError(

@@ -13,8 +13,8 @@ import msgspec
 import xxhash
 
 from cute_logger.client import AsyncClient, IdempotencyConflict, Record, UnknownIdempotencyKey
-from cute_logger.client.protocol.wire import MalformedResponse, record_from
-from cute_logger.client.record import record_of
+from cute_logger.client.protocol.wire import MalformedResponse, decode_record
+from cute_logger.client.record import build_record
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 
 from ..output import Counter
@@ -308,9 +308,9 @@ def parse_record(line: bytes) -> tuple[Record, bytes, str | None]:
             shape["timestamp"] = parse_moment(shape["timestamp"])
         if "offset" not in shape:
             _check_time(shape.get("timestamp"))
-        given = record_from(shape)
+        given = decode_record(shape)
         # With its offset it stays a copy, whose headers the client leaves as they are.
-        return msgspec.structs.replace(record_of(given), offset=given.offset), said, source
+        return msgspec.structs.replace(build_record(given), offset=given.offset), said, source
     except MalformedResponse as error:
         reasons = {binascii.Error: "invalid base64", AttributeError: "headers must be an object"}
         raise InvalidRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error

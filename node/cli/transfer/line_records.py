@@ -11,7 +11,7 @@ import click
 from cute_logger.client import Record
 
 from ..lines import suggested_command
-from .fields import Fields
+from .fields import FieldExtractor
 from .rows import columns_in
 
 _ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")
@@ -21,13 +21,13 @@ class LineRecords:
     """A converter of lines to records, in order. Each warning goes to stderr once."""
 
     def __init__(
-        self, separator: bytes | None, fields: Fields | None, file: str, *, is_raw: bool
+        self, separator: bytes | None, fields: FieldExtractor | None, file: str, *, is_raw: bool
     ) -> None:
         """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE, with
         `fields` a JSON object.
         """
         self.forms: list[str] = []
-        """Names of the input encodings that were decoded, such as gzip; filled in by `lines_of`."""
+        """Names of the input encodings that were decoded, such as gzip; filled by `read_lines`."""
         self._separator = separator
         self._fields = fields
         self._file = file
@@ -46,7 +46,7 @@ class LineRecords:
         self._blank = 0
         """Number of blank lines that were skipped because `--key-sep` is in use."""
 
-    def of(self, lines: list[bytes]) -> list[Record | bytes | str]:
+    def convert(self, lines: list[bytes]) -> list[Record | bytes | str]:
         if not self._is_raw:
             lines = self._as_text(lines)
         if self._separator is not None:
@@ -119,9 +119,9 @@ class LineRecords:
         return records
 
 
-def separator_of(text: str) -> bytes:
+def parse_separator(text: str) -> bytes:
     """Return what `--key-sep` names: shells pass \\t as two characters. Raises click.UsageError."""
-    separator = os.fsencode(_ESCAPE.sub(lambda found: _unescaped(found[0]), text))
+    separator = os.fsencode(_ESCAPE.sub(lambda found: _unescape(found[0]), text))
     if not separator:
         raise click.UsageError("--key-sep: must not be empty")
     if b"\n" in separator:
@@ -129,7 +129,7 @@ def separator_of(text: str) -> bytes:
     return separator
 
 
-def _unescaped(escape: str) -> str:
+def _unescape(escape: str) -> str:
     return escape.encode().decode("unicode_escape")
 
 

@@ -18,19 +18,19 @@ import click
 from ..connect import async_command, connected_client, is_pattern, json_option, server_option
 from ..global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
 from ..global_order.log import read_global_order
-from ..lines import LINE_BYTES_MAX, lines_of, open_input, report_file, suggested_command
+from ..lines import LINE_BYTES_MAX, open_input, read_lines, report_file, suggested_command
 from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .format_detection import PLAIN_TEXT, InputFormat, detect_format
 from .from_history import import_history, is_history_location
 from .importing import ImportRun, InvalidRecord
-from .rows import rows_of, rows_option
+from .rows import open_rows, rows_option
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
 """Upper bound of an exported line: JSON spells a control character in six bytes."""
 _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
-"""Shell commands that decode the input encodings which `lines_of` supports, for use in suggested
+"""Shell commands that decode the input encodings which `read_lines` supports, for use in suggested
 pipelines.
 """
 
@@ -152,7 +152,7 @@ async def import_(
         with ExitStack() as stack:
             if not is_history_location(file):
                 source = stack.enter_context(open_input(file))
-                source = stack.enter_context(rows_of(source)) if is_rows else source
+                source = stack.enter_context(open_rows(source)) if is_rows else source
             count_more = stack.enter_context(progress("imported"))
             importing = ImportRun(client, stream, count_more, is_again=is_again)
             with importing.report_on_failure():
@@ -179,7 +179,7 @@ async def import_(
 async def _import_lines(importing: ImportRun, source: int, file: str, is_rows: bool) -> None:
     forms: list[str] = []
     numbers = count(1)
-    found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
+    found = read_lines(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
     async with aclosing(found) as lines:
         async for some in lines:
             for line, number in zip(map(bytes.strip, some), numbers, strict=False):

@@ -15,7 +15,7 @@ from typing import IO, Final
 
 import click
 
-from cute_logger.common.plain_text import plain
+from cute_logger.common.plain_text import to_plain_text
 
 from ..lines import CHUNK_BYTES, LINE_BYTES_MAX
 
@@ -45,7 +45,7 @@ line breaks, so this never matches inside one.
 
 
 @contextmanager
-def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) -> Iterator[int]:
+def open_rows(source: int, check: Callable[[bytes, int], object] | None = None) -> Iterator[int]:
     """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
 
     All input is read first, so that an error near the end fails the command before anything is
@@ -90,7 +90,7 @@ def columns_in(line: bytes) -> list[str]:
 def _copy_input(source: int, saved: IO[bytes]) -> str:
     """Copy the input from the descriptor `source` to `saved`; return "utf-8" or "cp1252"."""
     encoding, decoder = "utf-8", codecs.getincrementaldecoder("utf-8")()
-    chunks = plain(iter(lambda: os.read(source, CHUNK_BYTES), b""))
+    chunks = to_plain_text(iter(lambda: os.read(source, CHUNK_BYTES), b""))
     for chunk in chain(filter(None, chunks), [b""]):
         saved.write(chunk)
         if encoding == "utf-8":

@@ -63,7 +63,7 @@ async def readyz(request: Request) -> web.Response:
         if waits_for:
             detail += "; waiting for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
         raise Problem("not_ready", detail, reason=reason, waits_for=waits_for)
-    damaged = context.live_replica().status.damaged(DAMAGED_MAX)
+    damaged = context.live_replica().status.damaged_ranges(DAMAGED_MAX)
     return respond(request, Ready("ready", damaged, lag_ms))
 
 

@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from cute_logger.replication.errors import UnknownIndex
 from cute_logger.replication.state.index_definitions import IndexInfo
-from cute_logger.storage.indexes.values import source_of
+from cute_logger.storage.indexes.values import parse_source
 
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
@@ -51,7 +51,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
     """
     stream, name = _stream_and_index(request)
     try:
-        source_of(body.on)
+        parse_source(body.on)
     except ValueError as error:
         raise invalid("on", f"{error}, got {body.on[:80]!r}") from None
     replica = request.context.live_replica()

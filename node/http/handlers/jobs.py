@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 from cute_logger.common.removed_jobs import RemovedJobs
 from cute_logger.replication.errors import UnknownGroup
 from cute_logger.replication.model.open_jobs import JobInfo
-from cute_logger.replication.model.types import JobsWork, LeasedJobs, ReturnedJobs
+from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, WorkerRequest
 from cute_logger.storage.batches.record import StoredRecord
 
 from ...requests.names import checked_name
@@ -22,7 +22,7 @@ from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
 from ...requests.reads.pages import R, TextRecord
-from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, resend_dead_letter
+from ...requests.writes.jobs import DeadLetters, FailedJobs, WorkerCall, resend_dead_letter
 from ..request import Request, long_poll, wait_for_consistency
 from ..responses import deliver_records, respond
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
@@ -143,7 +143,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     group, stream = request.names["group"], request.names["stream"]
     context, timeout_s = request.context, query.timeout_ms / 1000
     caller = request.caller
-    work = JobsWork(
+    work = WorkerRequest(
         group,
         stream,
         caller.name if isinstance(body.member, UnsetType) else body.member,
@@ -159,7 +159,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     if dead_letters is not None:
         caller.check("write", stream=dead_letters.stream)
     failed = [
-        Failed(LeasedJobs(each.lease, each.offsets), each.delay_ms, each.error)
+        FailedJobs(LeasedJobs(each.lease, each.offsets), each.delay_ms, each.error)
         for each in body.failed
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
@@ -180,7 +180,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
             taken.term,
             taken.index,
             UNSET if taken.suspects is None else taken.suspects,
-            context.live_replica().jobs.take_removed(group, stream) or UNSET,
+            context.live_replica().jobs.take_removal_reports(group, stream) or UNSET,
         )
         # Delivered here, so that its bytes count against the budget until they are sent.
         response = await deliver_records(request, described, handed.held_bytes, may_refuse=False)

@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.replication.state.tokens import Role, Token
 
-from ...requests.admission.access import OWN_NAMES, digest_of
+from ...requests.admission.access import OWN_NAMES, token_digest
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
 from ..request import Request, wait_for_consistency
@@ -98,7 +98,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
     quota = body.quota or QuotaBody()
     token = Token(
         body.name,
-        digest_of(secret),
+        token_digest(secret),
         body.role,
         ("*",) if isinstance(body.streams, UnsetType) else tuple(body.streams),
         ("*",) if isinstance(body.groups, UnsetType) else tuple(body.groups),

@@ -17,7 +17,7 @@ from ...requests.admission.context import Context
 from ...requests.names import checked_name, checked_position
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
-from ...requests.writes.compression import compressed
+from ...requests.writes.compression import compress_append
 from ...stream_settings import RECORDS_MAX
 from ..request import Request
 from ..responses import respond
@@ -97,9 +97,9 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
         raise invalid("body", "a transaction requires at least one append, commit or job")
     _check_record_count(parts)
     _check_access(request.caller, parts, commits, jobs)
-    appends = [await _append_of(context, part, at) for at, part in enumerate(parts)]
+    appends = [await _build_append(context, part, at) for at, part in enumerate(parts)]
     done = [DoneJobs(each.group, each.stream, each.lease, each.offsets) for each in jobs]
-    transaction = Transaction(appends, _commits_of(commits), key, done)
+    transaction = Transaction(appends, _build_commits(commits), key, done)
     receipt = await context.live_replica().groups.transact(
         transaction, timeout_s=query.timeout_ms / 1000
     )
@@ -133,15 +133,15 @@ def _check_record_count(parts: Sequence[JsonPart | MsgpackPart]) -> None:
         raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
 
 
-async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) -> Append:
+async def _build_append(context: Context, part: JsonPart | MsgpackPart, at: int) -> Append:
     with _attributed_to("appends", at):
         stream = checked_name("stream", part.stream, writes=True)
         append = await packed_append(context, stream, part)
         await check_timestamp_unit(context, part, append)
-    return await compressed(context.stream_config(stream), append)
+    return await compress_append(context.stream_config(stream), append)
 
 
-def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
+def _build_commits(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
     pairs: set[tuple[str, str]] = set()
     commits = []
     for at, part in enumerate(parts):

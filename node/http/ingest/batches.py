@@ -20,15 +20,15 @@ from msgspec.structs import replace
 
 from cute_logger.replication.errors import ReplicationError, UnknownStream
 from cute_logger.replication.model.types import Receipt
-from cute_logger.replication.state.settings import APPEND_BYTES, compacts
+from cute_logger.replication.state.settings import APPEND_BYTES, has_compact_policy
 from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, build_batch
 from cute_logger.storage.batches.record import Row, encode_rows, row_size
 
-from ...requests.problems import TABLE, Facts, Problem, problem_of
+from ...requests.problems import TABLE, Facts, Problem, to_problem
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import stream_or_catch_up, wait_started
-from ...requests.writes.appends import Sent, append_of
-from ...requests.writes.conditions import conditions_of
+from ...requests.writes.appends import SentAppend, checked_append
+from ...requests.writes.conditions import parse_conditions
 from ...stream_settings import RECORDS_MAX, whole_stream_config
 from ..bodies import BATCHES, JSON, read_body, reserve_bytes
 from ..first_append import append_or_create, create_missing
@@ -110,7 +110,7 @@ def limit_problem(what: str, limit: int) -> Problem:
     return Problem("batch_too_large", f"the body has more than {limit} {what}: split it")
 
 
-async def packer_for(request: Request, stream: str, bytes_max: int) -> Packer:
+async def create_packer(request: Request, stream: str, bytes_max: int) -> Packer:
     """Return a packer with the limits of `stream`, which need not exist."""
     context = request.context
     if not context.has_caught_up:
@@ -119,14 +119,14 @@ async def packer_for(request: Request, stream: str, bytes_max: int) -> Packer:
         await stream_or_catch_up(context, stream)
     config = whole_stream_config(context.stream_config(stream))
     record_bytes_max = min(int(config["max.message.bytes"]), context.append_bytes_max - _ROW_BYTES)
-    return Packer(record_bytes_max, context.body_bytes_max, bytes_max, compacts(config))
+    return Packer(record_bytes_max, context.body_bytes_max, bytes_max, has_compact_policy(config))
 
 
 async def pack(request: Request, stream: str, convert: Callable[[bytes, Packer], None]) -> Packer:
     """Convert the request's body on a thread; the batches take its place in the body budget."""
     context, raw = request.context, await read_body(request)
     bytes_max = max(context.body_bytes_max, context.bodies.bytes_max * 3 // 4)
-    packer = await packer_for(request, stream, bytes_max)
+    packer = await create_packer(request, stream, bytes_max)
 
     def run() -> None:
         convert(raw, packer)
@@ -169,7 +169,7 @@ async def append_all(
         try:
             response, receipt = await _append_next(request, query, stream, await get_batch(number))
         except (Problem, ReplicationError) as error:
-            reason = problem_of(error, writes=True).detail
+            reason = to_problem(error, writes=True).detail
             detail = f"the first {total.count} records were appended, then: {reason}"
             raise Problem("outcome_unknown", detail) from error
         total = replace(receipt, first_offset=total.first_offset, count=total.count + receipt.count)
@@ -211,8 +211,8 @@ async def _append(
 
     async def append_locally(request: Request, _: WriteQuery) -> web.Response:
         if_offset = None if query.if_offset is UNSET else query.if_offset
-        sent = Sent(stream, batch, if_offset, conditions_of(query.condition), key)
-        append, timeout_s = await append_of(request.context, sent), query.timeout_ms / 1000
+        sent = SentAppend(stream, batch, if_offset, parse_conditions(query.condition), key)
+        append, timeout_s = await checked_append(request.context, sent), query.timeout_ms / 1000
         if query.create:
             receipt = await append_or_create(request, append, timeout_s)
         else:

@@ -73,7 +73,7 @@ _decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def _keep_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _rename_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return an object's fields. slog, zap and pino repeat a name that a program uses too."""
     fields: dict[str, Any] = {}
     counts: dict[str, int] = {}
@@ -87,7 +87,7 @@ def _keep_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 _decode_leniently: Final = json.JSONDecoder(
-    object_pairs_hook=_keep_duplicates,
+    object_pairs_hook=_rename_duplicates,
     strict=False,
     parse_constant=str,
     parse_float=Raw,
@@ -130,7 +130,7 @@ class LineConverter:
         line: dict[str, Any] = {"time": self._arrival}
         headers: dict[str, str] = {}
         ms, has_time = None, False
-        if bare[0] == _BRACE and (fields := fields_in(bare)) is not None:
+        if bare[0] == _BRACE and (fields := parse_fields(bare)) is not None:
             if type(fields.get("log")) is dict or type(fields.get("service")) is dict:
                 _flatten(fields)
             is_text = type(fields.get("MESSAGE", "")) is str
@@ -206,7 +206,7 @@ class LineConverter:
         """Add a line that is too long to read whole; an object keeps its first fields."""
         raw = (raw[:-3] + raw[-3:].rstrip(_CONTINUATION))[:-1]  # it may end within a character
         closed = raw[: _end_of_text(raw)] + b'"}'
-        is_object = raw.startswith(b"{") and fields_in(closed) is not None
+        is_object = raw.startswith(b"{") and parse_fields(closed) is not None
         self.add(closed if is_object else raw, is_cut=True)
 
     def _extract_time(
@@ -318,7 +318,7 @@ def _as_utf_8(raw: bytes) -> tuple[bytes, bool]:
     return raw, True
 
 
-def fields_in(text: bytes) -> dict[str, Any] | None:
+def parse_fields(text: bytes) -> dict[str, Any] | None:
     """Return the fields of text that begins with a brace; None unless it is a JSON object."""
     try:
         if len(text) <= _DEPTH_MAX or (len(text) <= _DECODED_BYTES_MAX and _is_shallow(text)):

@@ -16,19 +16,19 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NotPlainText, plain
+from cute_logger.common.plain_text import GZIP, PIECE_BYTES, NotPlainText, to_plain_text
 from cute_logger.common.units import KiB, MiB
 
 from ...requests.admission.log_tally import LINES_PATH
 from ...requests.problems import invalid
 from ...requests.queries import WriteQuery
 from ..bodies import JSON
-from ..encodings import SLICE_BYTES, decompressed
+from ..encodings import SLICE_BYTES, decompress_slices
 from ..request import Request
 from ..responses import respond
 from .batches import Packer, limit_problem
 from .json_scanner import TEXT, JsonScanner, MalformedJson
-from .line_fields import IGNORED, LineConverter, fields_in
+from .line_fields import IGNORED, LineConverter, parse_fields
 from .log_requests import store_logs
 from .plain import parse_small_array
 from .spool import Bytes, slices
@@ -102,7 +102,7 @@ async def append_lines(request: Request, query: LinesQuery) -> web.StreamRespons
     def make_response(stream: str, packer: Packer) -> web.Response:
         return respond(request, StoredLines(stream, **packer.counts))
 
-    steps = (_unzipped, partial(_as_utf_8, request.headers.get("Content-Type", "")))
+    steps = (_decompress_file, partial(_as_utf_8, request.headers.get("Content-Type", "")))
     add = partial(convert, is_json=is_json, time_field=time_field, is_repeatable=has_key)
     return await store_logs(request, query, add, make_response, steps)
 
@@ -127,14 +127,14 @@ def convert(
             converter.add(line)
 
 
-def _unzipped(body: Bytes) -> Iterable[bytes] | None:
+def _decompress_file(body: Bytes) -> Iterable[bytes] | None:
     """Decompress a file that is sent without a `Content-Encoding`."""
     head = body[:16]
     for magic, encoding in _MAGIC.items():
         if head.startswith(magic):
-            return decompressed(encoding, slices(body, SLICE_BYTES))
+            return decompress_slices(encoding, slices(body, SLICE_BYTES))
     try:
-        plain([head])
+        to_plain_text([head])
     except NotPlainText as error:
         raise invalid("body", f"{error}: unpack it with {error.program}") from error
     return None
@@ -243,7 +243,7 @@ def _split_objects(body: Bytes, bytes_max: int) -> Generator[bytes, None, int]:
             is_alone = scanner.peek() != b"{" or b"\n" in body[stop : min(scanner.at, stop + 99)]
             if not end and is_alone and b"\n" not in value:
                 break  # ordinary JSON lines
-            if b"\n" in value and fields_in(value.decode(errors="replace").encode()) is None:
+            if b"\n" in value and parse_fields(value.decode(errors="replace").encode()) is None:
                 break  # a broken line, and those after it
             end = stop
             yield value

@@ -26,9 +26,9 @@ from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import catch_up_before_refusing
 from ..bodies import body_too_large, check_headers, reserve_bytes, wait_for_body
-from ..encodings import SLICE_BYTES, decompressed
+from ..encodings import SLICE_BYTES, decompress_slices
 from ..request import Request
-from .batches import Packer, append_all, create_stream, packer_for
+from .batches import Packer, append_all, create_packer, create_stream
 from .spool import MEMORY_BYTES, Bytes, Spool, SpooledBatches, slices
 
 STREAM: Final = "logs"
@@ -71,12 +71,12 @@ async def store_logs(
     if (request.content_length or 0) > context.log_bytes_max and context.has_caught_up:
         await catch_up_before_refusing(context)  # a stream's new settings may have raised the limit
     if encoding := check_headers(request, context.log_bytes_max):
-        steps = [lambda data: decompressed(encoding, slices(data, SLICE_BYTES)), *steps]
+        steps = [lambda data: decompress_slices(encoding, slices(data, SLICE_BYTES)), *steps]
     with closing(SpooledBatches(context)) as batches:
         with ExitStack() as spools:
             body = _Body(request, spools)
             await body.receive()
-            packer = await packer_for(request, stream, RECORDS_BYTES_MAX)
+            packer = await create_packer(request, stream, RECORDS_BYTES_MAX)
             packer.keep = batches.append
 
             def pack(data: Bytes) -> None:

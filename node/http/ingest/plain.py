@@ -14,10 +14,10 @@ from aiohttp import web
 from msgspec import UNSET, Raw
 
 from cute_logger.common.moments import LocalTimeMode
-from cute_logger.common.plain_text import NotPlainText, plain
+from cute_logger.common.plain_text import NotPlainText, to_plain_text
 from cute_logger.storage.batches.record import Row
 
-from ...json_fields import field_ms, field_text, fields_of
+from ...json_fields import field_ms, field_text, raw_fields
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery
 from ...requests.reads.freshness import stream_or_catch_up
@@ -98,7 +98,7 @@ def _to_plain_text(raw: bytes, limit: int) -> bytes:
     """Undo what `cute produce` undoes in a file: gzip, UTF-16, a byte-order mark."""
     pieces, size = [], 0
     try:
-        for piece in plain(compressed_slices(raw)):
+        for piece in to_plain_text(compressed_slices(raw)):
             pieces.append(piece)
             size += len(piece)
             if size > limit:
@@ -201,7 +201,7 @@ def _check_json(line: bytes) -> None:
 
 def _row_with_fields(value: bytes, query: AppendQuery) -> Row:
     """Return a row with the key and time that the query names. Raises ValueError."""
-    if (fields := fields_of(value)) is None:
+    if (fields := raw_fields(value)) is None:
         raise ValueError("is not a JSON object")
     key = ms = None
     if query.key_field is not UNSET:

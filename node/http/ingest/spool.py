@@ -10,7 +10,7 @@ from tempfile import TemporaryFile
 from typing import IO, Final, TypeAlias, overload
 
 from cute_logger.common.units import KiB, MiB
-from cute_logger.storage.batches.codec import CODEC_ZSTD, pack, unpack
+from cute_logger.storage.batches.codec import CODEC_ZSTD, compress, decompress
 
 from ...requests.admission.context import Context
 from ...requests.problems import Problem
@@ -131,7 +131,7 @@ class SpooledBatches:
         if not self._first:
             self._first = batch
             return
-        (codec, packed), start = pack(CODEC_ZSTD, batch), len(self._spool)
+        (codec, packed), start = compress(CODEC_ZSTD, batch), len(self._spool)
         self._spool.add(packed)
         self._others.append((codec, slice(start, len(self._spool)), len(batch)))
 
@@ -142,7 +142,7 @@ class SpooledBatches:
         if not number:
             return self._first
         codec, place, size = self._others[number - 1]
-        return await asyncio.to_thread(lambda: bytes(unpack(codec, self._data[place], size)))
+        return await asyncio.to_thread(lambda: bytes(decompress(codec, self._data[place], size)))
 
     def close(self) -> None:
         self._first = self._data = b""

@@ -39,9 +39,9 @@ from ..protocol.errors import (
     Refusal,
 )
 from .assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Topic
-from .draft import PendingMetadata
 from .group import EMPTY, STABLE
 from .member import CONSUMER
+from .pending_metadata import PendingMetadata
 from .reconciliation import Owned, as_owned, reconcile
 
 ASSIGNING: Final = "Assigning"
@@ -93,14 +93,14 @@ class ConsumerGroup:
         self,
         name: str,
         room: Budget,
-        draft: PendingMetadata,
+        pending_metadata: PendingMetadata,
         metadata: GroupMetadata,
         store: GroupMetadataStore,
     ) -> None:
         """Restore the group from `metadata`, giving each member its full timeouts."""
         self.name = name
         self._room = room
-        self.draft = draft
+        self.pending_metadata = pending_metadata
         self._store = store
         self.generation = metadata.generation
         """The group epoch, which increases with each target assignment."""
@@ -197,7 +197,7 @@ class ConsumerGroup:
                 raise Refusal(GROUP_FULL, f"group {self.name} already has {MEMBERS_MAX} members")
             self._room.take(row.size)
             known = self.members[row.id] = Consumer(row)
-            self.draft.update(row)
+            self.pending_metadata.update(row)
             self._request_assignment()
         elif (former := known.row.id) == row.id:
             self._put_row(known, replace(row, consumer=known.state))
@@ -207,7 +207,7 @@ class ConsumerGroup:
         else:
             self._put_row(known, replace(row, consumer=known.state))
             self.members[row.id] = self.members.pop(former)
-            self.draft.remove(former, is_stable=not self._is_due)
+            self.pending_metadata.remove(former, is_stable=not self._is_due)
         self._renew_session(known)
         return known
 
@@ -217,7 +217,7 @@ class ConsumerGroup:
 
     def leave(self, member: Consumer) -> None:
         self._release(member)
-        self.draft.remove(member.row.id)
+        self.pending_metadata.remove(member.row.id)
         self._is_due, self._no_room_at = True, None
 
     def suspend(self, member: Consumer) -> None:
@@ -312,10 +312,10 @@ class ConsumerGroup:
 
     def _request_assignment(self) -> None:
         self._is_due, self._no_room_at = True, None
-        self._record_head()
+        self._record_group_fields()
 
-    def _record_head(self) -> None:
-        self.draft.put_head(
+    def _record_group_fields(self) -> None:
+        self.pending_metadata.set_group_fields(
             GroupMetadata(
                 self.generation,
                 CONSUMER,
@@ -336,7 +336,7 @@ class ConsumerGroup:
         self._resize(row.size - member.row.size)
         old, member.row = member.state, row
         new = member.state
-        self.draft.update(row)
+        self.pending_metadata.update(row)
         self._taken.difference_update(old.assigned, old.revoking)
         self._taken.update(new.assigned, new.revoking)
         if new.assigned != old.assigned:
@@ -363,7 +363,7 @@ class ConsumerGroup:
                 self._put_row(member, rows[member])
             if rows or self._is_due:
                 self.generation, self.protocol, self._is_due = self.generation + 1, assignor, False
-                self._record_head()
+                self._record_group_fields()
         self._topics_version, self._topics = self._store.topics_version, topics
 
     def _new_targets(

@@ -10,7 +10,7 @@ from cute_logger.replication.model.partitions import partition_name
 from ...stream_settings import complete_stream_config
 from ..audit_events import audit_creation
 from ..broker import Cluster
-from ..calls import Call, deduplicated
+from ..calls import Call, deduplicate
 from ..fenced import reset_if_fenced
 from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
@@ -69,7 +69,7 @@ async def metadata(call: Call) -> Values | None:
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]
     else:
-        wanted = deduplicated(wanted, "name", "id")
+        wanted = deduplicate(wanted, "name", "id")
         missing = _missing_topics(call, [topic["name"] for topic in wanted])
         for name in missing:
             if not broker.is_leading and (

@@ -270,7 +270,7 @@ def _describe_group(call: Call, name: str) -> Values:
 def describe_member(call: Call, member: Consumer) -> Values:
     """Describe a member, without the topics that the caller may not read."""
 
-    def readable(partitions: Mapping[str, int]) -> Values:
+    def readable_assignment(partitions: Mapping[str, int]) -> Values:
         shown = {name: n for name, n in partitions.items() if call.caller.may("read", stream=name)}
         return _assignment(call, shown)
 
@@ -284,6 +284,6 @@ def describe_member(call: Call, member: Consumer) -> Values:
         "host": f"/{row.host}",
         "topics": [name for name in state.topics if call.caller.may("read", stream=name)],
         "pattern": state.pattern or None,
-        "assignment": readable(_topics_of(state.assigned)),
-        "target": readable(state.target),
+        "assignment": readable_assignment(_topics_of(state.assigned)),
+        "target": readable_assignment(state.target),
     }

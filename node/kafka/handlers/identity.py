@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ...requests.problems import Problem
-from ...requests.reads.freshness import caller_of
+from ...requests.reads.freshness import authenticate
 from ..calls import Call
 from ..protocol.errors import NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM
 from ..protocol.fields import Values
@@ -25,7 +25,7 @@ async def sasl_authenticate(call: Call) -> Values:
     """Authenticate by the password alone: a token has its own name, so the user name is ignored."""
     _, _, secret = bytes(call.fields["data"]).decode(errors="replace").rpartition("\0")
     try:
-        call.caller = await caller_of(call.broker.context, secret)
+        call.caller = await authenticate(call.broker.context, secret)
     except Problem as problem:
         return {"error": SASL_AUTHENTICATION_FAILED, "message": problem.detail}
     call.secret = secret

@@ -11,7 +11,7 @@ from cute_logger.replication.model.types import StreamInfo
 from cute_logger.replication.state.tokens import Role
 
 from ..calls import Call
-from ..protocol.errors import refusal_of
+from ..protocol.errors import to_refusal
 from ..protocol.fields import Values
 
 LATEST: Final = -1
@@ -63,7 +63,7 @@ async def for_each_partition(
             call.check(role, stream=stream)
             return entry | await handle(call, stream, partition)
         except Exception as error:
-            return entry | {"error": refusal_of(error).number}
+            return entry | {"error": to_refusal(error).number}
 
     return [
         {

@@ -12,7 +12,7 @@ from cute_logger.replication.model.partitions import split_partition
 from cute_logger.replication.model.patterns import is_global_order
 from cute_logger.replication.model.types import OffsetCommit
 
-from ..calls import Call, deduplicated
+from ..calls import Call, deduplicate
 from ..groups.consumer_group import ConsumerGroup
 from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
@@ -70,19 +70,19 @@ async def _commit_offset(
     try:
         stream = call.broker.topics.stream_of(topic, partition["index"])
         call.check("write", stream=stream)
-        if partition["offset"] < 0 and not groups.keeps_negative_offsets:
+        if partition["offset"] < 0 and not groups.stores_negative_offsets:
             await groups.forget_offset(group, stream, timeout_s=call.timeout_s)
         else:
-            commit = commit_of(group, stream, partition)
+            commit = build_commit(group, stream, partition)
             await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)
     except Exception as error:
         if isinstance(error, StreamReplaced) and call.fields["generation"] < 0:
-            return _check_foreign_epoch(call, stream, partition["leader_epoch"])
+            return _check_divergent_epoch(call, stream, partition["leader_epoch"])
         return group_refusal_of(error).number
     return NONE
 
 
-def _check_foreign_epoch(call: Call, stream: str, epoch: int) -> int:
+def _check_divergent_epoch(call: Call, stream: str, epoch: int) -> int:
     """Log a commit with a foreign leader epoch from outside its group; return the error code.
 
     A member gets ILLEGAL_GENERATION instead, which makes it rejoin and give up its position.
@@ -100,7 +100,7 @@ def _check_foreign_epoch(call: Call, stream: str, epoch: int) -> int:
     return FENCED_LEADER_EPOCH
 
 
-def commit_of(group: str, stream: str, partition: Values) -> OffsetCommit:
+def build_commit(group: str, stream: str, partition: Values) -> OffsetCommit:
     """Build the `OffsetCommit` for one partition of a commit request. Raises Refusal.
 
     As in Kafka, the offset may lie beyond the stream's end.
@@ -135,7 +135,7 @@ async def offset_fetch(call: Call) -> Values:
     except Exception as error:
         refused = group_refusal_of(error).number
     if call.version >= _SEVERAL_SINCE:
-        groups = deduplicated(fields["groups"], "group")
+        groups = deduplicate(fields["groups"], "group")
         return {"groups": [_fetch_group_offsets(call, each, refused, held) for each in groups]}
     return _fetch_group_offsets(call, fields, refused, held)
 

@@ -9,7 +9,7 @@ from typing import Final
 from ...requests.admission.certificates import tls_context_for
 from ..broker import parse_host_port
 from ..calls import Call
-from ..protocol.envelope import SIZE, bytes_of, parse_response
+from ..protocol.envelope import SIZE, encode_request, parse_response
 from ..protocol.fields import MalformedRequest, Values
 from ..protocol.messages import MESSAGES, SASL_AUTHENTICATE, Message
 
@@ -45,6 +45,6 @@ async def _send_request(
     version: int,
     fields: Values,
 ) -> Values:
-    writer.writelines(bytes_of(message, version, _NAME, fields))
+    writer.writelines(encode_request(message, version, _NAME, fields))
     (size,) = SIZE.unpack(await reader.readexactly(SIZE.size))
     return parse_response(message, version, await reader.readexactly(size))

@@ -22,13 +22,13 @@ from ...stream_settings import (
     parse_stream_config,
     with_defaults,
 )
-from ..calls import Call, deduplicated
+from ..calls import Call, deduplicate
 from ..protocol.errors import (
     INVALID_CONFIG,
     INVALID_REQUEST,
     Refusal,
     controller_refusal_of,
-    refusal_of,
+    to_refusal,
 )
 from ..protocol.fields import Values
 
@@ -101,7 +101,7 @@ def _broker_settings(voters: int, partitions: int) -> dict[str, str]:
     }
 
 
-def config_of(given: Mapping[str, str | None], voters: int) -> StreamConfig:
+def to_stream_config(given: Mapping[str, str | None], voters: int) -> StreamConfig:
     """Convert Kafka topic settings into a complete stream configuration. Raises Refusal."""
     return _parse_config(complete_stream_config, given, voters)
 
@@ -185,7 +185,7 @@ def _format_value(name: str, value: int | str | bool) -> str:
 
 async def describe_configs(call: Call) -> Values:
     responses = []
-    for resource in deduplicated(call.fields["resources"], "type", "name"):
+    for resource in deduplicate(call.fields["resources"], "type", "name"):
         response = {"type": resource["type"], "name": resource["name"]}
         try:
             settings = {each["name"]: each for each in _settings_of(call, resource)}
@@ -196,7 +196,7 @@ async def describe_configs(call: Call) -> Values:
                 settings[name] for name in dict.fromkeys(names) if name in settings
             ]
         except Exception as error:
-            refusal = refusal_of(error)
+            refusal = to_refusal(error)
             response |= {"error": refusal.number, "message": refusal.detail}
         responses.append(response)
     return {"resources": responses}
@@ -225,7 +225,7 @@ async def alter_configs(call: Call) -> Values:
     """Replace a topic's settings; those not named go back to their defaults."""
 
     def changes_of(_: str, given: list[Values], voters: int) -> StreamConfig:
-        return config_of({each["name"]: each["value"] for each in given}, voters)
+        return to_stream_config({each["name"]: each["value"] for each in given}, voters)
 
     return await _alter(call, changes_of)
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from cute_logger.replication.errors import unknown_stream
 from cute_logger.replication.model.partitions import PARTITIONS_MAX
 
-from ..calls import Call, deduplicated
+from ..calls import Call, deduplicate
 from ..partitions import NO_ID
 from ..protocol.errors import (
     INVALID_PARTITIONS,
@@ -20,7 +20,7 @@ from ..protocol.errors import (
     controller_refusal_of,
 )
 from ..protocol.fields import Values
-from .settings import config_of, describe_settings
+from .settings import describe_settings, to_stream_config
 
 
 async def create_topics(call: Call) -> Values:
@@ -32,7 +32,7 @@ async def create_topics(call: Call) -> Values:
             raise Refusal(INVALID_REQUEST, f"duplicate topic: listed {counts[topic['name']]} times")
         return await _create(call, topic)
 
-    return {"topics": await _for_each_topic(call, deduplicated(topics, "name"), create)}
+    return {"topics": await _for_each_topic(call, deduplicate(topics, "name"), create)}
 
 
 async def delete_topics(call: Call) -> Values:
@@ -74,7 +74,7 @@ async def _create(call: Call, topic: Values) -> Values:
     cluster, replicas = call.broker.cluster, topic["replica_count"]
     voters = len(cluster.voters)
     given = {setting["name"]: setting["value"] for setting in topic["settings"]}
-    config = config_of(given, voters)
+    config = to_stream_config(given, voters)
     if config["immutable"]:  # this cannot be undone
         call.caller.check("admin")
     count = topic["partition_count"]

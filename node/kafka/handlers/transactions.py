@@ -41,7 +41,7 @@ from ..protocol.fields import Values
 from ..transactions import Holder
 from ..wake_ups import is_librdkafka
 from .offsets import for_each_partition
-from .positions import commit_of
+from .positions import build_commit
 
 _MS_MAX: Final = 900_000
 """Longest timeout of a transaction."""
@@ -173,7 +173,7 @@ async def commit_offsets(call: Call) -> Values:
 
     async def collect(_: Call, stream: str, partition: Values) -> Values:
         if not refused:
-            commits.append(commit_of(fields["group"], stream, partition))
+            commits.append(build_commit(fields["group"], stream, partition))
         return {"error": refused}
 
     topics = await for_each_partition(call, "write", collect)

@@ -100,7 +100,7 @@ def encode_response(request: Request, values: Values) -> list[Buffer]:
     return writer.parts
 
 
-def bytes_of(message: Message, version: int, client: str, fields: Values) -> list[Buffer]:
+def encode_request(message: Message, version: int, client: str, fields: Values) -> list[Buffer]:
     """Encode a request to another node as a list of buffers for `writelines`."""
     writer = Writer(version, is_flexible=version >= message.flexible)
     name = client.encode()

@@ -9,7 +9,7 @@ from typing import Final
 from cute_logger.replication.errors import ReplicationError, StaleMember, StreamReplaced
 from cute_logger.storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
 
-from ...requests.problems import Problem, problem_of
+from ...requests.problems import Problem, to_problem
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +134,7 @@ class Refusal(Exception):
         return self.number not in _SENT_AGAIN
 
 
-def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) -> Refusal:
+def to_refusal(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) -> Refusal:
     """Convert `error` to a Kafka error; `forbidden` is the code for an authorization failure."""
     if isinstance(error, Refusal):
         return error
@@ -145,7 +145,7 @@ def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) ->
     if not isinstance(error, Problem | ReplicationError):
         logger.error("request failed", exc_info=error)
         return Refusal(UNKNOWN_SERVER_ERROR, "internal error while handling the request")
-    problem = problem_of(error, writes=True)
+    problem = to_problem(error, writes=True)
     number = forbidden if problem.code == "forbidden" else _NUMBERS.get(problem.code)
     return Refusal(UNKNOWN_SERVER_ERROR if number is None else number, problem.detail)
 
@@ -158,7 +158,7 @@ def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAIL
     """
     if isinstance(error, StreamReplaced):  # the consumer gives up its position
         return Refusal(ILLEGAL_GENERATION, error.detail)
-    refusal = refusal_of(error, forbidden)
+    refusal = to_refusal(error, forbidden)
     if refusal.number in (NOT_LEADER, REQUEST_TIMED_OUT):
         return Refusal(NOT_COORDINATOR, refusal.detail)
     return refusal
@@ -166,7 +166,7 @@ def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAIL
 
 def controller_refusal_of(error: Exception) -> Refusal:
     """Convert `error` to a Kafka error for an admin client; NOT_LEADER becomes NOT_CONTROLLER."""
-    refusal = refusal_of(error)
+    refusal = to_refusal(error)
     if refusal.number == NOT_LEADER:
         return Refusal(NOT_CONTROLLER, refusal.detail)
     return refusal

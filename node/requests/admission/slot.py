@@ -7,7 +7,7 @@ from typing import Final
 
 from ....replication.runtime import gc_tuning
 from .context import Context
-from .time_slices import Share
+from .time_slices import CpuShare
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""
@@ -26,7 +26,7 @@ class ConnectionSlot:
 
     def __init__(self, context: Context, transport: asyncio.Transport) -> None:
         self._context = context
-        self.share = Share()
+        self.share = CpuShare()
         self._transport = transport
         self._peer = transport.get_extra_info("peername")
         self._silence: asyncio.TimerHandle | None = None

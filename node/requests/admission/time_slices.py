@@ -42,7 +42,7 @@ def page_cost_us(records: int) -> int:
     return PAGE_US + records * _RECORD_US
 
 
-class Share:
+class CpuShare:
     """One connection's CPU usage, as tracked by the fair scheduler `TimeSlices`."""
 
     __slots__ = ("until_us",)
@@ -73,13 +73,13 @@ class TimeSlices:
         """Whether the overrun has reached DEBT_US_MAX, so even the running client must yield."""
         return self._left_us <= -DEBT_US_MAX
 
-    async def take(self, share: Share, cost_us: int = REQUEST_US) -> None:
+    async def take(self, share: CpuShare, cost_us: int = REQUEST_US) -> None:
         """Wait until a time slice has room, then charge `cost_us` to the slice and to `share`."""
         granted = asyncio.get_running_loop().create_future()
         self.grant(share, cost_us, granted)
         await granted
 
-    def grant(self, share: Share, cost_us: int, granted: asyncio.Future[None]) -> None:
+    def grant(self, share: CpuShare, cost_us: int, granted: asyncio.Future[None]) -> None:
         """Like `take`, but resolve `granted` instead of waiting; at once if there is room."""
         until_us = share.until_us = max(share.until_us, self._clock_us - _CREDIT_US) + cost_us
         if self._left_us <= 0:

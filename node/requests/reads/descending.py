@@ -104,7 +104,7 @@ async def _fill_page(context: Context, info: StreamInfo, page: Page, query: Read
         result = await replica.reads.read(name, offset, bytes_max=bytes_max, stream_id=info.id)
         return result.batches
 
-    def take(batch: Batch, body: Buffer) -> bool:
+    def add_batch(batch: Batch, body: Buffer) -> bool:
         records = batch.records(body)
         wanted = [each for each in reversed(records) if low <= each.offset < page.next_offset]
         if not take_records(page, query, wanted, len(body), passed=0):
@@ -137,7 +137,7 @@ async def _fill_page(context: Context, info: StreamInfo, page: Page, query: Read
         if query.is_search:
             has_room = await add_matches(context, info, page, query, batches, query.max_bytes, low)
         else:
-            has_room = await visit_batches(context, page, batches, query.max_bytes, take)
+            has_room = await visit_batches(context, page, batches, query.max_bytes, add_batch)
         if not has_room:
             return
         page.next_offset = max(min(page.next_offset, descent.at), low)

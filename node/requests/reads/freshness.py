@@ -67,7 +67,7 @@ async def wait_for_index(context: Context, index: int) -> None:
         )
 
 
-async def caller_of(context: Context, secret: str | None) -> Caller:
+async def authenticate(context: Context, secret: str | None) -> Caller:
     """Return the caller with this token.
 
     Raises Problem `unauthenticated`; NotReady, NoLeader or NotCaughtUp if this node cannot know.

@@ -36,10 +36,10 @@ from cute_logger.storage.filesystem import Buffer
 
 from ..admission.access import Caller
 from ..admission.context import Context
-from ..admission.time_slices import PAGE_US, SLICE_US, Share
+from ..admission.time_slices import PAGE_US, SLICE_US, CpuShare
 from ..problems import invalid
 from ..queries import INTEGER_MAX, field_filter, text_filter
-from .log_query import LogQuery, time_of
+from .log_query import LogQuery, parse_time_ms
 from .pages import SEARCH_SLICE_US, ScanPacer, is_search_late
 
 ENTRY_BYTES_MAX = 32 * MiB
@@ -103,7 +103,7 @@ class LogPage:
         return (record for piece in self.pieces for record in piece.records)
 
 
-def streams_of(context: Context, caller: Caller, query: LogQuery) -> Selection:
+def readable_streams(context: Context, caller: Caller, query: LogQuery) -> Selection:
     """Return the matching streams that the caller may read. Raises NotReady."""
     reads, patterns = context.live_replica().reads, query.patterns
     reads.check_synced()
@@ -114,7 +114,7 @@ def streams_of(context: Context, caller: Caller, query: LogQuery) -> Selection:
     return reads.order.select(patterns, (rights, lambda name: caller.may("read", stream=name)))
 
 
-async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
+async def resolve_range(context: Context, caller: Caller, query: LogQuery) -> Range:
     """Resolve the query's indexes and times into a `Range`; no end means INTEGER_MAX."""
     after, until = query.after, query.until
     for name, moment in (("timestamp", query.timestamp), ("from_time", query.from_time)):
@@ -134,11 +134,11 @@ async def _index_before_time(
 
     Returns the applied index if no matching stream has such a record.
     """
-    ms = time_of(name, moment)
-    reads, share = context.live_replica().reads, Share()
+    ms = parse_time_ms(name, moment)
+    reads, share = context.live_replica().reads, CpuShare()
     last = reads.order.applied_index
     streams = await reads.order.streams_since(
-        streams_of(context, caller, query).appended_after(0), ms
+        readable_streams(context, caller, query).appended_after(0), ms
     )
     for stream in sorted(streams, key=attrgetter("first_index")):
         if stream.first_index > last:
@@ -169,7 +169,7 @@ async def read_log_page(
     The caller releases the page's `held_bytes`. Raises Problem, NotReady, Unreadable.
     """
     while True:
-        streams = streams_of(context, caller, query)
+        streams = readable_streams(context, caller, query)
         page = LogPage(context.live_replica().reads.order.applied_index, len(streams))
         try:
             await _PageBuilder(context, query, page, as_bodies).run(
@@ -183,11 +183,13 @@ async def read_log_page(
             if not isinstance(error, RecordsRemoved):
                 context.record_read_error(query.streams, error)
                 raise
-        await context.time_slices.take(Share(), PAGE_US)
+        await context.time_slices.take(CpuShare(), PAGE_US)
         await asyncio.sleep(0)
 
 
-async def gaps_of(context: Context, caller: Caller, query: LogQuery, wanted: Range) -> list[LogGap]:
+async def find_gaps(
+    context: Context, caller: Caller, query: LogQuery, wanted: Range
+) -> list[LogGap]:
     """Return the removed records (gaps) that overlap `wanted`, in streams the caller may read.
 
     Called after the page is read, so that nothing that was removed meanwhile is missed.
@@ -230,7 +232,7 @@ class _PageBuilder:
         self._decoded: dict[int, tuple[Batch, list[StoredRecord]]] = {}
         """The most recently decoded batch, by stream id."""
         self._decoded_bytes = 0
-        self._share = Share()
+        self._share = CpuShare()
         self._began, self._is_late = perf_counter(), False
         self._worked_us = 0
 
@@ -322,10 +324,14 @@ class _PageBuilder:
         self._worked_us += _PART_US
         is_whole = part.end - part.start == batch.span
         if is_whole and self._is_search:
-            records, size = await self._decoder.matching(batch, self._filter(part), self._pause)
+            records, size = await self._decoder.matching_records(
+                batch, self._filter(part), self._pause
+            )
             self._scanned_bytes += BATCH_HEADER_SIZE + size
         elif is_whole:
-            body = batch.body if batch.codec == CODEC_NONE else await self._decoder.unpacked(batch)
+            body = (
+                batch.body if batch.codec == CODEC_NONE else await self._decoder.decompress(batch)
+            )
             size = BATCH_HEADER_SIZE + len(body)
             self._scanned_bytes += size
             if self._as_bodies:
@@ -345,7 +351,7 @@ class _PageBuilder:
             )
             self._scanned_bytes += BATCH_HEADER_SIZE + size
             if self._is_search:
-                records = await self._decoder.filtered(records, self._filter(part))
+                records = await self._decoder.filter_records(records, self._filter(part))
         self._worked_us += _RECORD_US * len(records) + _KIB_US * size // KiB
         if self._passes is not None:
             passing = filter(self._passes, records)
@@ -366,7 +372,7 @@ class _PageBuilder:
         if batch is not part.batch:
             if self._decoded_bytes > _DECODED_BYTES_MAX:
                 self._decoded, self._decoded_bytes = {}, 0
-            body = await self._decoder.unpacked(part.batch)
+            body = await self._decoder.decompress(part.batch)
             records = await self._decoder.run(len(body), partial(part.batch.records, body))
             self._decoded[part.stream.id] = part.batch, records
             self._decoded_bytes += len(body) + _RECORD_BYTES * len(records)

@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.common.headers import HEADER_LIST, from_stored
 from cute_logger.common.moments import is_time_not_offset, looks_like_seconds, parse_position
-from cute_logger.replication.model.patterns import Patterns, patterns_of
+from cute_logger.replication.model.patterns import Patterns, compile_patterns
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.storage.batches.record import StoredRecord
 
@@ -95,11 +95,11 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         for name in ("from_time", "to_time"):
             if (moment := getattr(self, name)) is not UNSET:
                 # Resolved here, or `-10m` would keep advancing while events are sent.
-                msgspec.structs.force_setattr(self, name, time_of(name, moment))
+                msgspec.structs.force_setattr(self, name, parse_time_ms(name, moment))
 
     @property
     def patterns(self) -> Patterns:
-        return patterns_of(self.streams.replace(", ", ","))
+        return compile_patterns(self.streams.replace(", ", ","))
 
     @property
     def has_fields(self) -> bool:
@@ -149,7 +149,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         return passes
 
 
-def time_of(name: str, moment: int | str) -> int:
+def parse_time_ms(name: str, moment: int | str) -> int:
     """Return the time in the parameter `name`, in ms. Raises Problem `invalid_request`."""
     try:
         ms = parse_position(moment) if isinstance(moment, str) else moment

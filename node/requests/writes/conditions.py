@@ -89,12 +89,12 @@ def given_bytes(text: str | UnsetType | None, b64: str | UnsetType, field: str) 
         raise invalid(f"{field}_b64", f"is not base64: {error}") from error
 
 
-def conditions_of(text: str | UnsetType) -> tuple[NoRecord, ...]:
+def parse_conditions(text: str | UnsetType) -> tuple[NoRecord, ...]:
     """Parse the JSON conditions of the parameter `if`; empty if it is absent. Raises Problem."""
-    return () if isinstance(text, UnsetType) else tuple(no_record_checks(_condition_of(text)))
+    return () if isinstance(text, UnsetType) else tuple(no_record_checks(_parse_condition(text)))
 
 
-def _condition_of(text: str) -> Condition:
+def _parse_condition(text: str) -> Condition:
     try:
         condition = _condition_decoder.decode(text)
     except msgspec.MsgspecError as error:

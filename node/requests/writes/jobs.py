@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cute_logger.common.dead_letters import ERROR_CHARS_MAX
-from cute_logger.common.headers import from_stored, mapping_of, pairs_of, to_stored
+from cute_logger.common.headers import from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
 from cute_logger.replication.api.decoder import headers_weight
@@ -26,12 +26,12 @@ from cute_logger.replication.errors import DiskFull, LeaseLost, Refused, Unknown
 from cute_logger.replication.model.types import (
     Append,
     DoneJobs,
-    JobsWork,
     LeasedJobs,
     Receipt,
     ReturnedJobs,
     TakenJobs,
     Transaction,
+    WorkerRequest,
 )
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.streams.search.parts import size_of
@@ -41,7 +41,7 @@ from ..admission.access import Caller
 from ..admission.context import Context
 from ..names import checked_name
 from ..problems import Problem, invalid
-from .compression import compressed
+from .compression import compress_append
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ _MARKING: Final = 4
 """Number of passes over the headers to add or remove dead-letter headers, for cost estimates."""
 
 
-class Failed(NamedTuple):
+class FailedJobs(NamedTuple):
     jobs: LeasedJobs
     delay_ms: int
     error: str
@@ -94,7 +94,11 @@ class WorkerCall:
     """
 
     def __init__(
-        self, context: Context, work: JobsWork, dead_letters: DeadLetters | None, timeout_s: float
+        self,
+        context: Context,
+        work: WorkerRequest,
+        dead_letters: DeadLetters | None,
+        timeout_s: float,
     ) -> None:
         self._context = context
         self._replica = context.live_replica()
@@ -102,11 +106,11 @@ class WorkerCall:
         self._dead_letters = dead_letters
         self._timeout_s = timeout_s
 
-    async def run(self, failed: Sequence[Failed], wait_s: float) -> AssignedJobs:
+    async def run(self, failed: Sequence[FailedJobs], wait_s: float) -> AssignedJobs:
         """Apply the worker's reports, and hand out records, waiting up to `wait_s` for the first.
 
-        Every report is safe to repeat. Raises what `Jobs.work` raises; UnknownStream, also for the
-        stream of dead letters; Problem `throttled`.
+        Every report is safe to repeat. Raises what `Jobs.report_and_take` raises; UnknownStream,
+        also for the stream of dead letters; Problem `throttled`.
         """
         await self._replica.jobs.catch_up(self._timeout_s)
         try:
@@ -117,7 +121,7 @@ class WorkerCall:
             self._find_streams()
         if self._dead_letters is not None:  # the worker is back before its jobs time out
             for_ms = int(wait_s * 1000) + self._work.ttl_ms
-            self._replica.jobs.keep_dead_letters(self._dead_letters.stream, for_ms)
+            self._replica.jobs.retain_dead_letter_stream(self._dead_letters.stream, for_ms)
         deadline = asyncio.get_running_loop().time() + wait_s
         returned = [*self._work.returned]
         for each in failed:
@@ -125,7 +129,9 @@ class WorkerCall:
         work, lost = replace(self._work, returned=returned), list[int]()
         while True:
             left_s = max(0.0, deadline - asyncio.get_running_loop().time())
-            taken = await self._replica.jobs.work(work, wait_s=left_s, timeout_s=self._timeout_s)
+            taken = await self._replica.jobs.report_and_take(
+                work, wait_s=left_s, timeout_s=self._timeout_s
+            )
             lost += taken.lost
             handed = await self._load_jobs(replace(taken, lost=lost))
             if handed.records or not taken.jobs:
@@ -138,7 +144,7 @@ class WorkerCall:
         if self._dead_letters is not None:
             self._replica.reads.find(self._dead_letters.stream)
 
-    async def _dead_letter_exhausted(self, failed: Failed) -> list[ReturnedJobs]:
+    async def _dead_letter_exhausted(self, failed: FailedJobs) -> list[ReturnedJobs]:
         """Make dead letters of failed jobs without attempts left; return the jobs to try again."""
         lease, offsets = failed.jobs.lease, failed.jobs.offsets
         stuck: list[int] = []
@@ -219,7 +225,7 @@ class WorkerCall:
         ]
         done = [LeasedJobs(lease, gone)]
         work = replace(without_report(self._work), take=0, done=done, returned=returned)
-        await self._replica.jobs.work(work, wait_s=0.0, timeout_s=self._timeout_s)
+        await self._replica.jobs.report_and_take(work, wait_s=0.0, timeout_s=self._timeout_s)
 
     async def _make_dead_letters(self, to: DeadLetters, jobs: LeasedJobs, error: str) -> list[int]:
         """Turn jobs into dead letters; return the offsets for which that failed.
@@ -247,7 +253,7 @@ class WorkerCall:
                     self._dead_letter_reference(record, to.attempts, error, refused)
                     for record in records
                 ]
-            appends = [await _append_of(self._context, to.stream, letters)] if records else []
+            appends = [await _build_append(self._context, to.stream, letters)] if records else []
             transaction = Transaction(appends, [], None, [done])
             try:
                 await self._replica.groups.transact(transaction, timeout_s=self._timeout_s)
@@ -296,7 +302,7 @@ class WorkerCall:
         key = record.key or b""
         if not 0 < len(key) <= NOTICE_KEY_MAX:
             key = f"{stream.name}/{record.offset}".encode()
-        return Record(b"", key, to_stored(mapping_of([*marks.items()])))
+        return Record(b"", key, to_stored(to_mapping([*marks.items()])))
 
 
 async def resend_dead_letter(
@@ -324,7 +330,7 @@ async def resend_dead_letter(
     unmarked = await replica.reads.decoder.run(
         weight, partial(_with_dead_letter_headers, record, {})
     )
-    append = await _append_of(context, origin, [unmarked])
+    append = await _build_append(context, origin, [unmarked])
     append = msgspec.structs.replace(append, idempotency_key=f"dead-letter/{stream_id}/{offset}")
     return await replica.writes.append(append, timeout_s=timeout_s)
 
@@ -347,22 +353,22 @@ def _offset_in_notice(notice: StoredRecord) -> int:
 
 def _with_dead_letter_headers(record: StoredRecord, marks: Mapping[str, str]) -> Record:
     """Return the record with `marks` in place of any dead-letter and `cute-not-before` headers."""
-    pairs = pairs_of(from_stored(record.headers))
+    pairs = to_pairs(from_stored(record.headers))
     own = [
         pair for pair in pairs if pair[0] not in (*MARKS, STREAM_ID) and not is_not_before(pair[0])
     ]
-    headers = to_stored(mapping_of([*own, *marks.items()]))
+    headers = to_stored(to_mapping([*own, *marks.items()]))
     return Record(record.value, record.key, headers)
 
 
-async def _append_of(context: Context, stream: str, records: Sequence[Record]) -> Append:
+async def _build_append(context: Context, stream: str, records: Sequence[Record]) -> Append:
     def pack() -> Append:
         keyless = sum(record.key is None for record in records)
         largest = max(map(record_size, records))
         return Append(stream, encode_records(records), len(records), largest, keyless=keyless)
 
     append = await context.live_replica().reads.decoder.run(headers_weight(records), pack)
-    return await compressed(context.stream_config(stream), append)
+    return await compress_append(context.stream_config(stream), append)
 
 
 def _parse_due_times(records: Sequence[StoredRecord]) -> tuple[list[int], int]:

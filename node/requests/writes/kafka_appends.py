@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from cute_logger.replication.model.types import Append, ProducerStamp, StreamConfig
 from cute_logger.replication.state.idempotency_keys import kafka_digest
-from cute_logger.replication.state.settings import compacts
+from cute_logger.replication.state.settings import has_compact_policy
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
-from cute_logger.storage.batches.codec import CODEC_KAFKA, unpack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, decompress
 from cute_logger.storage.batches.kafka import NO_TIMESTAMP, KafkaBatch, expands_beyond
 from cute_logger.storage.batches.record import decode_rows
 
@@ -36,8 +36,10 @@ def kafka_append(
     """
     # The base offset that clients write is meaningless.
     body = b"".join((bytes(8), memoryview(batch.data)[8:]))
-    is_too_large = (is_indexed or compacts(config)) and expands_beyond(batch, BODY_BYTES_MAX)
-    keyless = len(keyless_positions(body)) if compacts(config) and not is_too_large else 0
+    is_too_large = (is_indexed or has_compact_policy(config)) and expands_beyond(
+        batch, BODY_BYTES_MAX
+    )
+    keyless = len(keyless_positions(body)) if has_compact_policy(config) and not is_too_large else 0
     producer = None
     if batch.producer_id >= 0 and not batch.is_transactional:
         producer = ProducerStamp(batch.producer_id, batch.producer_epoch, batch.base_sequence)
@@ -56,5 +58,5 @@ def kafka_append(
 
 def keyless_positions(body: bytes) -> list[int]:
     """Return the positions of the keyless records in a body built by `kafka_append`."""
-    rows = decode_rows(unpack(CODEC_KAFKA, body, BODY_BYTES_MAX))
+    rows = decode_rows(decompress(CODEC_KAFKA, body, BODY_BYTES_MAX))
     return [number for number, row in enumerate(rows) if row[0] is None]

@@ -86,7 +86,7 @@ class JobTable:
     def streams(self) -> list[str]:
         return [stream for _, stream in self._queues]
 
-    def room(self, queue: JobQueue, feature_level: int) -> int:
+    def free_capacity(self, queue: JobQueue, feature_level: int) -> int:
         """Return how many more jobs can be added to `queue` before it reaches a limit."""
         own = LIMITS["open_jobs"].maximum_at(feature_level) - len(queue.open)
         in_all = LIMITS["open_jobs_in_all"].maximum_at(feature_level) - self.open_count
@@ -107,7 +107,7 @@ class JobTable:
     # ---- the checkpoint
 
     def dump(self) -> list[tuple[str, str, int, dict[int, OpenJob]]]:
-        """Return a shallow copy of the queues, for `sections_of`."""
+        """Return a shallow copy of the queues, for `to_sections`."""
         return [
             (group, stream, queue.read_to, queue.open.copy())
             for (group, stream), queue in self._queues.items()
@@ -118,7 +118,7 @@ class JobTable:
             self.begin(group, stream, read_to).load(jobs)
 
 
-def sections_of(dumped: list[tuple[str, str, int, dict[int, OpenJob]]]) -> Iterator[JobRows]:
+def to_sections(dumped: list[tuple[str, str, int, dict[int, OpenJob]]]) -> Iterator[JobRows]:
     for group, stream, read_to, jobs in dumped:
         rows = iter(jobs.items())
         part = list(islice(rows, ROWS_PER_SECTION))

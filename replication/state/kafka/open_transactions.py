@@ -118,7 +118,7 @@ class OpenTransactionTable:
         transaction = self.by_producer.get(producer_id)
         return transaction.appends if transaction is not None else []
 
-    def staged_of(self, producer_id: int) -> Mapping[str, StagedWrites]:
+    def staged_writes(self, producer_id: int) -> Mapping[str, StagedWrites]:
         transaction = self.by_producer.get(producer_id)
         return transaction.staged if transaction is not None else {}
 
@@ -193,7 +193,7 @@ class OpenTransactionTable:
         self, holder: tuple[int, int], append: AppendBatch, index: int, term: int, now: int
     ) -> Refused | None:
         """Add a batch to its transaction, in memory or in a staging stream."""
-        staged_writes = self.staged_of(holder[0]).get(append.stream)
+        staged_writes = self.staged_writes(holder[0]).get(append.stream)
         if (
             append.count + (staged_writes.summary.count if staged_writes else 0)
             > STAGING_RECORDS_MAX

@@ -12,7 +12,7 @@ from cute_logger.storage.segments.writer import SegmentWriter
 
 from ...state.segment_table import SegmentRow
 from ..disk.stream_files import StreamFiles
-from .merging import Outcome, is_done
+from .merging import Outcome, has_merged_segment
 
 
 class FetchedSegment:
@@ -35,7 +35,7 @@ class FetchedSegment:
         log = self._files.log_to_change(self._stream_id)
         if log is None:
             return Outcome.DIFFERS
-        if is_done(log, self._row.name):
+        if has_merged_segment(log, self._row.name):
             self.abandon()
             return Outcome.DONE
         if all(each.next_offset != self._row.end_offset for each in log.sealed_segments()):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from cute_logger.storage.batches.segment_reference import rebased_to, source_of
+from cute_logger.storage.batches.segment_reference import rebase_batch, source_of
 from cute_logger.storage.compaction.merge import MergedSegment
 from cute_logger.storage.errors import OffsetOutOfRange
 from cute_logger.storage.log.log import Log
@@ -87,7 +87,7 @@ class SegmentCopy:
             )
         rebased = []
         for batch in batches:
-            rebased.append(rebased_to(self._reference, batch, self._chain))
+            rebased.append(rebase_batch(self._reference, batch, self._chain))
             self._chain = rebased[-1].digest()
         self._writer.append(rebased)
         if self._cursor.offset == self._end:
@@ -101,7 +101,7 @@ class SegmentCopy:
         self._writer.abandon()
 
 
-def run_for(reference: SegmentReference, made: MergedSegment) -> CompactedRun:
+def build_run(reference: SegmentReference, made: MergedSegment) -> CompactedRun:
     """Return the `CompactedRun` that replaces `reference` with the segment `made`."""
     inputs = [SegmentName(reference.base_offset, 0)]
     return CompactedRun(

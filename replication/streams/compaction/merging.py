@@ -12,8 +12,8 @@ from typing import NamedTuple, TypeVar
 from cute_logger.storage.compaction.bitmap import (
     BitmapReader,
     WrongBitmap,
-    pack_bitmap,
-    unpack_bitmap,
+    compress_bitmap,
+    decompress_bitmap,
 )
 from cute_logger.storage.compaction.merge import Merge, MergedSegment, Run, swap
 from cute_logger.storage.compaction.planner import PlannedMerge, Planner
@@ -24,7 +24,7 @@ from cute_logger.storage.segments.names import SegmentName
 from ...model.derived_work import DISK_ERRORS
 from ...state.compacted_run import CompactedRun
 from ..disk.stream_files import StreamFiles
-from .materialization import DueReference, SegmentCopy, run_for
+from .materialization import DueReference, SegmentCopy, build_run
 from .schedule import Pass
 
 STEP_BYTES = 64 << 10
@@ -56,7 +56,7 @@ def result_or_error(step: Callable[[], T]) -> T | Exception:
         return error
 
 
-def run_of(run: CompactedRun) -> Run:
+def to_run(run: CompactedRun) -> Run:
     return Run(run.base_offset, run.end_offset, run.generation)
 
 
@@ -92,7 +92,7 @@ class RunWork:
         log = self._files.log_to_change(self.stream_id)
         if log is None:
             return 0, Outcome.WAITS
-        if is_done(log, self.run.name):
+        if has_merged_segment(log, self.run.name):
             self.abandon()
             return 0, Outcome.DONE
         if self._merge is None:
@@ -113,14 +113,14 @@ class RunWork:
                 return size, Outcome.CONTINUES
         if self._merge.made != merge_result_of(self.run):
             return size, Outcome.DIFFERS
-        swap(log, run_of(self.run), self._merge.made, materializes=bool(self.run.staging_id))
+        swap(log, to_run(self.run), self._merge.made, materializes=bool(self.run.staging_id))
         return size, Outcome.DONE
 
     def _begin(self, log: Log) -> Merge | SegmentCopy:
         if self.run.staging_id:
             return SegmentCopy(self._files, log, self.run.base_offset)
-        self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
-        return Merge(log, run_of(self.run), keeps_positions=self.run.keeps_positions)
+        self._bitmap = BitmapReader(decompress_bitmap(self.run.bitmap))
+        return Merge(log, to_run(self.run), keeps_positions=self.run.keeps_positions)
 
     def _step_merge(self, merge: Merge | SegmentCopy) -> int:
         if isinstance(merge, SegmentCopy):
@@ -152,7 +152,7 @@ class RunWork:
             self._merge = None
 
 
-def is_done(log: Log, name: SegmentName) -> bool:
+def has_merged_segment(log: Log, name: SegmentName) -> bool:
     """Return whether the log has this segment, or a later generation of it."""
     return any(
         each.base_offset <= name.base_offset < each.next_offset
@@ -234,7 +234,7 @@ class PassWork:
         if made is None:
             return Step(size)
         names = [each.name for each in planned.segments]
-        bitmap = pack_bitmap(planned.bitmap)
+        bitmap = compress_bitmap(planned.bitmap)
         end_offset = planned.segments[-1].next_offset
         first_offset = self._merge.first_offset or 0
         run = CompactedRun(
@@ -274,7 +274,7 @@ class MaterializationWork:
             size = self._move.step()
         except OffsetOutOfRange:
             return None
-        return Step(size, run_for(reference, self._move.made) if self._move.made else None)
+        return Step(size, build_run(reference, self._move.made) if self._move.made else None)
 
     def detach(self) -> SegmentCopy | None:
         """Transfer ownership of the finished segment, to be swapped in."""

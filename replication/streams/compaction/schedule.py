@@ -56,7 +56,7 @@ def pass_for_stream(stream: Stream, now_ms: int) -> Pass | None:
     from the first reference on. Uncompacted bytes must make up `min.cleanable.dirty.ratio` of the
     included segments, or be older than `max.compaction.lag.ms`.
     """
-    if not policy.compacts(stream.config) or policy.is_immutable(stream.config):
+    if not policy.has_compact_policy(stream.config) or policy.is_immutable(stream.config):
         return None
     lag_ms_min = stream.number("min.compaction.lag.ms", 0)
     lag_ms_max = stream.number("max.compaction.lag.ms")

@@ -253,7 +253,7 @@ class Persistence:
             if self._requested and not self._checkpointing:
                 self.checkpoint(self._requested.pop(0))
 
-        self._stream_files.queue_capture()
+        self._stream_files.queue_checkpoint_sync()
         self._after_queued(partial(self._submit_step, steps, index, on_done))
 
     def _submit_step(
@@ -279,7 +279,7 @@ class Persistence:
     def _checkpoint_steps(self, snapshot: Snapshot, deleted: list[int]) -> Iterator[_Step]:
         """Take a checkpoint on the streams thread, yielding after each step."""
         states: dict[int, LogState] = {}
-        for _ in self._stream_files.capture(states):
+        for _ in self._stream_files.checkpoint_sync_steps(states):
             yield _Step.SAVING
         if (yield from self._save(snapshot, states)):
             # Only now: the previous checkpoint still listed these files.
@@ -305,7 +305,7 @@ class Persistence:
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            checkpoint.remove_unfinished(self._files, self._folder.path)
+            checkpoint.remove_temporary_file(self._files, self._folder.path)
             return False
         return True
 

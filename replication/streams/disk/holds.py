@@ -21,7 +21,7 @@ from cute_logger.storage.segments.names import SegmentName, segment_paths, store
 
 from ...runtime import clock
 from ...runtime.runtime import Jobs, WorkerThread
-from ...state.sections import log_states, meta_of
+from ...state.sections import decode_meta, log_states
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class Holds:
         if not self._files.exists(path):
             return None
         sections = checkpoint.read(self._files, path)
-        meta = meta_of(sections)
+        meta = decode_meta(sections)
         segments = {
             stream_id: tuple(
                 name for name, (_, size) in zip(state.names(), state.segments, strict=True) if size

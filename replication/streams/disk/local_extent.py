@@ -27,7 +27,7 @@ class LocalExtent:
         return self.digest if is_known else None
 
 
-def kept_ends(wanted: LogState, local: LogState) -> list[int]:
+def fetch_boundaries(wanted: LogState, local: LogState) -> list[int]:
     """Return the offsets in `wanted` where a local segment is followed by one to fetch."""
     here, ends, is_kept = segment_sizes(local), list[int](), False
     for name, size in segment_sizes(wanted).items():

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.segment_reference import is_reference, rebased_to, source_of
+from cute_logger.storage.batches.segment_reference import is_reference, rebase_batch, source_of
 from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.filesystem import FileSystem, OsFileSystem
 from cute_logger.storage.folder.ballast import BallastFiles
@@ -25,7 +25,7 @@ from cute_logger.storage.segments.store_pool import StorePool
 from ...runtime.descriptors import descriptor_shares
 from ...state.disk_backlog import UnwrittenChanges
 from .holds import Holds
-from .local_extent import LocalExtent, kept_ends
+from .local_extent import LocalExtent, fetch_boundaries
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
 """No size limit: apply decides when a segment is sealed."""
@@ -65,7 +65,7 @@ class StreamFiles:
 
     A checkpoint *captures* each log: it syncs the log and records its state. That takes many steps,
     and a log that is to change before its turn is captured first. So the captured states are all
-    those of one moment, `begin_capture`.
+    those of one moment, `begin_checkpoint_sync`.
     """
 
     def __init__(self, folder: DataFolder, files: FileSystem) -> None:
@@ -134,11 +134,11 @@ class StreamFiles:
         """Like `log`, for a caller that may replace segments: a checkpoint captures it first."""
         if self._is_capture_queued:
             self.run_queued()
-        self._capture_all([stream_id])
+        self._sync_all_for_checkpoint([stream_id])
         return self._logs.get(stream_id)
 
     def queue(self, write: Callable[[], None]) -> None:
-        """Queue a call for `run_queued`. Only this and `queue_capture` may be used on the loop."""
+        """Queue a call for `run_queued`. The loop may use only this and `queue_checkpoint_sync`."""
         self._queued.append(write)
 
     def run_queued(self, count: int | None = None) -> None:
@@ -156,7 +156,7 @@ class StreamFiles:
         Streams in `compacting` keep their trimmed segments: a pending compaction needs them.
         """
         if self._uncaptured:
-            self._capture_all(streams)
+            self._sync_all_for_checkpoint(streams)
         for stream_id, unwritten in streams.items():
             log = self._logs.get(stream_id)
             if log is None:
@@ -181,10 +181,12 @@ class StreamFiles:
         log = self._logs.get(stream_id)
         found = log.read(offset, bytes_max) if log is not None else []
         if found and is_reference(found[-1]):
-            return found[:-1] or self._read_referenced(found[-1], offset, bytes_max)
+            return found[:-1] or self._read_referenced_batches(found[-1], offset, bytes_max)
         return found
 
-    def _read_referenced(self, reference: Batch, offset: int, bytes_max: int) -> list[Batch]:
+    def _read_referenced_batches(
+        self, reference: Batch, offset: int, bytes_max: int
+    ) -> list[Batch]:
         """Read the staged batches that `reference` points to, with the partition's offsets.
 
         They are always on disk: they are written no later than the reference, and removed no
@@ -194,7 +196,7 @@ class StreamFiles:
         with attributed_to_staging(staging_id):
             at, end = start + offset - reference.base_offset, start + reference.span
             found = self._logs[staging_id].read(at, bytes_max, end=end)
-        return [rebased_to(reference, batch, reference.chain) for batch in found]
+        return [rebase_batch(reference, batch, reference.chain) for batch in found]
 
     def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
         """Return an offset below which all records are older than `timestamp` (ms), and its batch.
@@ -272,24 +274,24 @@ class StreamFiles:
 
     # ---- checkpoints
 
-    def queue_capture(self) -> None:
-        """Queue `begin_capture` after the writes that are queued now."""
+    def queue_checkpoint_sync(self) -> None:
+        """Queue `begin_checkpoint_sync` after the writes that are queued now."""
         self._is_capture_queued = True
-        self._queued.append(self.begin_capture)
+        self._queued.append(self.begin_checkpoint_sync)
 
-    def begin_capture(self) -> None:
-        """Fix the moment whose state `capture` makes durable."""
+    def begin_checkpoint_sync(self) -> None:
+        """Fix the moment whose state `checkpoint_sync_steps` makes durable."""
         self._is_capture_queued = False
         self._uncaptured, self._captured = set(self._logs), {}
 
-    def capture(self, states: dict[int, LogState]) -> Iterator[None]:
+    def checkpoint_sync_steps(self, states: dict[int, LogState]) -> Iterator[None]:
         """Capture all logs, yielding between steps; then add their states to `states`."""
         waiting = deque(sorted(self._uncaptured))
         while waiting:
             cost_max = self._files.sync_cost + STEP_SYNC_COST
             with self._files.batched_syncs():
                 for _ in range(min(STEP_LOGS, len(waiting))):
-                    self._capture(waiting.popleft())
+                    self._sync_for_checkpoint(waiting.popleft())
                     if self._files.sync_cost >= cost_max:
                         break
             if waiting:
@@ -298,12 +300,12 @@ class StreamFiles:
         states.update(self._captured)
         self._captured = {}
 
-    def _capture_all(self, stream_ids: Iterable[int]) -> None:
+    def _sync_all_for_checkpoint(self, stream_ids: Iterable[int]) -> None:
         with self._files.batched_syncs():
             for stream_id in stream_ids:
-                self._capture(stream_id)
+                self._sync_for_checkpoint(stream_id)
 
-    def _capture(self, stream_id: int) -> None:
+    def _sync_for_checkpoint(self, stream_id: int) -> None:
         if stream_id in self._uncaptured:
             self._captured[stream_id] = self._logs[stream_id].sync()
             self._uncaptured.remove(stream_id)
@@ -354,7 +356,7 @@ class StreamFiles:
         extents = {}
         for stream_id, state in self.sync().items():
             log = self._logs[stream_id]
-            ends = kept_ends(wanted.get(stream_id, LogState()), state)
+            ends = fetch_boundaries(wanted.get(stream_id, LogState()), state)
             chains = {
                 end: reference
                 for end in ends

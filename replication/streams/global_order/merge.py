@@ -173,7 +173,7 @@ class Merge:
             found[source.stream.id] = spot
         return found
 
-    def cached(self) -> dict[int, list[Batch]]:
+    def read_ahead_batches(self) -> dict[int, list[Batch]]:
         """Return the batches that were read ahead and are not fully consumed, by stream id."""
         return {each.stream.id: each.batches for each in self._sources.values() if each.batches}
 

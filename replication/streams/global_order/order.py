@@ -97,7 +97,7 @@ class GlobalOrder:
         self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
         """The readers that wait for records, by their patterns."""
         self.is_used = False
-        """True once the global order was read; `applied` need not be called before."""
+        """True once the global order was read; `on_applied` need not be called before."""
 
     def attach(self, machine: StateMachine, files: StreamFiles) -> None:
         """Serve reads from `machine` and `files` from now on, and wake all waiting readers."""
@@ -201,7 +201,9 @@ class GlobalOrder:
             self._spots.popitem(last=False)
         if merge.held_bytes and not is_down:
             _remember(
-                self._ahead, position, _ReadAhead(merge.cached(), merge.held_bytes, merge.swaps)
+                self._ahead,
+                position,
+                _ReadAhead(merge.read_ahead_batches(), merge.held_bytes, merge.swaps),
             )
             while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
                 self._ahead.popitem(last=False)
@@ -283,7 +285,7 @@ class GlobalOrder:
         machine = self._machine
         removals = machine.removals
         found = [
-            self._gap_of(each)
+            self._to_gap(each)
             for each in removals.deletions_after(after)
             if each.since <= until and patterns.match(each.name)
         ]
@@ -298,10 +300,10 @@ class GlobalOrder:
         for stream, trim, start in trims:
             through = await self._trimmed_through(stream, trim, start)
             if through > after:
-                found.append(self._gap_of(trim)._replace(through=through))
+                found.append(self._to_gap(trim)._replace(through=through))
         return sorted(found, key=lambda gap: gap.through)
 
-    def _gap_of(self, removal: Removal) -> LogGap:
+    def _to_gap(self, removal: Removal) -> LogGap:
         why: Literal["trim", "deleted"] = "deleted" if removal.at == removal.deleted_at else "trim"
         identity = identity_of(self._machine.cluster_id, removal.stream_id)
         return LogGap(removal.name, identity, removal.through, removal.at, why)
@@ -345,7 +347,7 @@ class GlobalOrder:
             if not waiters:
                 del self.waiters[patterns]
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Wake the readers of the streams that the entries just applied have changed."""
         self._selections.record_changes()
         if self.waiters and (changed := self._machine.changed):

@@ -72,7 +72,7 @@ def offset_bounds(
     at = bisect_left(newest, position[:3], key=lambda batch: (batch.index, batch.number, stream.id))
     for batch in newest[at - 1] if at else None, newest[at] if at < len(newest) else None:
         if batch is not None:
-            bracket = _narrowed(bracket, batch, stream.id, position)
+            bracket = _narrow_by_batch(bracket, batch, stream.id, position)
     if bracket.low < bracket.high:
         for row in stream.segments:
             if row.last_index >= position.entry:
@@ -103,12 +103,12 @@ def narrow_bounds(
         else:
             guess = width * (position.entry - below) // max(1, above - below + 1)
         batch = batch_at(low + max(0, min(guess, width - 1)))
-        bracket = _narrowed(bracket, batch, stream_id, position)
+        bracket = _narrow_by_batch(bracket, batch, stream_id, position)
         misses = misses + 1 if 2 * (bracket.high - bracket.low) > width else 0
     return bracket
 
 
-def _narrowed(
+def _narrow_by_batch(
     bracket: OffsetBounds, batch: Batch, stream_id: int, position: GlobalPosition
 ) -> OffsetBounds:
     low, high, below, above = bracket

@@ -44,7 +44,7 @@ _REPLACEMENT: Final = ".new"
 IndexRef: TypeAlias = tuple[int, int | str]
 """Identifies an index folder: a stream id, and an index id or a folder name.
 
-The folder name is `KEY` or `TIMES`, or comes from `replacement_of`.
+The folder name is `KEY` or `TIMES`, or comes from `replacement_ref`.
 """
 
 
@@ -56,7 +56,7 @@ class FilterName(NamedTuple):
     generation: int
 
 
-def replacement_of(ref: IndexRef) -> IndexRef:
+def replacement_ref(ref: IndexRef) -> IndexRef:
     """Return the reference of the tree that is built to replace a btree index."""
     return ref[0], f"{ref[1]:010}{_REPLACEMENT}"
 
@@ -137,7 +137,7 @@ class IndexFiles:
         with contextlib.suppress(OSError):  # the stream has other indexes
             os.rmdir(os.path.dirname(folder))
 
-    def kept_filters(self, ref: IndexRef) -> set[FilterName]:
+    def saved_filters(self, ref: IndexRef) -> set[FilterName]:
         """Return the names of the index's saved filters, and delete any other files."""
         folder, kept = self._folder(ref), set()
         make_folders(folder)
@@ -149,10 +149,10 @@ class IndexFiles:
                     os.unlink(f"{folder}/{name}")
         return kept
 
-    def keep_filter(self, ref: IndexRef, name: FilterName, built: SegmentFilter) -> None:
+    def save_filter(self, ref: IndexRef, name: FilterName, built: SegmentFilter) -> None:
         built.save(self._filter_path(ref, name), self._identity(ref))
 
-    def keep_blocks(self, ref: IndexRef, name: FilterName, blocks: list[Block]) -> None:
+    def save_blocks(self, ref: IndexRef, name: FilterName, blocks: list[Block]) -> None:
         save_blocks(self._filter_path(ref, name), self._blocks_identity(ref, name), blocks)
 
     def _blocks_identity(self, ref: IndexRef, name: FilterName) -> bytes:
@@ -171,7 +171,7 @@ class IndexFiles:
 
     # ---- on the streams thread
 
-    def filter_of(self, ref: IndexRef, name: FilterName) -> SegmentFilter | None:
+    def load_filter(self, ref: IndexRef, name: FilterName) -> SegmentFilter | None:
         """Return a segment's filter; None if its file is missing or damaged."""
         found = self._loaded.get((ref, name))
         if found is not None:
@@ -186,7 +186,7 @@ class IndexFiles:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].size_bytes
         return found
 
-    def blocks_of(self, ref: IndexRef, name: FilterName) -> list[Block] | None:
+    def load_blocks(self, ref: IndexRef, name: FilterName) -> list[Block] | None:
         """Return a segment's time blocks; None if their file is missing or damaged."""
         return load_blocks(self._filter_path(ref, name), self._blocks_identity(ref, name))
 

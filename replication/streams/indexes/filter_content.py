@@ -17,7 +17,7 @@ from ...state.stream import Stream
 from .files import FilterName, IndexFiles, IndexRef
 from .segment_content import SegmentContent
 from .steps import Plan, ReadStep, feed_records
-from .tree_content import find_source
+from .tree_content import value_extractor
 
 _PART_VALUES: Final = 4_000
 """Number of values added to a filter per call; one record may have millions."""
@@ -36,12 +36,12 @@ class FilterContent(SegmentContent):
         on: str,
     ) -> None:
         super().__init__(files, machine, stream, name, ref)
-        self.source = find_source(on)
+        self.source = value_extractor(on)
         self.records = 0
         self._filter: SegmentFilter | None = None
         self._reached = 0
 
-    def _begin(self, name: FilterName, count: int) -> None:
+    def _begin_segment(self, name: FilterName, count: int) -> None:
         self._filter = SegmentFilter(name.base_offset, name.end_offset, count)
         self._reached = name.base_offset
 
@@ -50,7 +50,7 @@ class FilterContent(SegmentContent):
         self._reached = max(self._reached, self.stream.log_start_offset)
         if self._reached < name.end_offset:
             return ReadStep(self._reached, name.end_offset)
-        return self._save(partial(self._files.keep_filter, self.ref, name, self._filter))
+        return self._save(partial(self._files.save_filter, self.ref, name, self._filter))
 
     def _on_saved(self, _: object) -> None:
         super()._on_saved(_)
@@ -60,7 +60,7 @@ class FilterContent(SegmentContent):
         assert self._filter is not None
         building, count = self._filter, 0
 
-        def take(records: Sequence[StoredRecord]) -> int:
+        def add_records(records: Sequence[StoredRecord]) -> int:
             nonlocal count
             before = count
             values = (encode(value) for record in records for value in self.source.values(record))
@@ -69,7 +69,7 @@ class FilterContent(SegmentContent):
                 count += len(part)
             return count - before
 
-        reached, _ = feed_records(batches, read, self.source, take)
+        reached, _ = feed_records(batches, read, self.source, add_records)
         return reached, count
 
     def on_processed(self, result: object, read: ReadStep, now: float) -> None:

@@ -35,12 +35,12 @@ from ...state.machine import StateMachine
 from ...state.stream import Stream
 from ..disk.stream_files import StreamFiles
 from ..repair.scrub import DamageReceiver
-from .files import KEY, TIMES, IndexFiles, IndexRef, replacement_of
+from .files import KEY, TIMES, IndexFiles, IndexRef, replacement_ref
 from .filter_content import FilterContent
 from .rebuild import Rebuild, is_rebuild_due
 from .steps import Content, ReadStep
 from .time_content import BlockCache, TimeContent
-from .tree_content import TreeContent, find_source
+from .tree_content import TreeContent, value_extractor
 
 logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the released name
 
@@ -201,7 +201,7 @@ class Indexer:
         }
         ids = [stream.id for stream in self._machine.streams.values()]
         kept = {*wanted, *product(ids, (KEY, TIMES))}
-        allowed = kept.union(map(replacement_of, wanted))
+        allowed = kept.union(map(replacement_ref, wanted))
         self._remove(*(each for ref, each in self._contents.items() if ref not in allowed))
         files, machine = self.files, self._machine
         for ref, (stream, name) in wanted.items():
@@ -210,7 +210,7 @@ class Indexer:
                 if stream.indexes[name].kind == BLOOM:
                     self._add(FilterContent(files, machine, stream, name, ref, on))
                 else:
-                    self._add(TreeContent(files, machine, stream, name, ref, find_source(on)))
+                    self._add(TreeContent(files, machine, stream, name, ref, value_extractor(on)))
         if is_first:
             self._is_busy = True
             self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._on_cleaned)
@@ -299,7 +299,7 @@ class Indexer:
         self._rebuild_check_at[ref] = now + REBUILD_CHECK_S
         # A tree that is stuck at a record is never ready, but must still drop removed records.
         is_built = content.is_ready or ref in self._failures
-        is_begun = replacement_of(ref) in self._contents
+        is_begun = replacement_ref(ref) in self._contents
         if is_built and not is_begun and is_rebuild_due(content, self._machine):
             self._add(Rebuild(self.files, self._machine, content, self._remove))
 

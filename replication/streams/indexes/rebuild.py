@@ -14,9 +14,9 @@ from typing import Final
 from cute_logger.storage.batches.batch import Batch
 
 from ...state.machine import StateMachine
-from .files import IndexFiles, replacement_of
+from .files import IndexFiles, replacement_ref
 from .steps import JobStep, Plan, ReadStep
-from .tree_content import TreeContent, is_compacting, origin_of
+from .tree_content import TreeContent, is_compacting, stream_origin
 
 REMOVED_RECORDS_MIN: Final = 1_000
 """Minimum number of removed records that triggers a rebuild before `AGE_MS` has passed."""
@@ -32,7 +32,7 @@ def is_rebuild_due(content: TreeContent, machine: StateMachine) -> bool:
     stream = content.stream
     if content.tree is None or is_compacting(machine, stream):
         return False
-    then, now = content.tree.origin, origin_of(machine, stream)
+    then, now = content.tree.origin, stream_origin(machine, stream)
     removed = max(now.removed - then.removed, now.log_start_offset - then.log_start_offset)
     left = stream.next_offset - max(now.removed, now.log_start_offset)
     is_old = abs(now.log_time - then.log_time) >= AGE_MS
@@ -55,7 +55,7 @@ class Rebuild:
         """
         self.stream = old.stream
         self.name = old.name
-        self.ref = replacement_of(old.ref)
+        self.ref = replacement_ref(old.ref)
         self._old = old
         self._new = TreeContent(files, machine, old.stream, old.name, self.ref, old.source)
         self._on_end = on_end

@@ -57,7 +57,7 @@ class SegmentContent(ABC):
 
     def plan(self, now: float) -> Plan:
         if self.built is None:
-            return JobStep(partial(self._files.kept_filters, self.ref), self._on_listed)
+            return JobStep(partial(self._files.saved_filters, self.ref), self._on_listed)
         self._sync_with_segments()
         if self._obsolete:
             return self._remove(frozenset(self._obsolete))
@@ -66,12 +66,12 @@ class SegmentContent(ABC):
             name = next(iter(self._missing), None)
             if name is None or is_compacting(self._machine, self.stream, name.base_offset):
                 return None
-            self._begin(name, self._missing[name])
+            self._begin_segment(name, self._missing[name])
             self._building = name
         return self._step(self._building)
 
     @abstractmethod
-    def _begin(self, name: FilterName, count: int) -> None:
+    def _begin_segment(self, name: FilterName, count: int) -> None:
         """Start on the file of a segment that has `count` records."""
 
     @abstractmethod

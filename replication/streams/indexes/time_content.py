@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.indexes.time_blocks import Block, SegmentBlocks, blocks_of, merge_blocks
+from cute_logger.storage.indexes.time_blocks import Block, SegmentBlocks, build_blocks, merge_blocks
 
 from ...state.machine import StateMachine
 from ...state.stream import Stream
@@ -72,7 +72,7 @@ class TimeContent(SegmentContent):
         if blocks:
             self.totals[name] = merge_blocks(blocks)
 
-    def _begin(self, name: FilterName, count: int) -> None:
+    def _begin_segment(self, name: FilterName, count: int) -> None:
         self._known = self._cache.of(self.stream, name)
 
     def _step(self, name: FilterName) -> Plan:
@@ -82,7 +82,7 @@ class TimeContent(SegmentContent):
         blocks = self._known.blocks.copy()
         self._cache.of(self.stream, name)
         self.record_total(name, blocks)
-        return self._save(partial(self._files.keep_blocks, self.ref, name, blocks))
+        return self._save(partial(self._files.save_blocks, self.ref, name, blocks))
 
     def _remove(self, names: frozenset[FilterName]) -> JobStep:
         for name in names:
@@ -90,7 +90,7 @@ class TimeContent(SegmentContent):
         return super()._remove(names)
 
     def process_batches(self, batches: Sequence[Batch], read: ReadStep) -> object:
-        return blocks_of([each for each in batches if each.base_offset < read.end])[0]
+        return build_blocks([each for each in batches if each.base_offset < read.end])[0]
 
     def on_processed(self, result: object, read: ReadStep, now: float) -> None:
         assert isinstance(result, list)

@@ -17,7 +17,7 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import TreeView
 from cute_logger.storage.indexes.tree_check import TreeCheck, TreeSum
 from cute_logger.storage.indexes.value_tree import Origin, ValueIndex, Witness
-from cute_logger.storage.indexes.values import Source, source_of
+from cute_logger.storage.indexes.values import Source, parse_source
 
 from ...runtime import memory
 from ...state.machine import StateMachine
@@ -131,7 +131,7 @@ class TreeContent:
         """Return the next step needed to index the records below offset `end`."""
         start = self.stream.log_start_offset
         if self._opened is None:
-            origin = origin_of(self._machine, self.stream)
+            origin = stream_origin(self._machine, self.stream)
             return JobStep(
                 lambda: self._files.open_tree(self.ref, origin, lambda at: end - at > FAR_RECORDS),
                 self._on_opened,
@@ -237,17 +237,17 @@ class TreeContent:
             return batches[0] if batches else None
         entries: list[bytes] = []
 
-        def take(records: Sequence[StoredRecord]) -> int:
+        def add_records(records: Sequence[StoredRecord]) -> int:
             found = self.source.entries(records)
             entries.extend(found)
             return len(found)
 
-        reached, witness = feed_records(batches, read, self.source, take)
+        reached, witness = feed_records(batches, read, self.source, add_records)
         return self._buffer_entries(ExtractedEntries(reached, entries, witness))
 
     def _buffer_entries(self, digested: ExtractedEntries) -> ExtractedEntries:
         """Sort extracted entries and buffer them for the next commit, on the index thread."""
-        entries = _sorted(digested.entries)
+        entries = _sort_in_chunks(digested.entries)
         self._sum = self._sum.plus(TreeSum.of(entries))
         self._runs.append(entries)
         self.pending_bytes += sum(map(len, entries)) + _ENTRY_OVERHEAD_BYTES * len(entries)
@@ -307,7 +307,7 @@ class TreeContent:
                 self.records += count
                 self._count = 0
                 if self.newest is not None:
-                    self.newest.committed(reached)
+                    self.newest.drop_committed(reached)
                 self._pending_since, self._must_commit = None, False
                 self._has_caught_up(end)
 
@@ -367,18 +367,18 @@ def split_entries(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bo
 
 
 @lru_cache(1024)
-def find_source(on: str) -> Source:
+def value_extractor(on: str) -> Source:
     """Return the value extractor for the index specification `on`.
 
     If this version cannot parse `on`, the extractor finds no values.
     """
     try:
-        return source_of(on)
+        return parse_source(on)
     except ValueError:
-        return source_of("key")._replace(values=lambda record: (), entries=lambda records: [])
+        return parse_source("key")._replace(values=lambda record: (), entries=lambda records: [])
 
 
-def origin_of(machine: StateMachine, stream: Stream) -> Origin:
+def stream_origin(machine: StateMachine, stream: Stream) -> Origin:
     """Return the stream's removed record count, log start offset and log time for a new tree.
 
     `is_rebuild_due` later compares against these.
@@ -401,7 +401,7 @@ def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = No
     )
 
 
-def _sorted(entries: list[bytes]) -> list[bytes]:
+def _sort_in_chunks(entries: list[bytes]) -> list[bytes]:
     """Sort entries in chunks; one record may have too many for `sort`, which holds the GIL."""
     if len(entries) <= _SORT_ENTRIES_MAX:
         return sorted(entries)

@@ -102,7 +102,7 @@ class UncommittedEntries:
             ExtractedEntries(self.end, [*self._added], self._witness) if self.end > start else None
         )
 
-    def committed(self, through: int) -> None:
+    def drop_committed(self, through: int) -> None:
         """Drop the runs that end at or below offset `through`: they are in the tree now."""
         self.runs = tuple(run for run in self.runs if run.end > through)
         self.end = max(self.end, through)

@@ -120,7 +120,7 @@ class Dump:
         try:
             sections = checkpoint.read_with_positions(files, path)
         except Damaged as error:
-            yield self._finding_row(Finding.of(error, path))
+            yield self._finding_row(Finding.from_error(error, path))
             return
         for position, section in sections:
             try:

@@ -115,7 +115,7 @@ class Verification:
         try:
             sections = checkpoint.read_with_positions(folder.files, path)
         except Damaged as error:
-            checkpointed.findings.append(Finding.of(error, path))
+            checkpointed.findings.append(Finding.from_error(error, path))
             checkpointed.is_readable = False
             return checkpointed
         self.tally.bytes += folder.size_of(path)

@@ -77,7 +77,7 @@ class PendingRepair:
     def location(self) -> str:
         return f"stream {self.stream_name!r} at offset {self.damage.offset}"
 
-    def facts(self) -> dict[str, object]:
+    def log_fields(self) -> dict[str, object]:
         damage = self.damage
         return {"path": damage.path, "position": damage.position, "reason": damage.reason}
 
@@ -134,7 +134,10 @@ class Repairs:
             pending = PendingRepair(stream_id, next(names, f"#{stream_id}"), damage)
             self._pending[pending.key] = pending
             logger.warning(
-                "damaged batch in %s: %s", pending.location, damage.reason, extra=pending.facts()
+                "damaged batch in %s: %s",
+                pending.location,
+                damage.reason,
+                extra=pending.log_fields(),
             )
         return pending
 
@@ -216,7 +219,7 @@ class Repairs:
             if repaired.refused is None:
                 self._on_repaired(pending, repaired)
                 return
-            facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
+            facts = {**pending.log_fields(), "peer": peer, "refused": repaired.refused}
             text = "rejected %s's copy of a damaged batch in %s: %s"
             logger.warning(text, peer, pending.location, repaired.refused, extra=facts)
             pending.copies[peer] = UNFIT
@@ -264,7 +267,7 @@ class Repairs:
         self._pending.setdefault(pending.key, pending)
 
     def _finish_repair(self, pending: PendingRepair, event: str) -> None:
-        facts = {**pending.facts(), "bytes": pending.repaired_bytes}
+        facts = {**pending.log_fields(), "bytes": pending.repaired_bytes}
         logger.info("%s: %s", event, pending.location, extra=facts)
         del self._pending[pending.key]
         self._notify(pending, True)
@@ -275,7 +278,7 @@ class Repairs:
         pending.failures = min(pending.failures + 1, 10)
         pending.again_at = clock.now() + pause_s
         if pending.failures == 1:
-            facts = {**pending.facts(), "again_in_s": pause_s, "copies": pending.copies}
+            facts = {**pending.log_fields(), "again_in_s": pause_s, "copies": pending.copies}
             text = "damaged batch not repaired yet in %s: %s"
             logger.warning(text, pending.location, pending.damage.reason, extra=facts)
         self._notify(pending, False)

@@ -47,7 +47,7 @@ class _InRange:
         values = terms.source.values(record)
         self.values_seen += len(values)
         choose = max if terms.is_descending else min
-        if (first := choose(terms.accepted(values), default=None)) is not None:
+        if (first := choose(terms.matching_values(values), default=None)) is not None:
             self.firsts[record.offset] = encode(first)
         return first is not None
 

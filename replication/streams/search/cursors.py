@@ -54,7 +54,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         return None if self.value is None else Hit(self.value, self.offset)
 
 
-def pack_cursor(
+def encode_cursor(
     stream_id: int,
     index_id: int,
     digest: bytes,
@@ -70,8 +70,8 @@ def pack_cursor(
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).rstrip(b"=").decode()
 
 
-def unpack_cursor(text: str) -> Cursor:
-    """Decode a cursor. Raises BadSearch for anything that `pack_cursor` did not make."""
+def decode_cursor(text: str) -> Cursor:
+    """Decode a cursor. Raises BadSearch for anything that `encode_cursor` did not make."""
     try:
         if not _TEXT.fullmatch(text):
             raise ValueError("invalid characters, or too long")

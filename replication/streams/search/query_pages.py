@@ -12,18 +12,18 @@ from xxhash import xxh3_64_digest
 
 from cute_logger.common.contains import Contains
 from cute_logger.common.moments import END_MS
-from cute_logger.common.where import Groups, names_of
+from cute_logger.common.where import Groups, field_names
 from cute_logger.storage.batches.record import StoredRecord
 
 from ...errors import BadSearch
 from ...model.types import AskedItems
 from ...state.stream import Stream
-from .cursors import QueryBounds, pack_cursor
+from .cursors import QueryBounds, encode_cursor
 from .parts import Page
 from .query import Query
-from .searches import Searches, check_retained, checked_cursor, definition_of
+from .searches import Searches, check_retained, checked_cursor, index_definition
 from .tally import CountRequest
-from .where import terms_of
+from .where import build_items
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class QueryRequest:
     def names(self) -> list[str]:
         """The names of the fields that `where` and `count` refer to."""
         by = [] if self.count is None or self.count.by is None else [self.count.by]
-        return names_of(self.where or ()) + by
+        return field_names(self.where or ()) + by
 
     @property
     def indexes(self) -> list[str]:
@@ -81,13 +81,13 @@ async def query_page(
     """Fill `page` with the records that match the query.
 
     `find_timestamp` returns an offset below which all records are older than a timestamp.
-    `topic` is as in `definition_of`. `sources` has the source of each of `asked.names`.
+    `topic` is as in `index_definition`. `sources` has the source of each of `asked.names`.
     For a count, `page` must be a `Tally`.
 
     Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
     gone.
     """
-    ids = [definition_of(stream, name, topic).id for name in asked.indexes]
+    ids = [index_definition(stream, name, topic).id for name in asked.indexes]
     parts = (asked.items, ids, asked.after, asked.is_descending)
     more = (asked.where, asked.count, sources) if asked.where or asked.count else ()
     digest = xxh3_64_digest(msgspec.msgpack.encode((*parts, *more)))
@@ -110,15 +110,15 @@ async def query_page(
     query = searches.query(stream, asked.items, times, topic=topic)
     if asked.where is not None:
         # A count scans: fetching the hits of an index takes far longer, unless they are rare.
-        indexed = () if asked.count else (partial(searches.term_on, stream),)
-        groups = terms_of(asked.where, sources or {}, *indexed)
+        indexed = () if asked.count else (partial(searches.build_term, stream),)
+        groups = build_items(asked.where, sources or {}, *indexed)
         query = Query(
             [[*item, *group] for item in query.items for group in groups], times
         ).with_prefilter()
     query.contains = asked.contains
     # `KnownMatches` would keep each text alive, and has no bound on their size.
     identity = (stream.id, digest, times) if asked.contains is None else None
-    search = searches.of(stream, query, page, identity)
+    search = searches.build_search(stream, query, page, identity)
     if asked.is_descending:
         start, position = moment.start, await search.fill_descending(moment.start, at)
     else:
@@ -126,5 +126,5 @@ async def query_page(
     if asked.after is not None:
         check_retained(stream, start)  # a search skips trimmed records
     if position is not None:
-        cursor = pack_cursor(stream.id, 0, digest, applied_index, position, moment)
+        cursor = encode_cursor(stream.id, 0, digest, applied_index, position, moment)
     return QueryPage(page.records, None if position is None else cursor, moment.high_watermark)

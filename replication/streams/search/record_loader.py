@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch, repacked
+from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch, without_compression
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.kafka import UNREADABLE, decompressed_size
 from cute_logger.storage.batches.record import StoredRecord
@@ -66,11 +66,11 @@ class RecordCache:
             aged = {
                 offset: each for offset in offsets if (each := old.pop((stream_id, offset), None))
             }
-            self.keep(stream_id, aged, swaps)
+            self.store(stream_id, aged, swaps)
             found |= aged
         return found
 
-    def keep(self, stream_id: int, records: Mapping[int, Sized | None], swaps: int) -> None:
+    def store(self, stream_id: int, records: Mapping[int, Sized | None], swaps: int) -> None:
         """Cache `records`, unless a compaction has cleared the cache since they were read."""
         for offset, each in records.items() if swaps == self._swaps else ():
             if each is None or each[1] > CACHE_BYTES >> 10 or (stream_id, offset) in self._young:
@@ -97,7 +97,7 @@ class KnownMatches:
         marks = self._marks.get(search)
         return {offset: marks[offset] for offset in offsets if offset in marks} if marks else {}
 
-    def keep(self, search: Hashable, marks: Mapping[int, int]) -> None:
+    def store(self, search: Hashable, marks: Mapping[int, int]) -> None:
         """Remember matches of `search`; if there is no room, forget all earlier ones."""
         if self._count + len(marks) > KNOWN_MAX:
             self._marks, self._count = {}, 0
@@ -153,7 +153,7 @@ class RecordLoader:
             if not batches:
                 raise unknown_stream(stream.name)
             await reader.run(partial(self._load_from_batch, batches[0], sorted(missing), first))
-        self._cache.keep(stream.id, self.records, swaps)
+        self._cache.store(stream.id, self.records, swaps)
 
     def load_from_file(self, offset: int) -> None:
         """Try to load one record, on the streams thread; on failure, `load` tries again later."""
@@ -183,7 +183,7 @@ class RecordLoader:
             if batch.codec == CODEC_KAFKA:
                 self._bytes_left -= decompressed_size(batch.body, BODY_BYTES_MAX)
             else:
-                batch = repacked(batch, batch.unpacked()) if batch.codec else batch
+                batch = without_compression(batch, batch.unpacked()) if batch.codec else batch
                 self._bytes_left -= batch.size
             records = batch.records_at(wanted, is_decodable=self._is_decodable)
         except CorruptBatch:

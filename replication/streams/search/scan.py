@@ -165,7 +165,7 @@ class Scan:
         self.page.scanned_bytes += size
         self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
         if marks and self._identity is not None:
-            self._known.keep(self._identity, marks)
+            self._known.store(self._identity, marks)
 
     async def _read_matches(self, start: int, end: int) -> Part:
         """Return the matches among the next records from `start` on, and where to continue."""

@@ -286,7 +286,7 @@ class Search(Scan):
 
         def job() -> tuple[int, FilterName | None]:
             for number, name in enumerate(rows):
-                found = self._files.filter_of(ref, name)
+                found = self._files.load_filter(ref, name)
                 if found is None or any(point in found for point in points):
                     return number, name if found is None else None
             return len(rows), None

@@ -13,7 +13,7 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import Items, find_matches
 from cute_logger.storage.indexes.tree_entries import Hit
 from cute_logger.storage.indexes.value_tree import BadIndex
-from cute_logger.storage.indexes.values import Value, source_of, text
+from cute_logger.storage.indexes.values import Value, parse_source, text_value
 
 from ...errors import BadSearch, NotReady, OffsetTrimmed, UnknownKey, unknown_index
 from ...model.types import AskedItems, RequestedTerm
@@ -24,9 +24,9 @@ from ...state.stream import Stream
 from ..indexes.files import KEY
 from ..indexes.filter_content import FilterContent
 from ..indexes.indexer import Indexer
-from ..indexes.tree_content import TreeContent, find_source
+from ..indexes.tree_content import TreeContent, value_extractor
 from .by_value import ValueSearch
-from .cursors import Cursor, pack_cursor, unpack_cursor
+from .cursors import Cursor, decode_cursor, encode_cursor
 from .parts import ON_LOOP_BYTES, FilterCounts, Page, Reader
 from .query import Query, Term
 from .record_loader import KnownMatches, RecordCache
@@ -43,7 +43,7 @@ NEWEST_S: Final = 10.0
 """Time limit for scanning a stream for a key's newest record."""
 _NEEDLE_BATCHES: Final = 8
 """Maximum number of newest batches that a condition byte-searches instead of decoding."""
-_KEYS: Final = source_of(KEY)
+_KEYS: Final = parse_source(KEY)
 _BTREE_KEY: Final = (BTREE, KEY)
 
 
@@ -86,8 +86,8 @@ class Searches:
 
         Raises UnknownIndex, UnknownStream, BadSearch, NotReady.
         """
-        definition = definition_of(stream, index, topic)
-        terms = Terms(asked, find_source(definition.on))
+        definition = index_definition(stream, index, topic)
+        terms = Terms(asked, value_extractor(definition.on))
         if definition.kind == BLOOM and terms.eq is None:
             raise BadSearch("eq: a bloom index supports only equality searches", field="eq")
         digest = asked.digest()
@@ -103,7 +103,7 @@ class Searches:
             position = await by_value.after(at.hit if at is not None else None)
         else:
             query = Query([[self._term(stream, definition, [terms.eq])]])
-            search = self.of(stream, query, page, identity)
+            search = self.build_search(stream, query, page, identity)
             if asked.is_descending:
                 position = await search.fill_descending(
                     0, min(at.offset, end) if at is not None else end
@@ -112,7 +112,7 @@ class Searches:
                 position = await search.fill_ascending(at.offset if at is not None else 0, end)
         if position is None:
             return page.records, None
-        next_cursor = pack_cursor(stream.id, definition.id, digest, applied_index, position)
+        next_cursor = encode_cursor(stream.id, definition.id, digest, applied_index, position)
         return page.records, next_cursor
 
     async def newest(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord:
@@ -137,10 +137,10 @@ class Searches:
         if as_of is not None:
             top = min(stream.next_offset, as_of + 1)
         while top is not None:
-            term = self._key_term(stream, [text(key)])
+            term = self._key_term(stream, [text_value(key)])
             if term.tree is None:
                 self._warn_of_scan(stream, 0, stream.next_offset)
-            search = self.of(stream, Query([[term]]), _single_record_page())
+            search = self.build_search(stream, Query([[term]]), _single_record_page())
             top = await search.fill_descending(0, top)
             if search.page.records:
                 return search.page.records[0]
@@ -187,7 +187,7 @@ class Searches:
         """
         at: int | None = self.skip_on_loop(stream, query, offsets)
         while at is not None and at < offsets.stop:
-            search = self.of(stream, query, _single_record_page())
+            search = self.build_search(stream, query, _single_record_page())
             start, at = at, await search.fill_ascending(at, offsets.stop)
             if search.page.records:
                 return search.page.records[0].offset
@@ -236,7 +236,9 @@ class Searches:
                 return matched.offsets[0] if matched.offsets else matched.rest.start
         return offsets.start
 
-    def of(self, stream: Stream, query: Query, page: Page, identity: Hashable = None) -> Search:
+    def build_search(
+        self, stream: Stream, query: Query, page: Page, identity: Hashable = None
+    ) -> Search:
         """Return a search that fills `page`; see `Scan` for `identity`."""
         files, shared = self._indexer.files, self._context()
         has_index = any(term.tree or term.filters for item in query.items for term in item)
@@ -275,16 +277,16 @@ class Searches:
     ) -> Term:
         if asked.index is None:
             self._warn_of_scan(stream, start, stream.next_offset)
-            return self._key_term(stream, [text(key) for key, _ in asked.values])
-        definition = definition_of(stream, asked.index, topic)
-        source = find_source(definition.on)
+            return self._key_term(stream, [text_value(key) for key, _ in asked.values])
+        definition = index_definition(stream, asked.index, topic)
+        source = value_extractor(definition.on)
         return self._term(stream, definition, [parse_term(*each, source) for each in asked.values])
 
-    def term_on(self, stream: Stream, on: str, values: list[Value]) -> Term:
+    def build_term(self, stream: Stream, on: str, values: list[Value]) -> Term:
         """Return a term for the source `on`, with the stream's best index on it, if any."""
         name = index_on(stream, on)
         if name is None:
-            return Term(find_source(on), values)
+            return Term(value_extractor(on), values)
         return self._term(stream, stream.indexes[name], values)
 
     def _term(self, stream: Stream, index: IndexDefinition, values: list[Value]) -> Term:
@@ -292,7 +294,7 @@ class Searches:
             self._indexer.tree(stream, index.id),
             self._indexer.filters(stream, index.id),
         )
-        return Term(find_source(index.on), values, tree, filters)
+        return Term(value_extractor(index.on), values, tree, filters)
 
     # ---- keys
 
@@ -310,8 +312,8 @@ class Searches:
             )
 
     def _key_search(self, stream: Stream, key: bytes, page: Page | None = None) -> Search:
-        query = Query([[self._key_term(stream, [text(key)])]])
-        return self.of(stream, query, page or _single_record_page())
+        query = Query([[self._key_term(stream, [text_value(key)])]])
+        return self.build_search(stream, query, page or _single_record_page())
 
     def _key_term(self, stream: Stream, keys: list[Value]) -> Term:
         tree = self._key_tree(stream)
@@ -340,14 +342,14 @@ class Searches:
         return self._indexer.key_filters(stream)
 
 
-def definition_of(stream: Stream, index: str, topic: Stream | None = None) -> IndexDefinition:
+def index_definition(stream: Stream, index: str, topic: Stream | None = None) -> IndexDefinition:
     """Return a secondary index's definition. Raises UnknownIndex.
 
     If `stream` is searched as a partition of `topic`, the name is that of an index of `topic`. The
     result is then the partition's equivalent index, or else that of `topic`, which means a scan.
     """
     if topic is not None and topic is not stream:
-        model = definition_of(topic, index)
+        model = index_definition(topic, index)
         same = (each for each in stream.indexes.values() if each.on == model.on)
         return next((each for each in same if each.kind in (BTREE, model.kind)), model)
     definition = stream.indexes.get(index)
@@ -390,7 +392,7 @@ def check_retained(stream: Stream, offset: int) -> None:
 
 def checked_cursor(text: str, stream: Stream, index_id: int, digest: bytes) -> Cursor:
     """Decode a cursor. Raises BadSearch unless it belongs to this stream, index and search."""
-    cursor = unpack_cursor(text)
+    cursor = decode_cursor(text)
     if cursor.stream_id != stream.id or cursor.index_id != index_id:
         raise BadSearch(
             "cursor: the stream or index has been recreated since it was issued", field="cursor"

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Row, StoredRecord
-from cute_logger.storage.indexes.members import cell_of, columns, is_member
+from cute_logger.storage.indexes.members import columns, is_member, to_cell
 from cute_logger.storage.indexes.values import TEXT, Source, Value
 
 _PIECE_BYTES: Final = 160 << 10
@@ -39,7 +39,7 @@ class Sieve:
         column_of = {member: number for number, member in enumerate(members)}
         self._items = [
             [
-                (column_of[term.source.member], {*map(cell_of, term.values)}, term.is_negated)
+                (column_of[term.source.member], {*map(to_cell, term.values)}, term.is_negated)
                 for term in item
                 if is_member(term.source)
             ]
@@ -77,8 +77,8 @@ class Sieve:
             in_all: Iterator[bool] | None = None
             for column, wanted, is_negated in item:
                 found: Iterator[bool] = map(wanted.__contains__, cells[column])
-                in_all = _combined(and_, in_all, map(not_, found) if is_negated else found)
-            in_any = _combined(or_, in_any, in_all or iter(()))
+                in_all = _combine(and_, in_all, map(not_, found) if is_negated else found)
+            in_any = _combine(or_, in_any, in_all or iter(()))
         return [*compress(numbers, in_any or ())]
 
     def records(
@@ -101,7 +101,7 @@ class Sieve:
         return needle if 3 * counts[needle] <= len(sample) or not self.is_exact else None
 
 
-def _combined(
+def _combine(
     operator: Callable[[bool, bool], bool], first: Iterator[bool] | None, second: Iterator[bool]
 ) -> Iterator[bool]:
     return second if first is None else map(operator, first, second)

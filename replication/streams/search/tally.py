@@ -14,7 +14,7 @@ from msgspec import UNSET
 from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, Batch
 from cute_logger.storage.batches.record import Row
 from cute_logger.storage.errors import CorruptBatch
-from cute_logger.storage.indexes.members import Cell, cell_of, columns, is_member
+from cute_logger.storage.indexes.members import Cell, columns, is_member, to_cell
 from cute_logger.storage.indexes.values import Source, Value
 
 from .parts import JOB_COST, VALUE_COST, Page, ScanResult, is_match
@@ -97,7 +97,7 @@ class CountingPage(Page):
             for bucket, row in zip(buckets, rows, strict=False):
                 values = self.by.values(batch.stored(0, row))
                 query.values_seen += len(values)
-                counts.update(zip(repeat(bucket), {*map(cell_of, values)} or (UNSET,)))
+                counts.update(zip(repeat(bucket), {*map(to_cell, values)} or (UNSET,)))
         added = zip(range(len(counts) - before), reversed(counts), strict=False)
         self.size += sum([_size_of(cell) for _, (_, cell) in added])
 

@@ -19,10 +19,10 @@ from cute_logger.storage.indexes.values import (
     TermType,
     Value,
     encode,
-    escaped,
+    escape_for_key,
     may_be_truncated,
     parse_literal,
-    text,
+    text_value,
 )
 
 from ...errors import BadSearch
@@ -86,7 +86,7 @@ class Terms:
         """Return the range `[low, high)` of tree keys that a range or prefix may accept."""
         assert self.eq is None
         if self._prefix is not None:
-            low = bytes([TEXT]) + escaped(self._prefix)
+            low = bytes([TEXT]) + escape_for_key(self._prefix)
             return low, _successor(low)
         low = encode(self._ge) if self._ge is not None else bytes([self._ranks.start])
         if self._lt is None:
@@ -94,7 +94,7 @@ class Terms:
         high = encode(self._lt)
         return low, high + _LAST if may_be_truncated(self._lt) else high
 
-    def accepted(self, values: Iterable[Value]) -> Iterator[Value]:
+    def matching_values(self, values: Iterable[Value]) -> Iterator[Value]:
         """Yield those of a record's values that match."""
         return (value for value in values if self._accept(value))
 
@@ -113,9 +113,9 @@ def parse_term(term: bytes, type_: TermType, source: Source) -> Value:
     if type_ == "auto":
         return source.parse(term)
     if type_ == "text":
-        return text(term)
+        return text_value(term)
     value = parse_literal(term)
-    if value == text(term):
+    if value == text_value(term):
         raise BadSearch(
             "type: expected the term to be a JSON number, string, true, false or null", field="type"
         )

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.indexes.time_blocks import BLOCK_BYTES, Block, SegmentBlocks, blocks_of
+from cute_logger.storage.indexes.time_blocks import BLOCK_BYTES, Block, SegmentBlocks, build_blocks
 
 from ...errors import OffsetTrimmed
 from ...runtime import clock
@@ -120,7 +120,7 @@ class TimeSkip:
             return
         self._left -= BLOCK_BYTES
         began = clock.now()
-        blocks = await self._reader.run(partial(self._indexer.files.blocks_of, content.ref, name))
+        blocks = await self._reader.run(partial(self._indexer.files.load_blocks, content.ref, name))
         self._spent_s += clock.now() - began
         if blocks is None:
             content.discard(name)
@@ -150,7 +150,7 @@ class TimeSkip:
             return []  # the caller's read finds out
         if not batches:
             return []
-        blocks, cost = await self._reader.run_cpu_bound(partial(blocks_of, batches))
+        blocks, cost = await self._reader.run_cpu_bound(partial(build_blocks, batches))
         self._left -= max(cost, BLOCK_BYTES)
         await self._reader.yield_to_writes()
         return blocks

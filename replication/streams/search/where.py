@@ -7,11 +7,11 @@ from functools import lru_cache
 
 from cute_logger.common.contains import Contains
 from cute_logger.common.where import Groups, source_named
-from cute_logger.storage.indexes.values import Value, text
+from cute_logger.storage.indexes.values import Value, text_value
 
 from ...model.partitions import base_stream_name
 from ...state.stream import Stream
-from ..indexes.tree_content import find_source
+from ..indexes.tree_content import value_extractor
 from .query import Query, Term
 
 
@@ -25,10 +25,10 @@ def sources_in(
 
 
 def _unindexed_term(on: str, values: list[Value]) -> Term:
-    return Term(find_source(on), values)
+    return Term(value_extractor(on), values)
 
 
-def terms_of(
+def build_items(
     where: Groups,
     sources: Mapping[str, str],
     term_of: Callable[[str, list[Value]], Term] = _unindexed_term,
@@ -37,9 +37,10 @@ def terms_of(
     items: list[list[Term]] = [[] for _ in where]
     for item, group in zip(items, where, strict=True):
         for name, spelled, is_negated in group:
-            source = find_source(on := sources[name])
+            source = value_extractor(on := sources[name])
             values = [
-                (text if is_text else source.parse)(each.encode()) for each, is_text in spelled
+                (text_value if is_text else source.parse)(each.encode())
+                for each, is_text in spelled
             ]
             item.append(
                 Term(source, values, is_negated=True) if is_negated else term_of(on, values)
@@ -52,6 +53,8 @@ def scan_filter(
     where: Groups | None, sources: tuple[tuple[str, str], ...], contains: Contains | None
 ) -> Query:
     """Return the filter of a read, which uses no index. Reads share it, and must not change it."""
-    query = Query([[]]) if where is None else Query(terms_of(where, dict(sources))).with_prefilter()
+    query = (
+        Query([[]]) if where is None else Query(build_items(where, dict(sources))).with_prefilter()
+    )
     query.contains = contains
     return query

@@ -23,7 +23,7 @@ from ...transport.fetcher import PIECE_BYTES, DiskJob, Fetcher, GiveUp, Pause, P
 from ..disk.local_extent import LocalExtent
 from ..disk.stream_files import StreamFiles
 from .source_choice import SourceChooser
-from .staging import BadSnapshot, Piece, Staging, plan
+from .staging import BadSnapshot, Piece, Staging, plan_pieces
 
 logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
 
@@ -219,7 +219,7 @@ class Catchup:
         if in_flight[0].data is None:
             if asked.peer == self._leader or self._neighbours is None:
                 raise GiveUp
-            self._neighbours.failed(asked.peer)
+            self._neighbours.record_failure(asked.peer)
             # All at once: one by one, each would cost a timeout and a round trip.
             for each in in_flight:
                 if each.asked.peer == asked.peer and each.data is None:
@@ -252,7 +252,7 @@ class Catchup:
             raise BadSnapshot(str(error)) from error
         rows = (row for row in map(decode_section, sections) if isinstance(row, StreamRow))
         local = self._stream_files.local_extents(wanted)
-        return plan(wanted, local, {row.id: row.chain for row in rows}), local
+        return plan_pieces(wanted, local, {row.id: row.chain for row in rows}), local
 
     def _run_or_give_up(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
         """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""

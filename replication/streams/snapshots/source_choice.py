@@ -60,5 +60,5 @@ class SourceChooser:
             self._progress = sum(fetched), now
         return None if now < self._progress[1] + PATIENCE_S else leader
 
-    def failed(self, peer: str) -> None:
+    def record_failure(self, peer: str) -> None:
         self._shunned_until[peer] = clock.now() + SHUN_S

@@ -238,7 +238,7 @@ class Staging:
         return piece.seam.bridge, due
 
 
-def plan(
+def plan_pieces(
     wanted: Mapping[int, LogState],
     local: Mapping[int, LocalExtent],
     digests: Mapping[int, bytes] | None = None,
@@ -287,7 +287,7 @@ def is_fetching(files: FileSystem, folder: DataFolder) -> bool:
     return files.exists(checkpoint.path_in(folder.path) + FETCHING)
 
 
-def keep_as_piece(files: FileSystem, folder: DataFolder, stream_id: int, path: str) -> None:
+def stage_as_piece(files: FileSystem, folder: DataFolder, stream_id: int, path: str) -> None:
     """Move an uncompacted segment file into an empty data folder as an already fetched piece.
 
     The next snapshot verifies it like any piece, and fetches only the rest.

@@ -51,7 +51,7 @@ PAGE_FAULT_SHARE = 0.01
 
 
 @contextmanager
-def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
+def simulated_time_and_randomness(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
     """Replace the clocks and sources of randomness by the simulation's own."""
     folders, pages = Random(f"folders {seed}"), Random(f"pages {seed}")
     replaced: list[tuple[Any, str, Any]] = [

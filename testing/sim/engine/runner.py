@@ -35,7 +35,7 @@ from .cluster import Cluster
 from .error_log import capture_errors
 from .faults.faults import Faults
 from .modes import MODES, Mode
-from .patching import gc_disabled, patched
+from .patching import gc_disabled, simulated_time_and_randomness
 from .site_failover import SiteFailover
 from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
@@ -81,7 +81,12 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
         listening = capture_errors(world)
-        with closing(simulation), patched(world.monotonic, seed), listening, gc_disabled():
+        with (
+            closing(simulation),
+            simulated_time_and_randomness(world.monotonic, seed),
+            listening,
+            gc_disabled(),
+        ):
             simulation.run()
     return simulation.result()
 
@@ -107,7 +112,7 @@ class Simulation:
         for node in world.nodes.values():
             node.start_after(world.rng.uniform(0.0, 0.3))
         clients = [*self._create_clients()]
-        self._begin(clients)
+        self._start_clients(clients)
         self._faults.begin()
         world.scheduler.run_until(world.mode.duration_s)
         for _ in range(LONGER_S):
@@ -162,7 +167,7 @@ class Simulation:
         if world.mode.readers:
             yield OrderReader(world, Random(f"order {seed}"))
 
-    def _begin(self, clients: list[Client]) -> None:
+    def _start_clients(self, clients: list[Client]) -> None:
         for client in clients:
             self._world.scheduler.after(self._world.rng.uniform(0.5, 1.5), client.begin)
 
@@ -193,7 +198,7 @@ class Simulation:
         """Start all nodes and the clients, which may have run before, and run for `seconds`."""
         for node in self._world.nodes.values():
             node.start_after(0.1)
-        self._begin(clients)
+        self._start_clients(clients)
         self._world.scheduler.run_until(self._world.scheduler.now + seconds)
 
     def _restore(self, clients: list[Client]) -> None:
@@ -303,12 +308,12 @@ class Simulation:
     def _has_enough_activity(self) -> bool:
         """Return whether anything was acknowledged and read: an idle run proves nothing."""
         has_read = self._world.checks.reads or not self._world.mode.readers
-        return bool(self._history.acked() and has_read)
+        return bool(self._history.acked_operations() and has_read)
 
     def _check_activity(self) -> None:
         checks = self._world.checks
         if not checks.violations and not self._has_enough_activity():
-            text = f"{len(self._history.acked())} acknowledged, {checks.reads} reads"
+            text = f"{len(self._history.acked_operations())} acknowledged, {checks.reads} reads"
             checks.violate("vacuous", text)
 
     def _check_keyed(self, node: SimNode, batches: dict[str, list[Batch]]) -> None:
@@ -383,7 +388,7 @@ class Simulation:
             lines=world.trace.lines(),
             virtual_s=world.scheduler.now,
             steps=world.scheduler.steps,
-            acked=len(self._history.acked()),
+            acked=len(self._history.acked_operations()),
             entries=checks.applied_max,
             terms=len(checks.leaders),
             reads=checks.reads,

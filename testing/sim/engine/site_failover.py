@@ -12,7 +12,7 @@ from functools import partial
 from itertools import count, product
 from random import Random
 
-from cute_logger.replication.api.writes import batch_of
+from cute_logger.replication.api.writes import build_append_command
 from cute_logger.replication.engine import fenced_folder, forced_recovery
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.model.types import Append
@@ -171,8 +171,8 @@ class SiteFailover:
     def _submit(self, node: SimNode) -> None:
         value = b"site %9d" % next(self._numbers) * 20
         append = Append(STREAM, encode_records([Record(value)]), 1, len(value))
-        on_outcome = partial(self._checks.appended, node, value)
-        node.submit(batch_of(append, node.wall_ms(), None), on_outcome)
+        on_outcome = partial(self._checks.on_appended, node, value)
+        node.submit(build_append_command(append, node.wall_ms(), None), on_outcome)
 
     def _add(self, cluster_id: str | None, nodes: list[SimNode], *, as_voter: bool) -> None:
         """Add the nodes one after the other, and wait until all have caught up."""

@@ -129,7 +129,7 @@ class WeakSet(weakref.WeakSet[Any]):
         return iter(sorted(super().__iter__(), key=_number_of))
 
 
-def _build_numbered(body: Any, name: str, /, *bases: Any, **options: Any) -> Any:
+def _install_class_numbering(body: Any, name: str, /, *bases: Any, **options: Any) -> Any:
     """Replace `__build_class__`: add `Numbered` as a base of classes that have no other base.
 
     A `__hash__` in the class itself would keep `dataclass` from adding its own.
@@ -155,4 +155,4 @@ def install() -> None:
     threading.Thread.__hash__ = _number_of  # type: ignore[method-assign,assignment]
     vars(weakref).update(WeakSet=WeakSet)
     os.environ["AIOKAFKA_NO_EXTENSIONS"] = "1"  # they read the real clock
-    vars(builtins).update(__build_class__=_build_numbered)
+    vars(builtins).update(__build_class__=_install_class_numbering)

@@ -77,7 +77,7 @@ def install() -> None:
     sys.meta_path.insert(0, _ImportBlocker)
 
 
-def block_unsimulated(imported: list[str]) -> None:
+def block_real_io(imported: list[str]) -> None:
     """Block real sockets and subprocesses from now on; append imported modules to `imported`."""
 
     def audit(event: str, args: tuple[Any, ...]) -> None:

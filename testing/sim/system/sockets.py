@@ -9,7 +9,7 @@ import socket
 from typing import Any, Final, NoReturn, Self
 
 from .kernel import kernel
-from .tcp import LOCALHOST, Address, Endpoint, State, address_of
+from .tcp import LOCALHOST, Address, Endpoint, State, resolve_host
 
 FIRST_DESCRIPTOR: Final = 1 << 24
 """The lowest file descriptor of a simulated socket, above all real descriptors."""
@@ -154,7 +154,7 @@ class Socket:
             endpoint.has_ended = True
             endpoint.changed.notify()
         if how != socket.SHUT_RD:
-            endpoint.shut()
+            endpoint.shutdown_write()
 
     def close(self) -> None:
         self._closed = True
@@ -268,7 +268,7 @@ def getaddrinfo(
 ) -> list[tuple[socket.AddressFamily, socket.SocketKind, int, str, Address]]:
     if family == socket.AF_INET6:
         raise socket.gaierror(socket.EAI_FAMILY, "ai_family not supported")
-    address = address_of(host.decode() if isinstance(host, bytes) else host or "")
+    address = resolve_host(host.decode() if isinstance(host, bytes) else host or "")
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, int(port or 0)))]
 
 
@@ -277,8 +277,8 @@ def install() -> None:
         socket=Socket,
         socketpair=socketpair,
         getaddrinfo=getaddrinfo,
-        gethostbyname=address_of,
-        gethostbyname_ex=lambda host: (host, [], [address_of(host)]),
+        gethostbyname=resolve_host,
+        gethostbyname_ex=lambda host: (host, [], [resolve_host(host)]),
         gethostname=lambda: kernel.process.machine.name,
         gethostbyaddr=lambda host: (host, [], [LOCALHOST]),
         getnameinfo=lambda address, flags: (address[0], str(address[1])),

@@ -47,7 +47,7 @@ def add_machine(name: str, address: str) -> Machine:
     return machine
 
 
-def address_of(host: str) -> str:
+def resolve_host(host: str) -> str:
     """Resolve a host name or address; raise NotSimulated if no simulated machine has it."""
     if host in ("", ANY, "localhost", LOCALHOST, "::", "::1"):
         return LOCALHOST
@@ -140,7 +140,7 @@ class Endpoint:
 
         On localhost, a port with no local listener reaches the machine that last listened on it.
         """
-        host, port = self.remote = address_of(address[0]), address[1]
+        host, port = self.remote = resolve_host(address[0]), address[1]
         if host != LOCALHOST:
             self._target = machines[host]
         elif (self._machine.name, port) not in _listeners:
@@ -178,7 +178,7 @@ class Endpoint:
                 other._notify()
         return data
 
-    def shut(self) -> None:
+    def shutdown_write(self) -> None:
         if not self.is_shut:
             self.is_shut = True
             self._emit(Flag.FIN)
@@ -193,7 +193,7 @@ class Endpoint:
         elif state == State.CONNECTING or (state == State.OPEN and self._sends_reset()):
             self._emit(Flag.RST)
         elif state == State.OPEN:
-            self.shut()
+            self.shutdown_write()
         self.received.clear()
         self._notify()
 

@@ -21,7 +21,7 @@ from cute_logger.node.kafka.protocol.errors import FENCED_MEMBER_EPOCH, UNKNOWN_
 
 from ..nodes import KAFKA_SESSION_S
 from . import kafka_clients, python_clients
-from .epoch_reader import RETRY_S, Ask, connected
+from .epoch_reader import RETRY_S, Ask, connect
 from .ledger import EVENTS, Ledger, Reader
 
 TOPICS: Final = (EVENTS, python_clients.COPIES, python_clients.DEAD_LETTERS, kafka_clients.COPIES)
@@ -73,7 +73,7 @@ class ConsumerProtocolGroup(Reader):
         """Find the leader and send it some heartbeats; return the topics that the member owns."""
         while True:
             with suppress(OSError, EOFError):
-                async with connected(self._ledger) as ask:
+                async with connect(self._ledger) as ask:
                     names = [{"name": name, "id": uuid.UUID(int=0)} for name in TOPICS]
                     topics = (await ask("Metadata", 12, topics=names, may_create=False))["topics"]
                     ids = {topic["name"]: topic["id"] for topic in topics if not topic["error"]}

@@ -15,7 +15,7 @@ from aiokafka.record.default_records import DefaultRecordBatch
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.node.kafka.broker import parse_host_port
-from cute_logger.node.kafka.protocol.envelope import bytes_of, parse_response
+from cute_logger.node.kafka.protocol.envelope import encode_request, parse_response
 from cute_logger.node.kafka.protocol.errors import (
     FENCED_LEADER_EPOCH,
     NOT_LEADER,
@@ -67,7 +67,7 @@ class EpochReader(Reader):
         while True:
             self._address = self._next_address()
             with suppress(OSError, EOFError):
-                async with connected(self._ledger, self._address) as ask:
+                async with connect(self._ledger, self._address) as ask:
                     await self._follow(ask)
             await asyncio.sleep(RETRY_S)
 
@@ -119,14 +119,14 @@ class EpochReader(Reader):
                 if record.offset >= self._offset:
                     self.record_delivery(record.offset, record.value, self._offset)
                     self._offset, self._epoch = record.offset + 1, epoch
-                    if self._ledger.current([record.value]):
+                    if self._ledger.current_values([record.value]):
                         known = self._epochs.setdefault(record.value, epoch)
                         assert known == epoch, f"{record.value!r} has epochs {known} and {epoch}"
             batches = batches[size:]
 
     async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
         await super().check(log, values)
-        current = self._ledger.current(values)
+        current = self._ledger.current_values(values)
         epochs = [self._epochs[value] for value in values if value in current]
         assert epochs == sorted(epochs), f"leader epochs go back: {epochs}"
 
@@ -167,7 +167,7 @@ class RackReader(EpochReader):
             return {"error": NOT_LEADER}
         # For a Fetch without a leader epoch, a follower has every acknowledged record.
         if not (reply["error"] or self._compares) and reply["high_watermark"] < end:
-            async with connected(self._ledger, self._address) as other:
+            async with connect(self._ledger, self._address) as other:
                 epochs = _epochs_in(await _metadata(other))
             assert not epochs or epochs != self._follows_in or self._ledger.is_replaced, (
                 f"a follower ends at {reply['high_watermark']}, after {end} was acknowledged"
@@ -184,14 +184,14 @@ async def _metadata(ask: Ask) -> Values:
 
 
 @asynccontextmanager
-async def connected(ledger: Ledger, address: tuple[str, int] | None = None) -> AsyncIterator[Ask]:
+async def connect(ledger: Ledger, address: tuple[str, int] | None = None) -> AsyncIterator[Ask]:
     """Connect to a node, by default a random one; yield a function that sends it a Kafka request.
 
     Raises OSError (also for a timeout) and EOFError.
     """
 
     async def ask(name: str, version: int, **fields: Any) -> Values:
-        writer.write(b"".join(bytes_of(_BY_NAME[name], version, "epochs", fields)))
+        writer.write(b"".join(encode_request(_BY_NAME[name], version, "epochs", fields)))
         async with asyncio.timeout(RESPONSE_S):
             data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
         return parse_response(_BY_NAME[name], version, data)

@@ -41,7 +41,7 @@ async def post(ledger: Ledger) -> None:
                 else:
                     is_refused &= response.get("side_effect") == "none"
                     if got.ok:
-                        ledger.appended(response["first_offset"], value, end)
+                        ledger.record_receipt(response["first_offset"], value, end)
                         await _read(
                             ledger, http, {"after": response["index"]}, response["last_offset"]
                         )
@@ -50,7 +50,7 @@ async def post(ledger: Ledger) -> None:
                     assert is_explained or ledger.is_replaced, response
                 await asyncio.sleep(RETRY_S)
             if is_refused:
-                ledger.refused(value)
+                ledger.record_refusal(value)
             await _read(ledger, http, {"consistency": "linearizable"}, ledger.end - 1)
 
 

@@ -46,7 +46,7 @@ async def produce(ledger: Ledger) -> None:
             receipt = await producer.send_and_wait(EVENTS, value)
         except OutOfOrderSequenceNumber as error:
             raise AssertionError(f"{value!r} is taken to be out of order") from error
-        ledger.appended(receipt.offset, value, end)
+        ledger.record_receipt(receipt.offset, value, end)
 
     async with AIOKafkaProducer(**_settings(ledger), enable_idempotence=True) as steady:
         async for _ in ledger.append_slots():
@@ -66,12 +66,12 @@ async def transact(ledger: Ledger) -> None:
             await producer.begin_transaction()
             for value in values:
                 if not commits:
-                    ledger.refused(value)
+                    ledger.record_refusal(value)
                 await producer.send_and_wait(EVENTS, value)
                 await asyncio.sleep(random.expovariate(1 / 0.2))
             await (producer.commit_transaction() if commits else producer.abort_transaction())
             for value in values if commits else ():
-                ledger.written(value)
+                ledger.record_written(value)
 
 
 class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types

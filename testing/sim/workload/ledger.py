@@ -66,7 +66,7 @@ class Ledger:
     def client(self) -> AsyncClient:
         return AsyncClient(self.urls, token=self.token)
 
-    def current(self, values: Iterable[bytes | None]) -> set[bytes]:
+    def current_values(self, values: Iterable[bytes | None]) -> set[bytes]:
         """Return the subset of `values` that were generated for the current cluster."""
         return {value for value in values if value and value.startswith(self._cluster_prefix)}
 
@@ -84,17 +84,17 @@ class Ledger:
         """Record that a receipt or a read showed `value` at `offset`."""
         assert offset is not None
         assert value is not None, f"a record without a value at {offset}"
-        if self.current([value]):
+        if self.current_values([value]):
             known = self._by_offset[self._cluster_prefix].setdefault(offset, value)
             assert known == value, f"{known!r} was at offset {offset}, and now {value!r} is"
 
-    def appended(self, offset: int, value: bytes, end_before: int) -> None:
+    def record_receipt(self, offset: int, value: bytes, end_before: int) -> None:
         """Record an append's receipt; `end_before` is the value of `end` when it began."""
-        if self.current([value]):
+        if self.current_values([value]):
             assert offset >= end_before, f"{value!r} got offset {offset}, after {end_before - 1}"
         self.record_offset(offset, value)
 
-    def written(self, value: bytes) -> None:
+    def record_written(self, value: bytes) -> None:
         """Record that `value` was acknowledged, without an offset."""
         self._written.add(value)
 
@@ -102,21 +102,24 @@ class Ledger:
         """Record that `values` form one transaction: either all or none must be written."""
         self._together.append(set(values))
 
-    def refused(self, value: bytes) -> None:
+    def record_refusal(self, value: bytes) -> None:
         """Record that `value` was refused, and is certainly not written."""
         self._refused.add(value)
 
     async def check(self, log: AsyncClient) -> list[bytes | None]:
         """Return the stream's values, after comparing them with all responses that clients got."""
-        told, written = dict(self._by_offset[self._cluster_prefix]), self.current(self._written)
+        told, written = (
+            dict(self._by_offset[self._cluster_prefix]),
+            self.current_values(self._written),
+        )
         values = await values_of(log, EVENTS)
         for offset, value in told.items():
             found = values[offset] if offset < len(values) else None
             assert found == value, f"{value!r} was at offset {offset}, and now {found!r} is"
-        twice = self.current(value for value in values if values.count(value) > 1)
+        twice = self.current_values(value for value in values if values.count(value) > 1)
         assert not twice, f"written twice: {twice}"
         assert written <= set(values), f"acknowledged but lost: {written - set(values)}"
-        refused = self._refused & self.current(values)
+        refused = self._refused & self.current_values(values)
         assert not refused, f"refused but written: {refused}"
         halves = [each for each in self._together if 0 < len(each & set(values)) < len(each)]
         assert not halves, f"a part of a transaction is written: {sorted(halves[0])}"
@@ -156,5 +159,5 @@ class Reader(ABC):
         self._got.add(value)
 
     async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
-        missing = self._ledger.current(values) - self._got
+        missing = self._ledger.current_values(values) - self._got
         assert not missing, f"{self._name} never got {sorted(missing)}"

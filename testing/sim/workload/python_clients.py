@@ -41,14 +41,14 @@ async def append(ledger: Ledger) -> None:
                     EVENTS, value, idempotency_key=key, if_offset=if_offset, timeout=timeout
                 )
             except Refused:
-                ledger.refused(value)
+                ledger.record_refusal(value)
             except OutcomeUnknown:
                 pass
             else:
-                ledger.appended(receipt.first_offset, value, end)
+                ledger.record_receipt(receipt.first_offset, value, end)
                 assert if_offset in (None, receipt.first_offset), f"{receipt} despite its condition"
                 own = await log.read(EVENTS, offset=receipt.first_offset, limit=1)
-                if ledger.current([value]):
+                if ledger.current_values([value]):
                     assert own, f"a session does not see its own {value!r}"
                     ledger.record_offset(own[0].offset, own[0].value)
 
@@ -65,11 +65,11 @@ async def send(ledger: Ledger) -> None:
                 try:
                     offset = await future
                 except Refused:
-                    ledger.refused(value)
+                    ledger.record_refusal(value)
                 except OutcomeUnknown:
                     pass
                 else:
-                    ledger.appended(offset, value, end)
+                    ledger.record_receipt(offset, value, end)
                     end = offset + 1
 
 
@@ -81,13 +81,15 @@ async def check_tokens(ledger: Ledger) -> None:
             token = await root.create_token(name, "write", streams=EVENTS, groups=name)
             async with AsyncClient(ledger.urls, token=token) as log:
                 end = ledger.end
-                ledger.appended((await log.produce(EVENTS, allowed)).first_offset, allowed, end)
+                ledger.record_receipt(
+                    (await log.produce(EVENTS, allowed)).first_offset, allowed, end
+                )
                 with suppress(Forbidden):
                     receipt = await log.produce(COPIES, b"forbidden")
                     raise AssertionError(f"a token for {EVENTS} has written {receipt}")
                 await root.revoke_token(name)
                 await asyncio.sleep(REVOKED_S)
-                ledger.refused(late)
+                ledger.record_refusal(late)
                 with suppress(Unauthenticated):
                     await log.produce(EVENTS, late)
 
@@ -167,5 +169,5 @@ class Workers(Reader):
         assert len(dead) == len(set(dead)), f"a dead letter is there twice: {dead}"
         innocent = [value for value in dead if not self._begun[value]]
         assert not innocent, f"dead letters that no worker began: {innocent}"
-        missing = self._ledger.current(values) - self._done - set(dead)
+        missing = self._ledger.current_values(values) - self._done - set(dead)
         assert not missing, f"jobs that are neither done nor dead letters: {missing}"

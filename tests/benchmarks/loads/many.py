@@ -22,7 +22,7 @@ from benchmarks.tools.processes import cpu_s_of, rss_mib_of
 from benchmarks.tools.systems import CuteSystem, cute_cluster, metrics_of
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient
-from cute_logger.node.kafka.protocol.envelope import bytes_of
+from cute_logger.node.kafka.protocol.envelope import encode_request
 from support.door import HELLO, PREAMBLE, RECEIPT, append, batch
 from support.kafka import BY_NAME, of
 from support.kafka import batch as kafka_batch
@@ -72,7 +72,7 @@ def _protocols() -> dict[str, Protocol]:
     )
     produce, topics = BY_NAME["Produce"], of("orders", records=[kafka_batch(VALUE)])
     fields = {"acks": -1, "timeout_ms": 30_000, "topics": topics}
-    kafka = b"".join(bytes_of(produce, produce.newest, "many", fields))
+    kafka = b"".join(encode_request(produce, produce.newest, "many", fields))
     return {
         "frames": Protocol(lambda _: PREAMBLE, lambda _: append(1, body), _is_frame),
         "HTTP": Protocol(lambda _: b"", lambda _: head.encode() + body, _is_http),

@@ -6,7 +6,7 @@ import os
 import time
 
 from benchmarks.tools.trial import Trial
-from cute_logger.testing.sim.campaign import played
+from cute_logger.testing.sim.campaign import play_seeds
 from cute_logger.testing.sim.plan import USUAL_FAULTS, Plan, Verdict
 from support.scenarios import EXAMPLES, write_examples
 
@@ -28,7 +28,7 @@ def simulation(trial: Trial, seeds: int = 300, again: int = 20, only: str = "") 
                 Plan(str(trial.folder.resolve() / name), USUAL_FAULTS, 15),
                 time.monotonic(),
             )
-            outcomes = list(played(plan, range(seeds), jobs))
+            outcomes = list(play_seeds(plan, range(seeds), jobs))
             figures = {"seeds a minute": 60 * seeds / (time.monotonic() - began)}
             failed = [each for each in outcomes if each.verdict is not Verdict.PASS]
             figures["failed"] = len(failed)
@@ -41,6 +41,6 @@ def simulation(trial: Trial, seeds: int = 300, again: int = 20, only: str = "") 
             if not cured and seeds >= FOUND_WITHIN:
                 is_soon = bool(failed) and failed[0].seed < FOUND_WITHIN
                 trial.expect(is_soon, f"{row} passes {FOUND_WITHIN} seeds")
-            for second in played(plan, range(min(again, seeds)), jobs):
+            for second in play_seeds(plan, range(min(again, seeds)), jobs):
                 is_same = second.trace == outcomes[second.seed].trace
                 trial.expect(is_same, f"{row}, seed {second.seed} went two ways")

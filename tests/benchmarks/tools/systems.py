@@ -1,4 +1,4 @@
-"""Three-node log systems on loopback, which benchmarks start and kill."""
+"""The systems under test: three-node clusters on loopback that benchmarks start and kill."""
 
 from __future__ import annotations
 

@@ -220,7 +220,7 @@ def _transact(value: Any) -> Transact:
             appends.append(_append(part))
     commits = [
         CommitOffset(each.group, each.stream, each.offset, each.lease, 1_000)
-        for each in tx._commits_of(given)
+        for each in tx._build_commits(given)
     ]
     return Transact(appends, commits, "k", bytes(16), 1_000)
 

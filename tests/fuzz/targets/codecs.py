@@ -6,8 +6,8 @@ from cute_logger.storage.batches.codec import (
     CODEC_LZ4,
     CODEC_NONE,
     CODEC_ZSTD,
-    pack,
-    unpack,
+    compress,
+    decompress,
 )
 from cute_logger.storage.errors import CorruptBatch
 from fuzz.choices import Choices, edited
@@ -27,18 +27,18 @@ def target(data: bytes) -> None:
             _check(codec, _MAGICS[codec] + choices.rest())
         case 2:
             plain = choices.binary(255) * choices.below(1 << 10)
-            used, packed = pack(codec, plain)
+            used, packed = compress(codec, plain)
             assert len(packed) <= len(plain)
             if len(plain) <= _BYTES_MAX:
-                assert unpack(used, packed, _BYTES_MAX) == plain
+                assert decompress(used, packed, _BYTES_MAX) == plain
             _check(codec, edited(bytes(packed), choices))
 
 
 def _check(codec: int, packed: bytes) -> None:
     try:
-        plain = bytes(unpack(codec, packed, _BYTES_MAX))
+        plain = bytes(decompress(codec, packed, _BYTES_MAX))
     except CorruptBatch:
         return
     assert len(plain) <= _BYTES_MAX
-    again, repacked = pack(codec, plain)
-    assert again == CODEC_NONE or unpack(again, repacked, len(plain)) == plain
+    again, repacked = compress(codec, plain)
+    assert again == CODEC_NONE or decompress(again, repacked, len(plain)) == plain

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cute_logger.storage.batches.batch import build_batch, repacked
+from cute_logger.storage.batches.batch import build_batch, without_compression
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.kafka import (
     UNREADABLE,
@@ -76,7 +76,7 @@ def _check(data: bytes) -> None:
     if UNREADABLE in records[0].headers:
         return
     assert picked == [records[sent.count // 2]]
-    ours = repacked(batch, batch.unpacked())
+    ours = without_compression(batch, batch.unpacked())
     again = b"".join(kafka_parts(ours))
     assert parse_kafka_batch(again).count == sent.count
     assert build_batch(bytes(8) + again[8:], codec=CODEC_KAFKA, **fields).records() == records

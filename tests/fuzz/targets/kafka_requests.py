@@ -8,7 +8,7 @@ from typing import Any
 from cute_logger.node.kafka.protocol.envelope import (
     SIZE,
     Request,
-    bytes_of,
+    encode_request,
     encode_response,
     parse_request,
     parse_response,
@@ -28,7 +28,7 @@ def target(data: bytes) -> None:
     message = choices.pick(_MESSAGES)
     version = message.oldest + choices.below(message.newest - message.oldest + 1)
     if choices.flag():
-        parts = bytes_of(message, version, choices.text(), _some(message.request, choices))
+        parts = encode_request(message, version, choices.text(), _some(message.request, choices))
         sent = b"".join(parts)[SIZE.size :]
         sent = edited(sent, choices) if choices.flag() else sent
     else:
@@ -58,7 +58,7 @@ def _check_request(request: Request) -> None:
     if request.message.key == API_VERSIONS and not request.fields:
         return
     fields = _as_written(request.fields)
-    parts = bytes_of(request.message, request.version, request.client, fields)
+    parts = encode_request(request.message, request.version, request.client, fields)
     again = parse_request(b"".join(parts)[SIZE.size :])
     assert _as_written(again.fields) == fields
 

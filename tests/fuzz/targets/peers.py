@@ -93,19 +93,19 @@ class _Inbox:
     def __init__(self) -> None:
         self.heard: list[Any] = []
 
-    def introduced(self, peer: str, hello: Hello) -> None:
+    def on_introduced(self, peer: str, hello: Hello) -> None:
         self.heard.append((peer, hello))
 
     def receive(self, peer: str, message: Message) -> None:
         self.heard.append((peer, message))
 
-    def connected(self, peer: str) -> None:
+    def on_connected(self, peer: str) -> None:
         self.heard.append(peer)
 
-    def disconnected(self, peer: str) -> None:
+    def on_disconnected(self, peer: str) -> None:
         pass
 
-    def still_receiving(self, peer: str) -> None:
+    def on_still_receiving(self, peer: str) -> None:
         pass
 
 

@@ -11,8 +11,8 @@ from cute_logger.replication.state.sections import (
     BadCheckpoint,
     Section,
     Snapshot,
+    decode_meta,
     log_states,
-    meta_of,
     restore,
 )
 from fuzz.choices import Choices, edited, packed, type_of
@@ -92,7 +92,7 @@ def _check(sections: list[bytes]) -> None:
     except BadCheckpoint:
         return
     assert log_states(sections) == logs
-    assert meta_of(sections) == Snapshot(machine).meta
+    assert decode_meta(sections) == Snapshot(machine).meta
     check_snapshot(machine)
     for name in list(machine.streams):
         append = AppendBatch(name, b"\x90", 1, 0, 5, None, None, (4, 2, 1), "k", bytes(16))

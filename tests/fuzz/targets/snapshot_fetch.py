@@ -16,7 +16,7 @@ from cute_logger.replication.raft.messages import (
     SnapshotOffer,
     SnapshotRead,
 )
-from cute_logger.replication.runtime.runtime import Jobs, WorkerThread, check
+from cute_logger.replication.runtime.runtime import Jobs, WorkerThread, raise_if_failed
 from cute_logger.replication.state.commands import CreateStream, encode_commands
 from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.streams.snapshots.catchup import Catchup
@@ -72,7 +72,7 @@ class _Thread:
         self,
         thread: WorkerThread,
         job: Callable[[], Any],
-        done: Callable[[Future[Any]], None] = check,
+        done: Callable[[Future[Any]], None] = raise_if_failed,
     ) -> None:
         self.waiting.append((job, done))
 

@@ -35,8 +35,7 @@ async def old(site: Site) -> Site:  # noqa: F811
 
 @asynccontextmanager
 async def taken_over(old: Site) -> AsyncIterator[Site]:
-    """Force a recovery on a copy of the running node's folder,
-    which looks like a crashed node's."""
+    """Copy the running node's folder, as a crash would leave it, and force-recover the copy."""
     config = node_config(old.folder / f"copy-{time.monotonic_ns()}")
     copy_running(Path(old.node.config.data), Path(config.data))
     forced_recovery.force(config.data, "n1", config.cluster, old.node.replica.status.cluster_id)

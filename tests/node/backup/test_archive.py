@@ -221,9 +221,9 @@ async def test_backup_that_contains_a_later_deletion_is_not_the_base(site: Site)
         await site.client.delete_stream("orders")
         await site.cute("create")
     name = catalog.manifest_names(site.location)[-1]
-    early = msgspec.structs.replace(catalog.load(site.location, name), timestamp=before)
+    early = msgspec.structs.replace(catalog.load_manifest(site.location, name), timestamp=before)
     site.location.remove(name)
-    catalog.save(site.location, early)
+    catalog.save_manifest(site.location, early)
     assert await site.count(f"--until={before}") == 1
 
 

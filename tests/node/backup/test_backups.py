@@ -20,7 +20,7 @@ from cute_logger.client.api.backups import BackupCalls
 from cute_logger.node.backup import catalog, create
 from cute_logger.node.backup.catalog import Backup, BadBackup
 from cute_logger.node.backup.contents import check
-from cute_logger.node.backup.location import Folder, InvalidLocation, ObjectStorage, location_at
+from cute_logger.node.backup.location import Folder, InvalidLocation, ObjectStorage, parse_location
 from cute_logger.node.backup.point_in_time import BackupRollForward, RestorePoint, backups_around
 from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.backup.restoring import build
@@ -43,7 +43,7 @@ def test_displayed_backup_location_has_no_password(who) -> None:
 
 @pytest.mark.parametrize("url", ["{}", "{}/", "file://{}", "FILE://localhost{}", " {} "])
 def test_backup_folder_is_shown_as_an_absolute_path(tmp_path, url) -> None:
-    assert location_at(url.format(tmp_path)).url == str(tmp_path)
+    assert parse_location(url.format(tmp_path)).url == str(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_backup_folder_is_shown_as_an_absolute_path(tmp_path, url) -> None:
 def test_invalid_backup_location_is_refused(tmp_path, monkeypatch, url, wanted) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(InvalidLocation, match=wanted):
-        location_at(url)
+        parse_location(url)
     assert not list(tmp_path.iterdir())
 
 
@@ -87,7 +87,7 @@ def checked(place: Folder) -> list[str]:
     reasons = []
     for name in catalog.manifest_names(place):
         try:
-            check(place, catalog.load(place, name), NO_PROGRESS, {})
+            check(place, catalog.load_manifest(place, name), NO_PROGRESS, {})
         except BadBackup as error:
             reasons.append(str(error))
     return reasons
@@ -275,10 +275,10 @@ async def test_segments_from_a_divergent_history_are_refused(
         for stream in sorted(pieces)[:2]
     )
     label = first.rpartition(".")[0]
-    mixed = catalog.write_named(place, label, place.read(second))
+    mixed = catalog.write_with_digest(place, label, place.read(second))
     names = [mixed if name == first else name for name in taken.pieces]
     taken.pieces[:] = names
-    catalog.save(place, taken)
+    catalog.save_manifest(place, taken)
     (reason,) = checked(place)
     assert mixed in reason
     assert "does not continue" in reason

@@ -55,9 +55,9 @@ async def check_restores_the_cluster(site: Site, *options: str) -> None:
 def drop_lineage(site: Site, ahead_ms: int = 0) -> None:
     """Rewrite the newest backup as if a release before 0.5.0 had made it."""
     name = max(catalog.backups_in(site.location), key=lambda each: each.number).name
-    backup = catalog.load(site.location, name)
+    backup = catalog.load_manifest(site.location, name)
     site.location.remove(name)
-    catalog.save(site.location, replace(backup, timestamp=backup.timestamp + ahead_ms))
+    catalog.save_manifest(site.location, replace(backup, timestamp=backup.timestamp + ahead_ms))
 
 
 @pytest.fixture
@@ -178,9 +178,9 @@ async def test_pieces_that_an_earlier_release_mixed_are_not_reused(saved: Site) 
     await append(saved, "kept", 4)
     await saved.cute("create")
     name = catalog.manifest_names(saved.location)[-1]
-    mixed = replace(catalog.load(saved.location, name), pieces=discarded.pieces)
+    mixed = replace(catalog.load_manifest(saved.location, name), pieces=discarded.pieces)
     saved.location.remove(name)
-    catalog.save(saved.location, mixed)
+    catalog.save_manifest(saved.location, mixed)
     assert "orders" in await saved.restore(f"--until={mixed.timestamp}", code=1)
     await saved.cute("create")
     await check_restores_the_cluster(saved)

@@ -98,7 +98,7 @@ async def test_marked_piece_that_only_an_earlier_backup_needs_is_repaired(filled
     await filled.cute("create")
     assert (
         name_of(filled, small)
-        not in catalog.load(filled.location, filled.archive().backups[-1].name).pieces
+        not in catalog.load_manifest(filled.location, filled.archive().backups[-1].name).pieces
     )
     flip(small, 50)
     await filled.cute("verify", code=1)
@@ -383,7 +383,7 @@ async def test_pruning_keeps_the_backup_before_a_damaged_oldest_one(filled: Site
     for _ in range(2):
         await filled.cute("create")
     files = filled.archive().backups
-    checkpoint = catalog.load(filled.location, files[1].name).checkpoint
+    checkpoint = catalog.load_manifest(filled.location, files[1].name).checkpoint
     flip(filled.path / (checkpoint if part == "checkpoint" else files[1].name), 20)
     with suppress(catalog.BadBackup):
         catalog.prune(filled.location, [filled.archive().cluster_id], 0, files[1].timestamp + 1)

@@ -287,8 +287,8 @@ async def test_deletion_by_pattern_is_undone_with_one_replay(
 ) -> None:
     async with site.following():
         await delete_chats(site, backup_after)
-    unpack, unpacked = restoring._unpack, []
-    monkeypatch.setattr(restoring, "_unpack", lambda *a: unpacked.append(a) or unpack(*a))
+    unpack, unpacked = restoring._restore_files, []
+    monkeypatch.setattr(restoring, "_restore_files", lambda *a: unpacked.append(a) or unpack(*a))
     done = await site.cute("restore-stream", "chat-*", "--json", *option)
     assert [(each["stream"], each["records"]) for each in done["streams"]] == [
         (name, 2) for name in CHATS
@@ -364,7 +364,7 @@ async def test_cluster_is_restored_to_before_a_deletion_by_pattern(
 
 def damage_newest(site: Site, part: str) -> None:
     earlier, newest = catalog.manifest_names(site.location)[-2:]
-    old, new = (catalog.load(site.location, name) for name in (earlier, newest))
+    old, new = (catalog.load_manifest(site.location, name) for name in (earlier, newest))
     stream = site.node.replica._engine.machine.streams["orders"].id
     (piece,) = (
         n for n in {*new.pieces} - {*old.pieces} if catalog.SegmentPiece.parse(n).stream == stream
@@ -484,7 +484,7 @@ async def test_restores_check_for_space_before_they_unpack(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as full:
-        full.setattr(restoring, "_unpack", fail)
+        full.setattr(restoring, "_restore_files", fail)
         assert "set TMPDIR" in await site.cute("restore-stream", "orders", code=1)
         small = {"tmp": 400_000, "restored-1": 1}
 

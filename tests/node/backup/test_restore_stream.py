@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.node.backup import restore_stream
-from cute_logger.node.backup.restore_stream import BATCH_BYTES, batches
+from cute_logger.node.backup.restore_stream import BATCH_BYTES, split_into_batches
 from cute_logger.storage.batches.record import StoredRecord
 from support.command import cute, cute_here
 
@@ -131,7 +131,7 @@ def test_restore_batches_fit_the_body_limit() -> None:
     """Nodes refuse larger bodies, so a large record is sent alone, and headers count too."""
     sizes = [10, BATCH_BYTES // 2, 10, 8 * BATCH_BYTES, 10]
     records = [StoredRecord(at, 0, None, b"", {"h": "x" * size}) for at, size in enumerate(sizes)]
-    found = [[record.offset for record in batch] for batch in batches(records)]
+    found = [[record.offset for record in batch] for batch in split_into_batches(records)]
     assert found == [[0, 1, 2], [3], [4]]
 
 

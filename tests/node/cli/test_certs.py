@@ -7,7 +7,7 @@ import stat
 from pathlib import Path
 
 from cute_logger.common.tls.certificates import Certificates
-from cute_logger.node.cli.certs.authority import write
+from cute_logger.node.cli.certs.authority import write_files
 from support.certificates import certified, files_of, settings_of
 from support.command import cute, cute_here
 from support.owners import OWNER, as_root, give_away, of_others
@@ -73,7 +73,7 @@ def test_renewed_key_is_unreadable_by_other_groups(tmp_path, monkeypatch) -> Non
         raise PermissionError
 
     monkeypatch.setattr(os, "chown", chown)
-    write(tmp_path, {key.name: b"new"})
+    write_files(tmp_path, {key.name: b"new"})
     assert (key.read_text(), stat.S_IMODE(key.stat().st_mode)) == ("new", 0o600)
 
 

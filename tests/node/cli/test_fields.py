@@ -8,7 +8,7 @@ import click
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.transfer.fields import Fields
+from cute_logger.node.cli.transfer.fields import FieldExtractor
 from support.command import cute, cute_here
 
 NOON = 1_769_860_800_000
@@ -27,7 +27,7 @@ FIELDS = ("--key-field", "id", "--time-field", "at")
 def test_fields_become_key_and_time(
     line: bytes, key: bytes | None, note: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fields = Fields("id", "at", is_rows=False)
+    fields = FieldExtractor("id", "at", is_rows=False)
     for number in (1, 2):
         assert fields.record_of(line, number) == Record(line, key, timestamp=NOON)
     told = capsys.readouterr().err
@@ -49,7 +49,7 @@ def test_fields_become_key_and_time(
 )
 def test_line_without_the_key_or_time_field_is_refused(line: bytes, reason: str) -> None:
     with pytest.raises(click.ClickException, match=reason):
-        Fields("id", "at", is_rows=False).record_of(line, 3)
+        FieldExtractor("id", "at", is_rows=False).record_of(line, 3)
 
 
 async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:

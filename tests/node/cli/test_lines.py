@@ -8,13 +8,13 @@ import click
 import pytest
 
 from cute_logger.node.cli import lines
-from cute_logger.node.cli.lines import lines_of
+from cute_logger.node.cli.lines import read_lines
 
 
 async def all_lines(file: Path) -> list[bytes]:
     descriptor = os.open(file, os.O_RDONLY)
     try:
-        return [line async for some in lines_of(descriptor) for line in some]
+        return [line async for some in read_lines(descriptor) for line in some]
     finally:
         os.close(descriptor)
 
@@ -48,7 +48,7 @@ async def test_lines_across_chunks_stay_whole(tmp_path: Path) -> None:
 async def test_line_is_yielded_while_the_pipe_is_still_open() -> None:
     reader, writer = os.pipe()
     os.write(writer, b"first\nsec")
-    stream = lines_of(reader)
+    stream = read_lines(reader)
     async with asyncio.timeout(60):
         assert await anext(stream) == [b"first"]
         os.write(writer, b"ond\n")

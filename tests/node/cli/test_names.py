@@ -8,7 +8,7 @@ import click
 import pytest
 
 from cute_logger.node.cli.main import GROUPS_OF_VERBS, cute
-from cute_logger.node.cli.produce_command import text_of
+from cute_logger.node.cli.produce_command import argument_text
 from support.command import cute as cute_command
 from support.command import cute_here
 from support.scripted_node import Plays, ScriptedNode
@@ -84,14 +84,14 @@ def test_arguments_that_are_not_files_become_a_record(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("orders.txt").write_text("a\n")
-    assert text_of("orders.txt", ()) is None
-    assert text_of("-", ()) is None
+    assert argument_text("orders.txt", ()) is None
+    assert argument_text("-", ()) is None
     assert capsys.readouterr().err == ""
-    assert text_of("hello", ("world",)) == "hello world"
+    assert argument_text("hello", ("world",)) == "hello world"
     assert "one record" in capsys.readouterr().err
     for wrong in (("order.txt",), ("orders.txt", "more.txt"), ("more", "orders.txt")):
         with pytest.raises(click.UsageError, match="cute produce"):
-            text_of(wrong[0], wrong[1:])
+            argument_text(wrong[0], wrong[1:])
 
 
 @pytest.mark.parametrize(
@@ -107,5 +107,5 @@ def test_text_that_resembles_a_file_name_is_a_record(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     first, *rest = words.split()
-    assert text_of(first, rest) == words
+    assert argument_text(first, rest) == words
     assert f"no file has this name, so sending it as one record: {words}" in capsys.readouterr().err

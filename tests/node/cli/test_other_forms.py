@@ -12,7 +12,7 @@ import pytest
 from cute_logger.client import Record
 from cute_logger.node.cli.transfer.format_detection import detect_format
 from cute_logger.node.cli.transfer.importing import parse_record
-from cute_logger.node.cli.transfer.rows import rows_of
+from cute_logger.node.cli.transfer.rows import open_rows
 
 NOON = 1_769_860_800_000
 
@@ -65,7 +65,7 @@ def test_suggested_command_converts_input_to_records(
         file.write(saved)
         file.seek(0)
         if form.is_rows:
-            with rows_of(file.fileno()) as rows:
+            with open_rows(file.fileno()) as rows:
                 made = os.read(rows, 1000)
         else:
             made = subprocess.check_output(["sh", "-c", form.program], stdin=file)

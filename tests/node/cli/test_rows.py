@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
-from cute_logger.node.cli.transfer.rows import rows_of
+from cute_logger.node.cli.transfer.rows import open_rows
 
 ROWS = 30_000
 """More rows than are read at a time."""
@@ -15,7 +15,7 @@ ROWS = 30_000
 
 def rows_in(folder: Path, saved: bytes) -> list[str]:
     (folder / "saved").write_bytes(saved)
-    with (folder / "saved").open("rb") as file, rows_of(file.fileno()) as rows:
+    with (folder / "saved").open("rb") as file, open_rows(file.fileno()) as rows:
         return open(rows, closefd=False).read().split("\n")[:-1]
 
 

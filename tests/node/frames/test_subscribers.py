@@ -12,7 +12,7 @@ import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient, Gap
-from cute_logger.client.protocol.batches import Cut, records_in
+from cute_logger.client.protocol.batches import Cut, decode_batches
 from support.door import HELLO, PROBLEM, DoorEnd, Frame, append, batch, door, frame
 
 FOLLOW, PAGE, CREDIT, UNFOLLOW = 5, 6, 7, 8
@@ -29,7 +29,7 @@ def page_of(came: Frame) -> tuple[dict[str, Any], list[bytes | None]]:
     size = struct.unpack_from("<H", came.payload)[0]
     head = msgpack.unpackb(came.payload[2 : 2 + size])
     cut = Cut(head["offset"], head["next_offset"], None, 1 << 30)
-    records, _ = records_in(came.payload[2 + size :], cut)
+    records, _ = decode_batches(came.payload[2 + size :], cut)
     return head, [record.value for record in records]
 
 

@@ -1,4 +1,4 @@
-"""History in an S3 server whose users have rights below one prefix only."""
+"""History export to an S3 server whose users can access only one prefix."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.backup.location import location_at
+from cute_logger.node.backup.location import parse_location
 from support.command import start_cute
 
 from ..backup.test_object_storage import DENIED, Guarded, storage  # noqa: F401
@@ -83,7 +83,7 @@ async def test_refused_write_and_missing_bucket_trim_nothing(
     assert (await bucket.trim())["trimmed"] == 1
     for name, value in bucket.variables.items():
         monkeypatch.setenv(name, value)
-    assert len(await asyncio.to_thread(location_at(bucket.path).files, "stream=logs")) == 1
+    assert len(await asyncio.to_thread(parse_location(bucket.path).files, "stream=logs")) == 1
 
 
 async def test_refused_deletion_trims_nothing_and_adds_no_duplicate(

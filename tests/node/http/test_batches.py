@@ -16,7 +16,7 @@ from crc32c import crc32c
 from cute_logger.client import AsyncClient
 from cute_logger.node.requests.writes import appends as sent_batch
 from cute_logger.storage import Batch, Record, build_batch, encode_records, parse_batch
-from cute_logger.storage.batches.codec import CODECS, pack
+from cute_logger.storage.batches.codec import CODECS, compress
 from cute_logger.storage.batches.compression import zstd
 
 RECORDS = "/v1/streams/orders/records"
@@ -41,7 +41,7 @@ async def orders(node):
 
 def sent(records: list[Record] = SOME, codec: str = "none", **fields: Any) -> bytes:
     """Return a batch as a client builds it."""
-    used, body = pack(CODECS[codec], encode_records(records))
+    used, body = compress(CODECS[codec], encode_records(records))
     newest = max((r.timestamp for r in records if r.timestamp is not None), default=0)
     rest = {"count": len(records), "base_offset": 0, "timestamp": 0, "max_timestamp": newest}
     return bytes(build_batch(body, codec=used, **(rest | fields)).data)
@@ -259,9 +259,9 @@ async def test_limits_apply_to_the_decompressed_batch_size(orders) -> None:
     large = sent([Record(bytes(2 << 20))], "zstd")
     problem = await orders.refused("POST", RECORDS, "record_too_large", data=large, headers=RAW)
     assert problem["limit_bytes"] == 1 << 20
-    for compress in (zstd().compress, lz4.frame.compress):
-        codec = 1 if compress is zstd().compress else 2
-        bomb = forged(codec=codec, count=1, span=1, body=compress(bytes(64 << 20)))
+    for compressor in (zstd().compress, lz4.frame.compress):
+        codec = 1 if compressor is zstd().compress else 2
+        bomb = forged(codec=codec, count=1, span=1, body=compressor(bytes(64 << 20)))
         problem = await orders.refused("POST", RECORDS, "batch_too_large", data=bomb, headers=RAW)
         assert problem["limit_bytes"] == 4 << 20
 

@@ -11,8 +11,8 @@ import aiohttp
 import pytest
 
 from cute_logger.client.protocol.batches import RecordRow, pack_rows
-from cute_logger.client.record import record_of
-from cute_logger.replication.model.types import Append, JobsWork, LeasedJobs
+from cute_logger.client.record import build_record
+from cute_logger.replication.model.types import Append, LeasedJobs, WorkerRequest
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 
@@ -333,11 +333,11 @@ async def test_the_time_of_a_job_may_be_spelled_like_other_headers(node) -> None
     later = "2099-01-31T12:00:00Z"
     rows = [RecordRow(None, b"x", {name: later}) for name in names]
     types = {"Content-Type": "application/vnd.cute.batch"}
-    batch = pack_rows([*rows, b"now"]).with_stamp()
+    batch = pack_rows([*rows, b"now"]).to_batch()
     await node.call("POST", "/v1/streams/jobs/records", status=200, data=batch, headers=types)
     assert values(await work(node, take=9)) == ["now"]
     for name in names:
-        assert record_of(b"x", headers={name: later}).headers == {name: "4073544000000"}
+        assert build_record(b"x", headers={name: later}).headers == {name: "4073544000000"}
         body = {"records": [{"value": "x", "headers": {name: "09:00"}}]}
         path = "/v1/streams/jobs/records"
         problem = await node.refused("POST", path, "invalid_request", json=body)
@@ -356,7 +356,7 @@ async def test_job_with_an_invalid_time_is_refused(node) -> None:
         problem = await node.refused("POST", path, "invalid_request", json=body)
         assert problem["field"] == "records[0].headers.cute-not-before"
         with pytest.raises(ValueError, match="cute-not-before"):
-            record_of(b"x", headers={"cute-not-before": wrong})
+            build_record(b"x", headers={"cute-not-before": wrong})
 
 
 async def test_batched_job_with_an_invalid_time_is_never_delivered(node) -> None:
@@ -364,7 +364,7 @@ async def test_batched_job_with_an_invalid_time_is_never_delivered(node) -> None
     await node.create("jobs")
     await node.create("dead")
     rows = [RecordRow(None, b"x", {"cute-not-before": wrong}) for wrong in NO_TIMES]
-    batch = pack_rows([*rows, b"now"]).with_stamp()
+    batch = pack_rows([*rows, b"now"]).to_batch()
     types = {"Content-Type": "application/vnd.cute.batch"}
     await node.call("POST", "/v1/streams/jobs/records", status=200, data=batch, headers=types)
     assert values(await work(node, take=9)) == ["now"]
@@ -473,11 +473,11 @@ async def test_continuously_waiting_workers_follow_a_group_rewind(jobs) -> None:
 async def test_a_record_that_comes_while_a_worker_asks_is_not_missed(node) -> None:
     await node.create("jobs")
     calls, body = node.replica, encode_records([Record(b"x")])
-    nothing = JobsWork("mailers", "jobs", "m", 1, 1000, [], [], [])
+    nothing = WorkerRequest("mailers", "jobs", "m", 1, 1000, [], [], [])
     for offset in range(3):  # both are in one entry, the worker's question first
         async with asyncio.timeout(60):
             taken, _ = await asyncio.gather(
-                calls.jobs.work(nothing, wait_s=60.0, timeout_s=30.0),
+                calls.jobs.report_and_take(nothing, wait_s=60.0, timeout_s=30.0),
                 calls.writes.append(Append("jobs", body, 1, len(body)), timeout_s=30.0),
             )
         assert taken.jobs == [(offset, 1)]

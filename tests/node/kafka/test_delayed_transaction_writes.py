@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cute_logger.node.kafka import replicated_transactions
-from cute_logger.node.kafka.protocol.errors import refusal_of
+from cute_logger.node.kafka.protocol.errors import to_refusal
 from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
 from cute_logger.replication.api.open_transactions import OpenTransactions
 from cute_logger.replication.errors import DiskFull, Refused, Throttled, TransactionEnded
@@ -68,7 +68,7 @@ class Leader:
         try:
             await self.transactions.hold(self.producer, sequence, append, 1)
         except Refused as error:
-            refusal = refusal_of(error)
+            refusal = to_refusal(error)
             with suppress(Throttled):  # then the leader remembers it
                 await self.transactions.refuse(self.producer, [(stream, sequence)], refusal, 1)
             return refusal.number
@@ -104,7 +104,7 @@ async def test_transaction_waits_while_others_use_the_whole_budget(leader: Leade
     held = leader.feed.machine.open_transactions
     others = (64 << 20) - 100 - held.size
     held.size += others
-    assert await leader.send(1) == refusal_of(DiskFull("")).number, (
+    assert await leader.send(1) == to_refusal(DiskFull("")).number, (
         "neither in memory nor on the disks"
     )
     held.size -= others

@@ -301,7 +301,7 @@ async def test_apply_validates_the_committer_of_a_negative_offset(
     assert await reader.commit(-2) == 0
 
     async def overtaken(_: str, claimed: Any) -> Any:
-        """Pass the check, as if the group metadata changed between this check and the commit."""
+        """Skip the membership check, as if the group changed between the check and the commit."""
         return claimed
 
     monkeypatch.setattr(node.server.broker.coordinator, "committer", overtaken)

@@ -262,7 +262,7 @@ async def test_damage_in_a_staging_stream_is_detected_and_reported(shop: Shop) -
     flip(await shop.side_file(), 200)
     problem = await shop.node.refused("GET", "/v1/streams/orders/records?offset=2", "not_ready")
     assert "orders at offset 2 are damaged" in problem["detail"]
-    assert [each.stream for each in shop.node.replica.status.damaged(9)] == [side.name]
+    assert [each.stream for each in shop.node.replica.status.damaged_ranges(9)] == [side.name]
 
 
 @pytest.mark.parametrize("is_settled", [False, True])

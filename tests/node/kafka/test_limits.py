@@ -9,7 +9,7 @@ import pytest
 
 from cute_logger.node.kafka.groups.coordinator import MEMBERS_BYTES_MAX
 from cute_logger.node.kafka.partitions import NO_ID
-from cute_logger.node.kafka.protocol.envelope import OTHERS_BYTES_MAX, bytes_of, parse_request
+from cute_logger.node.kafka.protocol.envelope import OTHERS_BYTES_MAX, encode_request, parse_request
 from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
@@ -188,6 +188,8 @@ def test_tagged_field_count_is_limited() -> None:
 
 
 def test_only_produce_requests_may_be_large() -> None:
-    sent = bytes_of(BY_NAME["ListGroups"], 4, "x" * 30_000, {"states": ["x" * OTHERS_BYTES_MAX]})
+    sent = encode_request(
+        BY_NAME["ListGroups"], 4, "x" * 30_000, {"states": ["x" * OTHERS_BYTES_MAX]}
+    )
     with pytest.raises(MalformedRequest, match="ListGroups request of"):
         parse_request(b"".join(sent)[4:])

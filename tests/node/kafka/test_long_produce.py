@@ -9,7 +9,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from cute_logger.node.kafka.long_produce import LongProduce
-from cute_logger.node.kafka.protocol.envelope import SIZE, bytes_of
+from cute_logger.node.kafka.protocol.envelope import SIZE, encode_request
 from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
 from cute_logger.node.kafka.receive_buffer import ReceiveBuffer
 from support.kafka import BY_NAME, batch, kafka, of
@@ -25,7 +25,7 @@ def topic(name: str, *batches: bytes) -> dict[str, Any]:
 def produce(topics: list[dict[str, Any]], version: int = 9) -> bytes:
     """Return a Produce request without its size prefix."""
     fields = {"acks": -1, "timeout_ms": 30_000, "topics": topics}
-    return b"".join(bytes_of(BY_NAME["Produce"], version, "test", fields))[SIZE.size :]
+    return b"".join(encode_request(BY_NAME["Produce"], version, "test", fields))[SIZE.size :]
 
 
 def cut(sent: bytes, step: int = MiB) -> list[tuple[str, bytes]]:
@@ -37,7 +37,7 @@ def cut(sent: bytes, step: int = MiB) -> list[tuple[str, bytes]]:
             size = whole.next_size(received) if size is None else size
             if size is None or (records := received.take(size)) is None:
                 break
-            size, topics = None, whole.request_of(records).fields["topics"]
+            size, topics = None, whole.build_request(records).fields["topics"]
             found += [(each["name"], each["partitions"][0]["records"]) for each in topics]
     assert (whole.is_read, whole.left, received.size) == (True, 0, 0)
     return found

@@ -11,7 +11,7 @@ from aiokafka import AIOKafkaConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from cute_logger.node.kafka.handlers import cluster
-from cute_logger.node.kafka.handlers.settings import config_of
+from cute_logger.node.kafka.handlers.settings import to_stream_config
 from cute_logger.node.kafka.partitions import NO_ID
 from cute_logger.node.kafka.protocol.errors import Refusal, controller_refusal_of
 from cute_logger.replication.errors import NoLeader
@@ -236,7 +236,7 @@ def settings_in(text: str) -> dict[str, str | None]:
 
 
 def test_topic_takes_all_of_kafkas_settings_at_their_defaults() -> None:
-    config = config_of(settings_in(KAFKA_DEFAULTS + "cleanup.policy=compact"), 3)
+    config = to_stream_config(settings_in(KAFKA_DEFAULTS + "cleanup.policy=compact"), 3)
     assert (config["cleanup.policy"], config["retention.ms"]) == ("compact", 604_800_000)
 
 
@@ -256,7 +256,7 @@ def test_topic_takes_all_of_kafkas_settings_at_their_defaults() -> None:
     ],
 )
 def test_topic_takes_a_kafka_setting_that_it_can_honor(setting: str) -> None:
-    assert config_of(settings_in(setting), 5)
+    assert to_stream_config(settings_in(setting), 5)
 
 
 @pytest.mark.parametrize(
@@ -265,4 +265,4 @@ def test_topic_takes_a_kafka_setting_that_it_can_honor(setting: str) -> None:
 )
 def test_topic_refuses_a_kafka_setting_that_it_cannot_honor(setting: str) -> None:
     with pytest.raises(Refusal, match=setting.replace("=", " is fixed at .*, got ")):
-        config_of(settings_in(setting), 5)
+        to_stream_config(settings_in(setting), 5)

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from cute_logger.node.http.responses import problem_response
-from cute_logger.node.requests.problems import TABLE, Problem, problem_of
+from cute_logger.node.requests.problems import TABLE, Problem, to_problem
 from cute_logger.replication import errors
 
 CONTRACT = {
@@ -90,7 +90,7 @@ def test_every_replication_error_has_a_row_that_agrees_with_it(kind) -> None:
 
 
 def test_a_replication_error_keeps_its_facts() -> None:
-    problem = problem_of(errors.ConditionFailed("no", actual=3), writes=True)
+    problem = to_problem(errors.ConditionFailed("no", actual=3), writes=True)
     assert (problem.code, problem.detail, problem.facts) == (
         "condition_failed",
         "no",
@@ -100,5 +100,5 @@ def test_a_replication_error_keeps_its_facts() -> None:
 
 @pytest.mark.parametrize(("writes", "code"), [(True, "outcome_unknown"), (False, "not_ready")])
 def test_unexpected_error_is_unknown_for_writes_and_refused_for_reads(writes, code) -> None:
-    assert problem_of(ZeroDivisionError("secret"), writes=writes).code == code
-    assert "secret" not in problem_of(ZeroDivisionError("secret"), writes=writes).detail
+    assert to_problem(ZeroDivisionError("secret"), writes=writes).code == code
+    assert "secret" not in to_problem(ZeroDivisionError("secret"), writes=writes).detail

@@ -42,7 +42,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "tombstones_below", lambda self, now_ms: self.next_offset)
 
 
-@mutation("a snapshot keeps what was compacted there", "install.plan", "snapshots")
+@mutation("a snapshot keeps what was compacted there", "staging.plan_pieces", "snapshots")
 def _(patch: pytest.MonkeyPatch) -> None:
     def sizes(state: LogState) -> dict[SegmentName, int]:
         return {SegmentName(base): size for base, size in state.segments}

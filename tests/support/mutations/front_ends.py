@@ -22,7 +22,7 @@ class Bug(NamedTuple):
 
 BUGS = {
     "a produce is sent again without its sequence": Bug(
-        "client.async_client:AsyncClient.produce", "with_stamp(stamp)", "with_stamp()", "appender"
+        "client.async_client:AsyncClient.produce", "to_batch(stamp)", "to_batch()", "appender"
     ),
     "a record counts as done when it is handed out": Bug(
         "client.consumer.consumer:Consumer.take",
@@ -71,7 +71,7 @@ BUGS = {
         "appender producer",
     ),
     "the receipts of a vector are sent in reverse order": Bug(
-        "replication.engine.batcher:AppendGroup.applied",
+        "replication.engine.batcher:AppendGroup.on_applied",
         "len(self.commands)])",
         "len(self.commands)][::-1])",
         "appender producer",

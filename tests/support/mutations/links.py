@@ -36,7 +36,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(batch_cache, "is_reference", lambda batch: False)
 
 
-@mutation("every link leads to the beginning of its side", "StreamFiles._read_referenced", "calm")
+@mutation(
+    "every link leads to the beginning of its side", "StreamFiles._read_referenced_batches", "calm"
+)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = stream_files.source_of
     patch.setattr(stream_files, "source_of", lambda reference: (original(reference)[0], 0))

@@ -176,14 +176,18 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ProducerTable, "dump", lambda self: [])
 
 
-@mutation("the checkpoint vouches for bytes that were not synced", "StreamFiles._capture", "power")
+@mutation(
+    "the checkpoint vouches for bytes that were not synced",
+    "StreamFiles._sync_for_checkpoint",
+    "power",
+)
 def captured_without_sync(patch: pytest.MonkeyPatch) -> None:
     def capture(self: StreamFiles, stream_id: int) -> None:
         if stream_id in self._uncaptured:
             self._uncaptured.remove(stream_id)
             self._captured[stream_id] = state_of(self._logs[stream_id])
 
-    patch.setattr(StreamFiles, "_capture", capture)
+    patch.setattr(StreamFiles, "_sync_for_checkpoint", capture)
 
 
 @mutation("replay begins an entry too early", "snapshot.restore", "crashes")
@@ -215,15 +219,18 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "an unknown outcome is called a refusal", "batcher.Entry.unknown", "network", is_rare=True
+    "an unknown outcome is called a refusal",
+    "batcher.Entry.on_unknown_outcome",
+    "network",
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    def unknown(self: ProposedEntry) -> None:
+    def on_unknown_outcome(self: ProposedEntry) -> None:
         self._on_end(self)
         for part in self._parts:
             part.resolve(NoLeader("not written"))
 
-    patch.setattr(ProposedEntry, "unknown", unknown)
+    patch.setattr(ProposedEntry, "on_unknown_outcome", on_unknown_outcome)
 
 
 @mutation("ReadIndex does not ask the others", "ReadGate.add", STALE_LEADERS)

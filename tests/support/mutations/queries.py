@@ -72,8 +72,10 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a commit drops entries that the tree does not have", "Newest.committed", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = UncommittedEntries.committed
-    patch.setattr(UncommittedEntries, "committed", lambda self, through: original(self, self.end))
+    original = UncommittedEntries.drop_committed
+    patch.setattr(
+        UncommittedEntries, "drop_committed", lambda self, through: original(self, self.end)
+    )
 
 
 @mutation("the indexer loses what a search has decoded", "Newest.take_added", DECISIONS)
@@ -100,6 +102,6 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("a record that was found is taken for another stream's", "RecordCache", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    get, keep = RecordCache.get, RecordCache.keep
+    get, keep = RecordCache.get, RecordCache.store
     patch.setattr(RecordCache, "get", lambda self, _, *rest: get(self, 0, *rest))
-    patch.setattr(RecordCache, "keep", lambda self, _, *rest: keep(self, 0, *rest))
+    patch.setattr(RecordCache, "store", lambda self, _, *rest: keep(self, 0, *rest))

@@ -55,7 +55,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
         self._stream_files.sync()
         return is_saved
 
-    patch.setattr(StreamFiles, "_capture", capture)
+    patch.setattr(StreamFiles, "_sync_for_checkpoint", capture)
     patch.setattr(Persistence, "_save", save)
 
 

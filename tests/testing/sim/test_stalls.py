@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cute_logger.testing.sim.campaign import played
+from cute_logger.testing.sim.campaign import play_seeds
 from cute_logger.testing.sim.plan import Plan
 from support.scenarios import assert_pass
 
@@ -15,7 +15,7 @@ def test_stall_warnings_do_not_change_a_seed(tmp_path, monkeypatch) -> None:
     outcomes, counts = [], []
     for threshold_s in ("0", "1000"):
         monkeypatch.setenv("STALL_S", threshold_s)
-        outcomes += played(plan, [0], 1)
+        outcomes += play_seeds(plan, [0], 1)
         assert_pass(outcomes)
         counts.append(int((tmp_path / "count").read_text()))
     assert counts[0] > counts[1] == 0

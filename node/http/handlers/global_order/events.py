@@ -21,7 +21,7 @@ from aiohttp import web
 from cute_logger.common.units import KiB
 from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.problems import Problem, invalid
-from cute_logger.node.requests.reads.log_pages import LogPage, Range, gaps_of, read_log_page
+from cute_logger.node.requests.reads.log_pages import LogPage, Range, find_gaps, read_log_page
 from cute_logger.node.requests.reads.log_query import LogQuery
 
 from ...request import Request
@@ -119,7 +119,7 @@ class LogEvents(StreamingRead):
         return False
 
     async def _send_gaps(self, wanted: Range) -> None:
-        gaps = await gaps_of(self._context, self.request.caller, self._query, wanted)
+        gaps = await find_gaps(self._context, self.request.caller, self._query, wanted)
         reported, self._reported = self._reported, {(gap.id, gap.through) for gap in gaps}
         await self._write_all(
             self._encode_event("gap", LogGap(*gap))
@@ -160,6 +160,6 @@ class LogEvents(StreamingRead):
             if page.within is None
             else None
         )
-        if events is None or await gaps_of(context, caller, self._query, wanted):
+        if events is None or await find_gaps(context, caller, self._query, wanted):
             return None
         return events, page.next

@@ -21,10 +21,10 @@ from cute_logger.node.requests.reads.freshness import (
 )
 from cute_logger.node.requests.reads.log_pages import (
     Range,
-    gaps_of,
-    range_of,
+    find_gaps,
     read_log_page,
-    streams_of,
+    readable_streams,
+    resolve_range,
 )
 from cute_logger.node.requests.reads.log_query import LogQuery
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
@@ -58,7 +58,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     )
     await _catch_up(request, query)
     await context.time_slices.take(request.slot.share, PAGE_US)
-    wanted = await range_of(context, request.caller, query)
+    wanted = await resolve_range(context, request.caller, query)
     if media_type is not None:
         return await follow_log(request, query, wanted, media_type)
     as_bodies = _prefers_bodies(request)
@@ -92,7 +92,7 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
         with long_poll(request):
             await wait_for_index(context, seen)
     try:
-        streams_of(context, request.caller, query)
+        readable_streams(context, request.caller, query)
     except NotReady:
         await catch_up_before_refusing(context)  # the feature level may have just been raised
     if reads.order.applied_index < (query.until_index or 0):
@@ -111,7 +111,7 @@ async def _page_or_wait(
     while True:
         page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
         try:
-            page.gaps = [] if is_new else await gaps_of(context, caller, query, wanted)
+            page.gaps = [] if is_new else await find_gaps(context, caller, query, wanted)
         except BaseException:
             context.responses.give_back(page.held_bytes)
             raise

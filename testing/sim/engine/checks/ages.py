@@ -46,7 +46,7 @@ class AgeChecks:
         if is_sure and ahead_ms > CLOCK_OFFSET_MAX_MS:
             self._violate("a stamp is ahead", f"{ahead_ms} ms, by {leader}")
 
-    def appended(self, command: AppendBatch, receipt: Receipt) -> None:
+    def on_appended(self, command: AppendBatch, receipt: Receipt) -> None:
         """Record a batch of `AGED_STREAM` when the first node applies it."""
         if command.stream == AGED_STREAM:
             sent_at = self._offered_at[command.digest]

@@ -38,7 +38,7 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch
-from cute_logger.storage.batches.codec import unpack
+from cute_logger.storage.batches.codec import decompress
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.filesystem import Buffer
 from cute_logger.storage.folder import checkpoint
@@ -133,7 +133,7 @@ class Checks:
     def check_timestamp(self, leader: str, wall_ms: int) -> None:
         self.ages.check_timestamp(leader, wall_ms)
 
-    def started(self, node_id: str) -> None:
+    def on_started(self, node_id: str) -> None:
         """Start tracking a node's new process, whose term must be at least its promised term."""
         is_sound = DAMAGE.isdisjoint(self._world.mode.faults)
         term = self.promised_terms.get(self._nodes[node_id].disk_id, 0) if is_sound else 0
@@ -170,7 +170,7 @@ class Checks:
                 text = f"{node_id} leads in term {term} without entry {index} of term {known}"
                 self.violate("incomplete leader", text)
 
-    def applied(
+    def on_applied(
         self,
         node_id: str,
         index: int,
@@ -205,7 +205,7 @@ class Checks:
         if command is not None:
             self._record_command(index, command, results, machine)
 
-    def membership_applied(self, node_id: str, index: int, config: Config) -> None:
+    def on_membership_applied(self, node_id: str, index: int, config: Config) -> None:
         """Check that all nodes apply the same membership at Raft index `index`."""
         if self._configs.setdefault(index, config) != config:
             self.violate("members differ", f"{node_id} has another list at {index}")
@@ -218,8 +218,8 @@ class Checks:
             tag = int(sent.__struct_config__.tag or 0)
             if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
                 self.violate("a command before its feature level", f"{sent!r} at {index}")
-            self.order.applied(sent, outcome)
-            item = self.groups.applied(index, sent, result)
+            self.order.on_applied(sent, outcome)
+            item = self.groups.on_applied(index, sent, result)
             if isinstance(item, AppendBatch):
                 self._record_body(item, result, machine)
             elif isinstance(item, TrimStream) and isinstance(result, int):
@@ -231,10 +231,10 @@ class Checks:
     def _record_body(self, command: AppendBatch, result: Any, machine: StateMachine) -> None:
         stream = machine.streams.get(command.stream)
         if isinstance(result, Receipt) and not result.duplicate and stream is not None:
-            plain = unpack(command.codec, command.body, BODY_BYTES_MAX)
+            plain = decompress(command.codec, command.body, BODY_BYTES_MAX)
             self._bodies[stream.id, result.first_offset] = command.body, plain
             self.keyed.record_batch(stream, command, result)
-            self.ages.appended(command, result)
+            self.ages.on_appended(command, result)
 
     def bodies_of(self, stream_id: int) -> Iterator[tuple[int, Buffer]]:
         """Yield the first offset and the unpacked body of every batch that was ever applied."""
@@ -253,7 +253,7 @@ class Checks:
                 text = f"{where}: stream {stream_id} at {batch.base_offset}"
                 self.violate("wrong bytes", text)
 
-    def acknowledged(self, receipt: Receipt) -> None:
+    def on_acknowledged(self, receipt: Receipt) -> None:
         """Record that a client received the receipt of an append."""
         end = self.acked_ends.get(receipt.stream, 0)
         self.acked_ends[receipt.stream] = max(end, receipt.last_offset + 1)

@@ -144,14 +144,14 @@ class GroupModel:
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
 
-    def applied(self, index: int, command: Command, result: Any) -> Command:
+    def on_applied(self, index: int, command: Command, result: Any) -> Command:
         """Check a command's result against the model, and return the command.
 
         For a Kafka commit, return the equivalent `Transact` command instead.
         """
         self._index = index
         if isinstance(command, KafkaCommand):
-            command = self.kafka.applied(command, result, self._log_ms or 0) or command
+            command = self.kafka.on_applied(command, result, self._log_ms or 0) or command
         self._check_result(command, result)
         return command
 
@@ -170,7 +170,7 @@ class GroupModel:
         elif isinstance(command, RegisterProducer) and isinstance(result, tuple):
             self._on_registered(*result)
         elif isinstance(command, MarkTransaction):
-            self._mark(command, result)
+            self._mark_transaction(command, result)
         elif isinstance(command, DeleteGroup):
             self._tick(command.timestamp)
             self._delete(command, result)
@@ -304,7 +304,7 @@ class GroupModel:
             if result.first_offset != self._ends[command.stream]:
                 self._violate("not where the stream ended", f"entry {self._index}: {result}")
             self._ends[command.stream] = result.last_offset + 1
-            self.jobs.appended(command)
+            self.jobs.on_appended(command)
 
     def _transact(self, command: Transact, result: Any) -> None:
         known = self._done.get(command.key) if command.key is not None else None
@@ -335,7 +335,7 @@ class GroupModel:
         self._epochs[producer] = epoch
         self._producer = max(self._producer, producer)
 
-    def _mark(self, command: MarkTransaction, result: Any) -> None:
+    def _mark_transaction(self, command: MarkTransaction, result: Any) -> None:
         opens = command.is_open
         state = TransactionState.OPEN if opens else TransactionState.ABORTED
         never = TransactionState.OPEN if opens else TransactionState.COMMITTED

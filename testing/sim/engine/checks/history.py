@@ -51,7 +51,7 @@ class History:
     def __init__(self) -> None:
         self.operations: list[Operation] = []
 
-    def acked(self) -> list[Operation]:
+    def acked_operations(self) -> list[Operation]:
         return [each for each in self.operations if each.outcome == Outcome.ACKED]
 
     def forget_since(self, moment: float) -> None:

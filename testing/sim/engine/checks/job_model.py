@@ -78,7 +78,7 @@ class JobModel:
         """The offset below which every record is done."""
         return min(self._open, default=self._read_to)
 
-    def appended(self, command: AppendBatch) -> None:
+    def on_appended(self, command: AppendBatch) -> None:
         if command.stream == STREAM:
             self._keys += [key for key, _, _, _ in decode_rows(command.body)]
 

@@ -111,7 +111,7 @@ class KafkaModel:
             result, [(each.stream, each.count) for each in held.appends.values()]
         )
 
-    def applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
+    def on_applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
         """Update the model with a command; return the transaction that it committed, if any."""
         if isinstance(command, PutGroup):
             self._group_metadata[command.name] = (

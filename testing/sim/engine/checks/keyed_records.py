@@ -15,7 +15,7 @@ from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.commands import AppendBatch
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.codec import unpack
+from cute_logger.storage.batches.codec import decompress
 from cute_logger.storage.batches.record import StoredRecord, decode_rows
 
 _BODY_BYTES_MAX = 1 << 20
@@ -31,11 +31,11 @@ class KeyedRecords:
 
     def record_batch(self, stream: Stream, item: AppendBatch, receipt: Receipt) -> None:
         """Record a batch of a compacted stream when the first node applies it."""
-        if not policy.compacts(stream.config):
+        if not policy.has_compact_policy(stream.config):
             return
         records = self._streams.setdefault(stream.id, {})
         newest = self._newest.setdefault(stream.id, {})
-        rows = decode_rows(unpack(item.codec, item.body, _BODY_BYTES_MAX))
+        rows = decode_rows(decompress(item.codec, item.body, _BODY_BYTES_MAX))
         for offset, (key, value, headers, own) in enumerate(rows, receipt.first_offset):
             stamp = receipt.timestamp if own is None else own
             records[offset] = StoredRecord(offset, stamp, key, value, headers or {})

@@ -33,7 +33,7 @@ class OrderModel:
         self._records: list[OrderedRecord] = []
         self._is_numbered = False
 
-    def applied(self, command: Command, result: Any) -> None:
+    def on_applied(self, command: Command, result: Any) -> None:
         if isinstance(command, RaiseLevel):
             self._is_numbered = result >= 6
         elif isinstance(command, CompactStream) and not self._is_numbered:

@@ -52,7 +52,7 @@ class SiteChecks(Checks):
         if core.is_leader and self._leaders.setdefault(term, node_id) != node_id:
             self.violate("two leaders", f"{self._leaders[term]} and {node_id} in {term}")
 
-    def applied(
+    def on_applied(
         self,
         node_id: str,
         index: int,
@@ -65,10 +65,10 @@ class SiteChecks(Checks):
         if self._entries.setdefault((machine.cluster_id, index), entry) != entry:
             self.violate("states differ", f"{node_id} applies another entry {index}")
 
-    def membership_applied(self, node_id: str, index: int, config: Config) -> None:
+    def on_membership_applied(self, node_id: str, index: int, config: Config) -> None:
         """Check nothing: the clusters differ in their members."""
 
-    def appended(self, node: SimNode, value: bytes, outcome: Any) -> None:
+    def on_appended(self, node: SimNode, value: bytes, outcome: Any) -> None:
         """Record an acknowledged append, and check that the acknowledging node is not fenced."""
         if isinstance(outcome, Receipt):
             if node.members.fenced_by is not None:

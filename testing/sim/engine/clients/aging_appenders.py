@@ -14,7 +14,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from ..checks.ages import AGED_STREAM
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import Caller, append_of
+from .callers import Caller, build_untracked_append
 
 PAUSES_S = (0.05, 0.05, 0.5, 5.0)
 
@@ -36,13 +36,15 @@ class AgingAppender(Caller):
 
     def _build_command(self, value: bytes, node: SimNode) -> Command:
         body = encode_records([Record(value)])
-        command = append_of(AGED_STREAM, body, len(value), node, key=f"aging {self._count}")
+        command = build_untracked_append(
+            AGED_STREAM, body, len(value), node, key=f"aging {self._count}"
+        )
         self.world.checks.ages.record_offer(command.digest)
         return command
 
     def _on_outcome(self, value: bytes, outcome: Any) -> None:
         if isinstance(outcome, Receipt):
-            self.world.checks.acknowledged(outcome)
-            self.later(self.rng.choice(PAUSES_S) * self.rng.random(), self.begin)
+            self.world.checks.on_acknowledged(outcome)
+            self.call_later(self.rng.choice(PAUSES_S) * self.rng.random(), self.begin)
         elif isinstance(outcome, OutcomeUnknown | Refused):
-            self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, value))
+            self.call_later(self.rng.uniform(0.01, 0.1), partial(self._attempt, value))

@@ -35,7 +35,7 @@ from cute_logger.replication.state.commands import (
     RegisterProducer,
     TrimStream,
 )
-from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, compress
 from cute_logger.storage.batches.record import Record, encode_records
 
 from ..checks.ages import AGED_STREAM, RETENTION_S
@@ -90,7 +90,7 @@ class Caller:
     def delay(self) -> float:
         return 0.0002 + self.rng.expovariate(1 / 0.0005)
 
-    def later(self, delay_s: float, step: Step) -> None:
+    def call_later(self, delay_s: float, step: Step) -> None:
         self.world.scheduler.after(delay_s, step)
 
     def call(self, make: Callable[[SimNode], Command], then: Then) -> None:
@@ -104,7 +104,7 @@ class Caller:
                 self._update_leader(outcome)
                 then(outcome)
 
-        self.later(self.delay(), partial(self._arrive, node, node.life, make, callback))
+        self.call_later(self.delay(), partial(self._arrive, node, node.life, make, callback))
 
     def create(self, name: str, config: dict[str, int | str | bool], then: Step) -> None:
         """Create a stream, retrying until that is acknowledged, and then call `then`."""
@@ -113,7 +113,7 @@ class Caller:
             if isinstance(outcome, tuple):
                 then()
             else:
-                self.later(0.1, partial(self.create, name, config, then))
+                self.call_later(0.1, partial(self.create, name, config, then))
 
         self.call(lambda node: CreateStream(name, config, node.wall_ms()), on_created)
 
@@ -124,7 +124,7 @@ class Caller:
             callback(Refused("the connection was refused"))
             return
         unknown = OutcomeUnknown("no answer")
-        self.later(TIMEOUT_S, partial(callback, unknown))
+        self.call_later(TIMEOUT_S, partial(callback, unknown))
         node.enter(partial(self._submit, node, make, callback), life)
 
     def _submit(self, node: SimNode, make: Callable[[SimNode], Command], callback: Then) -> None:
@@ -155,7 +155,7 @@ class Appender(Caller):
 
     def begin(self) -> None:
         if self._is_kafka and not supports_kafka(self.world.leader()):
-            self.later(0.1, self.begin)
+            self.call_later(0.1, self.begin)
         elif self._kind == "producer" and self._producer is None:
             self.call(self._register_command, self._on_registered)
         else:
@@ -169,7 +169,7 @@ class Appender(Caller):
             self._producer = outcome
             self._send_next()
         else:
-            self.later(0.1, self.begin)
+            self.call_later(0.1, self.begin)
 
     def _send_next(self) -> None:
         """Send the next append, or sometimes a burst of appends if their order is irrelevant."""
@@ -181,7 +181,7 @@ class Appender(Caller):
         def on_append_done() -> None:
             waiting[0] -= 1
             if not waiting[0]:
-                self.later(self.rng.expovariate(1 / self.world.mode.think_s), self._send_next)
+                self.call_later(self.rng.expovariate(1 / self.world.mode.think_s), self._send_next)
 
         for _ in range(burst):
             self._attempt(self._new_operation(), on_append_done)
@@ -216,9 +216,9 @@ class Appender(Caller):
 
     def _build_command(self, operation: Operation, node: SimNode) -> Command:
         if self._is_kafka:
-            return batch_of(operation, node.wall_ms(), CODEC_KAFKA)
+            return build_append(operation, node.wall_ms(), CODEC_KAFKA)
         wanted = (operation.number + operation.attempts) % 3 if self._compresses else CODEC_NONE
-        return batch_of(operation, node.wall_ms(), *pack(wanted, operation.body))
+        return build_append(operation, node.wall_ms(), *compress(wanted, operation.body))
 
     def _on_outcome(self, operation: Operation, then: Callable[[], None], outcome: Any) -> None:
         if operation.outcome == Outcome.ACKED and isinstance(outcome, DiskFull | RecordTooLarge):
@@ -227,7 +227,7 @@ class Appender(Caller):
         if isinstance(outcome, Receipt):
             self._on_acked(operation, outcome)
             if operation.is_retryable and self.rng.random() < AGAIN_SHARE:
-                self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, operation, then))
+                self.call_later(self.rng.uniform(0.0, 1.0), partial(self._attempt, operation, then))
                 return
         elif isinstance(outcome, OutcomeUnknown) and not operation.is_retryable:
             self._record_outcome(operation, Outcome.UNKNOWN)
@@ -243,7 +243,7 @@ class Appender(Caller):
                 self.world.checks.violate("refused for no reason", text)
             self._record_outcome(operation, Outcome.REFUSED)
         else:
-            self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, operation, then))
+            self.call_later(self.rng.uniform(0.01, 0.1), partial(self._attempt, operation, then))
             return
         then()
 
@@ -254,7 +254,7 @@ class Appender(Caller):
             self.world.checks.violate("another receipt for a repeat", text)
         if operation.outcome == Outcome.PENDING:
             self._record_outcome(operation, Outcome.ACKED)
-        self.world.checks.acknowledged(receipt)
+        self.world.checks.on_acknowledged(receipt)
 
     def _record_outcome(self, operation: Operation, outcome: Outcome) -> None:
         operation.outcome = outcome
@@ -289,7 +289,7 @@ class StreamOwner(Caller):
             elif isinstance(outcome, StreamExists):
                 self.world.checks.violate("refused for no reason", repr(outcome))
             else:
-                self.later(0.05, partial(self._create_all, names))
+                self.call_later(0.05, partial(self._create_all, names))
 
         self.call(partial(self._create_command, names[0]), on_created)
 
@@ -308,7 +308,7 @@ class StreamOwner(Caller):
     def _fill_command(self, name: str, node: SimNode) -> Command:
         value = self.rng.randbytes(20) * 20
         body = encode_records([Record(value, b"key %d" % self.rng.randrange(3))])
-        return append_of(name, body, len(value), node)
+        return build_untracked_append(name, body, len(value), node)
 
     def _next_step(self) -> None:
         if self.world.is_healing:
@@ -321,10 +321,10 @@ class StreamOwner(Caller):
         self.call(partial(make, name), self._on_step_done)
 
     def _on_step_done(self, outcome: Any) -> None:
-        self.later(self.rng.expovariate(1 / 0.2), self._next_step)
+        self.call_later(self.rng.expovariate(1 / 0.2), self._next_step)
 
 
-def append_of(
+def build_untracked_append(
     stream: str,
     body: bytes,
     record_bytes_max: int,
@@ -341,7 +341,7 @@ def append_of(
     )
 
 
-def batch_of(
+def build_append(
     operation: Operation, wall_ms: int, codec: int = CODEC_NONE, packed: bytes | None = None
 ) -> AppendBatch:
     """Return the append command for an `Operation`; `packed` is its compressed body, if any."""

@@ -16,7 +16,7 @@ from cute_logger.storage.batches.record import Record, decode_rows, encode_recor
 
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import AGAIN_SHARE, TIMEOUT_S, Caller, append_of
+from .callers import AGAIN_SHARE, TIMEOUT_S, Caller, build_untracked_append
 
 STREAM = "claims"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
@@ -53,7 +53,7 @@ class Claimer(Caller):
         self.create(STREAM, CONFIG, self._schedule_next)
 
     def _schedule_next(self) -> None:
-        self.later(self.rng.expovariate(1 / CLAIM_EVERY_S), self._claim)
+        self.call_later(self.rng.expovariate(1 / CLAIM_EVERY_S), self._claim)
 
     def _claim(self) -> None:
         if self.world.is_healing:
@@ -70,7 +70,7 @@ class Claimer(Caller):
 
     def _build_command(self, claim: Claim, node: SimNode) -> Command:
         body = encode_records([Record(claim.value, claim.key)])
-        return append_of(STREAM, body, 10, node, key=claim.once)
+        return build_untracked_append(STREAM, body, 10, node, key=claim.once)
 
     def _submit(
         self, node: SimNode, make: Callable[[SimNode], Command], callback: Callable[[Any], None]
@@ -113,7 +113,7 @@ class Claimer(Caller):
             self._seen[claim.key] = in_the_way
         elif claim.once is not None or not isinstance(outcome, OutcomeUnknown):
             if not self.world.is_healing:
-                self.later(0.05, partial(self._attempt, claim))
+                self.call_later(0.05, partial(self._attempt, claim))
             return
         self._schedule_next()
 

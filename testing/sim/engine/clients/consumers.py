@@ -27,7 +27,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import AGAIN_SHARE, PASSING_STREAMS, SHARED_STREAMS, Caller, batch_of, is_decided
+from .callers import AGAIN_SHARE, PASSING_STREAMS, SHARED_STREAMS, Caller, build_append, is_decided
 
 GROUPS = ("g", "h")
 TTLS_MS = (100, 500, 5_000)
@@ -83,7 +83,7 @@ class Consumer(Caller):
         (step,) = self.rng.choices(
             (self._acquire, self._commit_without_lease, self._delete_group), (12, 4, 1)
         )
-        self.later(pause_s, step)
+        self.call_later(pause_s, step)
 
     def _check_groups(self) -> None:
         """Check a random node's groups against the model."""
@@ -153,7 +153,7 @@ class Consumer(Caller):
         pauses_s = (0.0, 0.05, 0.3, 1.2 * work.ttl_ms / 1000)
         (pause_s,) = self.rng.choices(pauses_s, (3, 3, 2, 1))
         transacts = work.stream in SHARED_STREAMS and self.rng.random() < 0.4
-        self.later(pause_s, partial(self._transact if transacts else self._step, work))
+        self.call_later(pause_s, partial(self._transact if transacts else self._step, work))
 
     def _step(self, work: Work) -> None:
         offset = self._next_offset(work)
@@ -220,7 +220,7 @@ class Consumer(Caller):
                 return
             else:
                 again = partial(self._retry_until_decided, make, then)
-                self.later(self.rng.uniform(0.01, 0.1), again)
+                self.call_later(self.rng.uniform(0.01, 0.1), again)
 
         self.call(make, on_outcome)
 
@@ -247,7 +247,7 @@ class Consumer(Caller):
 
     def _build_command(self, whole: RetriedTransaction, node: SimNode) -> Transact:
         wall_ms, work = node.wall_ms(), whole.work
-        appends = [batch_of(operation, wall_ms) for operation in whole.operations]
+        appends = [build_append(operation, wall_ms) for operation in whole.operations]
         commits = [CommitOffset(work.group, work.stream, whole.offset, work.lease, wall_ms)]
         digest = transaction_digest(appends, commits)
         return Transact(appends, commits, whole.key, digest, wall_ms)
@@ -256,7 +256,7 @@ class Consumer(Caller):
         if isinstance(outcome, TransactionReceipt):
             self._on_transacted(whole, outcome)
             if whole.key is not None and self.rng.random() < AGAIN_SHARE:
-                self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, whole))
+                self.call_later(self.rng.uniform(0.0, 1.0), partial(self._attempt, whole))
                 return
             whole.work.offset = max(whole.work.offset, whole.offset)
             self._resume(whole.work)
@@ -270,7 +270,7 @@ class Consumer(Caller):
             self._record_outcome(whole, Outcome.UNKNOWN)
             self.begin()
         elif not self.world.is_healing:
-            self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, whole))
+            self.call_later(self.rng.uniform(0.01, 0.1), partial(self._attempt, whole))
 
     def _on_transacted(self, whole: RetriedTransaction, receipt: TransactionReceipt) -> None:
         first, whole.receipt = whole.receipt or receipt, receipt
@@ -279,7 +279,7 @@ class Consumer(Caller):
             self.world.checks.violate("another receipt for a repeat", text)
         for operation, part in zip(whole.operations, receipt.appends, strict=True):
             operation.receipt = part
-            self.world.checks.acknowledged(part)
+            self.world.checks.on_acknowledged(part)
         for commit in receipt.commits:
             self._check_commit(commit)
         self._record_outcome(whole, Outcome.ACKED)

@@ -41,7 +41,7 @@ from .callers import (
     SHARED_STREAMS,
     Caller,
     Then,
-    batch_of,
+    build_append,
     is_decided,
 )
 from .kafka_bodies import kafka_body, supports_kafka
@@ -82,11 +82,11 @@ class Copier(Caller):
                 self._on_registered,
             )
         elif not self.world.is_healing:
-            self.later(0.1, self.begin)
+            self.call_later(0.1, self.begin)
 
     def _on_registered(self, holder: Any) -> None:
         self._holder, self._sequences = holder, Counter()
-        self._send(self._rebalance_factory(), lambda _: self._next())
+        self._send(self._rebalance_factory(), lambda _: self._next_transaction())
 
     def _send(self, make: Make, then: Then) -> None:
         """Retry a command until its outcome is certain; sometimes resend it after success."""
@@ -97,7 +97,7 @@ class Copier(Caller):
         def on_outcome(outcome: Any) -> None:
             is_unsure = isinstance(outcome, Exception) and not is_decided(outcome)
             if is_unsure or (outcome is None and self.rng.random() < AGAIN_SHARE):
-                self.later(self.rng.uniform(0.01, 0.1), partial(self._send, make, then))
+                self.call_later(self.rng.uniform(0.01, 0.1), partial(self._send, make, then))
             else:
                 then(outcome)
 
@@ -110,7 +110,7 @@ class Copier(Caller):
         rows = {member: MemberRow(member, None, "", "", 1, 1, {"range": b""})}
         return partial(PutGroup, GROUP, GroupMetadata(self._generation, members=rows), None)
 
-    def _next(self) -> None:
+    def _next_transaction(self) -> None:
         rng, holder = self.rng, self._holder
         self._operations = [
             transactional_operation(self.world, rng, self._history)
@@ -129,7 +129,7 @@ class Copier(Caller):
             refusal = partial(RefuseParts, holder, [(stream, -1)], (3, ""), rng.random() < 0.5)
             steps.insert(rng.randrange(len(steps) + 1), refusal)
         steps.insert(0, partial(HoldOffsets, holder, []))  # the begin, as a leader may log it
-        self.later(
+        self.call_later(
             rng.expovariate(1 / self.world.mode.think_s), partial(self._next_step, steps, None)
         )
 
@@ -145,7 +145,9 @@ class Copier(Caller):
     def _batch_factory(self, operation: Operation) -> Make:
         holder, sequence = self._holder, self._sequences[operation.stream]
         self._sequences[operation.stream] += len(operation.values)
-        return lambda now: HoldBatch(holder, sequence, batch_of(operation, now, CODEC_KAFKA), now)
+        return lambda now: HoldBatch(
+            holder, sequence, build_append(operation, now, CODEC_KAFKA), now
+        )
 
     def _next_step(self, steps: list[Make], outcome: Any) -> None:
         if outcome is not None or (not steps and self.rng.random() < MISHAP_SHARE):
@@ -156,7 +158,7 @@ class Copier(Caller):
             is_silent = self.rng.random() < MISHAP_SHARE / 4
             commit = partial(EndTransaction, self._holder, True, False)
             pause_s = 1.2 * TRANSACTION_MS / 1000 if is_silent else 0
-            self.later(pause_s, partial(self._send, commit, self._on_committed))
+            self.call_later(pause_s, partial(self._send, commit, self._on_committed))
 
     def _on_committed(self, outcome: Any) -> None:
         if isinstance(outcome, TransactionReceipt):
@@ -164,10 +166,10 @@ class Copier(Caller):
             receipts = receipts_by_batch(outcome, sent).appends
             for operation, receipt in zip(self._operations, receipts, strict=False):
                 operation.receipt = receipt
-                self.world.checks.acknowledged(receipt)
+                self.world.checks.on_acknowledged(receipt)
         if isinstance(outcome, TransactionReceipt | None):
             self._record_outcome(Outcome.ACKED)
-            self._next()
+            self._next_transaction()
         else:
             self._abort()
 
@@ -176,7 +178,7 @@ class Copier(Caller):
             if isinstance(outcome, TransactionEnded):
                 self.world.checks.violate("a transaction ends twice", repr(outcome))
             self._record_outcome(Outcome.REFUSED)
-            self._send(self._rebalance_factory(), lambda _: self._next())
+            self._send(self._rebalance_factory(), lambda _: self._next_transaction())
 
         self._send(partial(EndTransaction, self._holder, False, True), on_aborted)
 

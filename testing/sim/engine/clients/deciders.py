@@ -24,7 +24,7 @@ from cute_logger.storage.batches.record import Record, decode_rows, encode_recor
 
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import AGAIN_SHARE, TIMEOUT_S, Caller, append_of
+from .callers import AGAIN_SHARE, TIMEOUT_S, Caller, build_untracked_append
 
 STREAM = "decided"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
@@ -74,7 +74,7 @@ class Decider(Caller):
     def _search_soon(self) -> None:
         # On a timer: a search never returns if its node dies.
         if not self.world.is_healing:
-            self.later(self.rng.expovariate(1 / DECIDE_EVERY_S), self._search_soon)
+            self.call_later(self.rng.expovariate(1 / DECIDE_EVERY_S), self._search_soon)
             node = self.world.nodes[self.rng.choice(self.world.node_ids)]
             node.enter(partial(self._search_node, node))
 
@@ -146,7 +146,7 @@ class Decider(Caller):
             after = max(-1, after - rng.randrange(LOOKED_BACK_MAX))
         decision = Decision(name, events, items, after, name if rng.random() < 0.5 else None)
         self._decisions[name.encode()] = decision
-        self.later(
+        self.call_later(
             rng.choice((0.0, 0.0, 0.3, 1.5)) * rng.random(), partial(self._attempt, decision)
         )
 
@@ -157,7 +157,7 @@ class Decider(Caller):
     def _build_command(self, decision: Decision, node: SimNode) -> Command:
         headers = [{"type": e["type"][0], "tags": json.dumps(e["tag"])} for e in decision.events]
         body = encode_records([Record(decision.name.encode(), None, each) for each in headers])
-        return append_of(STREAM, body, 50, node, count=len(headers), key=decision.once)
+        return build_untracked_append(STREAM, body, 50, node, count=len(headers), key=decision.once)
 
     def _submit(
         self, node: SimNode, make: Callable[[SimNode], Command], callback: Callable[[Any], None]
@@ -205,7 +205,7 @@ class Decider(Caller):
             if ([-1] if is_lost else newer[:1]) != [outcome.facts["actual"]]:
                 violate("a condition that holds was refused", f"{decision}: {outcome!r}, {newer}")
         elif decision.once is not None or not isinstance(outcome, OutcomeUnknown):
-            self.later(0.1, partial(self._attempt, decision))
+            self.call_later(0.1, partial(self._attempt, decision))
 
     def _matching_events(self, items: Items, after: int) -> Iterator[tuple[int, bytes | None]]:
         """Yield the offset and value of every event after `after` that was applied and matches."""

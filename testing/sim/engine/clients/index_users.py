@@ -35,12 +35,12 @@ from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.search.terms import SearchRequest, Terms
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from cute_logger.storage.batches.record import Record, StoredRecord, decode_rows, encode_records
-from cute_logger.storage.indexes.values import encode, source_of
+from cute_logger.storage.indexes.values import encode, parse_source
 
 from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.process import Process
-from .callers import Caller, append_of
+from .callers import Caller, build_untracked_append
 from .kafka_bodies import kafka_body, supports_kafka
 
 STREAM = "indexed"
@@ -85,7 +85,7 @@ class IndexUser(Caller):
             self.call(make, self._on_written)
 
     def _on_written(self, outcome: Any) -> None:
-        self.later(self.rng.expovariate(1 / WRITE_EVERY_S), self._write)
+        self.call_later(self.rng.expovariate(1 / WRITE_EVERY_S), self._write)
 
     def _create_command(self, node: SimNode) -> Command:
         return CreateStream(STREAM, CONFIG, node.wall_ms())
@@ -107,7 +107,7 @@ class IndexUser(Caller):
         codec, body = CODEC_NONE, encode_records(records)
         if self.rng.random() < 0.5 and supports_kafka(node):
             codec, body = CODEC_KAFKA, kafka_body(records)
-        return append_of(STREAM, body, 200, node, count=len(records), codec=codec)
+        return build_untracked_append(STREAM, body, 200, node, count=len(records), codec=codec)
 
     def _random_record(self) -> Record:
         rng = self.rng
@@ -203,13 +203,13 @@ class Searcher:
         end: int,
         found: list[StoredRecord],
     ) -> None:
-        terms = Terms(asked, source_of(on))
+        terms = Terms(asked, parse_source(on))
         first = max if asked.is_descending else min
         written = {record.offset: record for record in self._committed_records(stream)}
         text = f"{node.id}: {asked} on {on} of stream {stream.id} to {end}"
         places = []
         for record in found:
-            values = list(terms.accepted(terms.source.values(record)))
+            values = list(terms.matching_values(terms.source.values(record)))
             is_it = written.get(record.offset) == msgspec.structs.replace(record, timestamp=0)
             if not is_it or not values:
                 self._world.checks.violate("wrong search", f"{text} finds {record}")
@@ -220,7 +220,7 @@ class Searcher:
         offsets = {record.offset for record in found}
         for record in written.values():
             is_due = stream.log_start_offset <= record.offset < end
-            is_match = any(terms.accepted(terms.source.values(record)))
+            is_match = any(terms.matching_values(terms.source.values(record)))
             if is_match and is_due and record.offset not in offsets:
                 self._world.checks.violate("search misses", f"{text} lacks {record.offset}")
                 return

@@ -11,7 +11,7 @@ import xxhash
 from cute_logger.replication.errors import OutcomeUnknown, Refused
 from cute_logger.replication.model.types import Receipt
 from cute_logger.replication.state.commands import AppendBatch, Command
-from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, compress
 from cute_logger.storage.batches.record import Record, encode_records
 
 from ..cluster import Cluster
@@ -64,7 +64,7 @@ class KeyedAppender(Caller):
         if codec == CODEC_KAFKA and supports_kafka(node):
             packed = kafka_body(records)
         else:
-            codec, packed = pack(CODEC_NONE if codec == CODEC_KAFKA else codec, body)
+            codec, packed = compress(CODEC_NONE if codec == CODEC_KAFKA else codec, body)
         stamps = [record.timestamp for record in records if record.timestamp is not None]
         return AppendBatch(
             KEYED_STREAM,
@@ -82,8 +82,8 @@ class KeyedAppender(Caller):
 
     def _on_outcome(self, records: list[Record], key: str, codec: int, outcome: Any) -> None:
         if isinstance(outcome, Receipt):
-            self.world.checks.acknowledged(outcome)
-            self.later(self.rng.expovariate(1 / THINK_S), self.begin)
+            self.world.checks.on_acknowledged(outcome)
+            self.call_later(self.rng.expovariate(1 / THINK_S), self.begin)
         elif isinstance(outcome, OutcomeUnknown | Refused):
             delay_s = self.rng.uniform(0.01, 0.1)
-            self.later(delay_s, partial(self._attempt, records, key, codec))
+            self.call_later(delay_s, partial(self._attempt, records, key, codec))

@@ -33,7 +33,7 @@ class Operator(Caller):
     def _set_limit(self, limit_bytes: int) -> None:
         if self._stream not in self.world.checks.created:
             # Its creator may still retry, and would be refused if the settings differed.
-            self.later(0.1, partial(self._set_limit, limit_bytes))
+            self.call_later(0.1, partial(self._set_limit, limit_bytes))
             return
         self.call(partial(self._alter_command, limit_bytes), partial(self._on_altered, limit_bytes))
 
@@ -42,8 +42,8 @@ class Operator(Caller):
 
     def _on_altered(self, limit_bytes: int, outcome: Any) -> None:
         if isinstance(outcome, Exception):
-            self.later(0.1, partial(self._set_limit, limit_bytes))
+            self.call_later(0.1, partial(self._set_limit, limit_bytes))
         elif limit_bytes != RECORD_BYTES_MAX:
-            self.later(self.rng.uniform(0.1, 1.5), partial(self._set_limit, RECORD_BYTES_MAX))
+            self.call_later(self.rng.uniform(0.1, 1.5), partial(self._set_limit, RECORD_BYTES_MAX))
         else:
-            self.later(self.rng.expovariate(1 / EVERY_S), self.begin)
+            self.call_later(self.rng.expovariate(1 / EVERY_S), self.begin)

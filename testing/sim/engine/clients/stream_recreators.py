@@ -50,14 +50,14 @@ class StreamRecreator(Caller):
         self._made += 1
         self._values = []
         self._retry_until_decided(
-            lambda node: CreateStream(STREAM, CONFIG, node.wall_ms()), self._next
+            lambda node: CreateStream(STREAM, CONFIG, node.wall_ms()), self._next_step
         )
 
-    def _next(self, outcome: Any = None) -> None:
+    def _next_step(self, outcome: Any = None) -> None:
         if not self.world.is_healing:
             steps = (self._append, self._read, self._delete)
             (step,) = self.rng.choices(steps, (6, 4, 1))
-            self.later(self.rng.expovariate(1 / THINK_S), step)
+            self.call_later(self.rng.expovariate(1 / THINK_S), step)
 
     def _retry_until_decided(
         self, make: Callable[[SimNode], Command], then: Callable[[Any], None]
@@ -68,7 +68,7 @@ class StreamRecreator(Caller):
             if isinstance(outcome, OutcomeUnknown) or (
                 isinstance(outcome, ReplicationError) and not is_decided(outcome)
             ):
-                self.later(
+                self.call_later(
                     self.rng.uniform(0.01, 0.1), partial(self._retry_until_decided, make, then)
                 )
             else:
@@ -93,7 +93,7 @@ class StreamRecreator(Caller):
             text = f"{value!r} should be at {len(self._values)}: {outcome!r}"
             self.world.checks.violate("another stream's answer", text)
         self._values.append(value)
-        self._next()
+        self._next_step()
 
     def _delete(self) -> None:
         def on_deleted(outcome: Any) -> None:
@@ -108,13 +108,13 @@ class StreamRecreator(Caller):
 
         The client's next step starts at once, or else when the read ends or times out.
         """
-        going_on = [self._next]
+        going_on = [self._next_step]
 
         def resume_once() -> None:
             if going_on:
                 going_on.pop()()
 
-        self.later(self.rng.choice((0.0, PATIENCE_S)), resume_once)
+        self.call_later(self.rng.choice((0.0, PATIENCE_S)), resume_once)
         node = self.world.nodes[self.rng.choice(self.world.node_ids)]
         node.enter(lambda: node.run(self._compare(node, resume_once)))
 

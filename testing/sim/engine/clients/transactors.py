@@ -26,7 +26,7 @@ from cute_logger.storage.batches.record import Record
 from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, batch_of, is_decided
+from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, build_append, is_decided
 from .kafka_bodies import kafka_body, supports_kafka
 
 FENCED_SHARE = 0.1
@@ -47,18 +47,18 @@ class Transactor(Caller):
         if supports_kafka(self.world.leader()):
             self.call(_register_command, self._on_registered)
         else:
-            self.later(0.1, self.begin)
+            self.call_later(0.1, self.begin)
 
     def _on_registered(self, outcome: Any) -> None:
         if isinstance(outcome, tuple):
             self._holder = outcome
             self._schedule_next()
         else:
-            self.later(0.1, self.begin)
+            self.call_later(0.1, self.begin)
 
     def _schedule_next(self) -> None:
         think_s = self.rng.expovariate(1 / self.world.mode.think_s)
-        self.later(think_s, partial(self._mark_transaction, True, self._on_opened))
+        self.call_later(think_s, partial(self._mark_transaction, True, self._on_opened))
 
     def _mark_transaction(self, is_open: bool, then: Any) -> None:
         if not self.world.is_healing:
@@ -99,7 +99,7 @@ class Transactor(Caller):
         if isinstance(outcome, TransactionReceipt):
             for operation, receipt in zip(operations, outcome.appends, strict=True):
                 operation.receipt = receipt
-                self.world.checks.acknowledged(receipt)
+                self.world.checks.on_acknowledged(receipt)
             if self.rng.random() < AGAIN_SHARE:
                 self._commit(operations, holder)
             else:
@@ -112,7 +112,7 @@ class Transactor(Caller):
         elif is_decided(outcome) or self.rng.random() < 0.5:
             self._give_up(operations, holder)
         elif not self.world.is_healing:
-            self.later(self.rng.uniform(0.01, 0.1), partial(self._commit, operations, holder))
+            self.call_later(self.rng.uniform(0.01, 0.1), partial(self._commit, operations, holder))
 
     def _give_up(self, operations: list[Operation], holder: Holder) -> None:
         def on_outcome(outcome: Any) -> None:
@@ -123,7 +123,7 @@ class Transactor(Caller):
             elif is_decided(outcome):
                 self._record_outcome(operations, Outcome.UNKNOWN)
             elif not self.world.is_healing:
-                self.later(0.05, partial(self._give_up, operations, holder))
+                self.call_later(0.05, partial(self._give_up, operations, holder))
 
         self.call(lambda node: MarkTransaction(holder, False, node.wall_ms()), on_outcome)
 
@@ -151,7 +151,7 @@ def _register_command(node: SimNode) -> Command:
 
 def _commit_command(operations: list[Operation], holder: Holder, node: SimNode) -> Command:
     wall_ms = node.wall_ms()
-    appends = [batch_of(operation, wall_ms, CODEC_KAFKA) for operation in operations]
+    appends = [build_append(operation, wall_ms, CODEC_KAFKA) for operation in operations]
     digest = transaction_digest(appends, [])
     return Transact(appends, [], None, digest, wall_ms, producer=holder)
 

@@ -10,11 +10,11 @@ from typing import Any
 from cute_logger.replication.errors import ReplicationError
 from cute_logger.replication.model.types import (
     DoneJobs,
-    JobsWork,
     LeasedJobs,
     Receipt,
     ReturnedJobs,
     TakenJobs,
+    WorkerRequest,
 )
 from cute_logger.replication.state.commands import Command, Transact, WorkJobs
 from cute_logger.storage.batches.record import Record, encode_records
@@ -22,7 +22,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from ..checks.job_model import GROUP, STREAM
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import TIMEOUT_S, Caller, append_of, is_decided
+from .callers import TIMEOUT_S, Caller, build_untracked_append, is_decided
 
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
 KEYS = (None, None, b"p", b"q")
@@ -39,12 +39,12 @@ class Worker(Caller):
         self._count = 0
 
     def begin(self) -> None:
-        self.create(STREAM, CONFIG, self._next)
+        self.create(STREAM, CONFIG, self._next_step)
 
-    def _next(self) -> None:
+    def _next_step(self) -> None:
         if not self.world.is_healing:
-            step = self._append if self.rng.random() < 0.4 else self._take
-            self.later(self.rng.expovariate(1 / THINK_S), step)
+            step = self._append if self.rng.random() < 0.4 else self._take_jobs
+            self.call_later(self.rng.expovariate(1 / THINK_S), step)
 
     def _append(self) -> None:
         self._count += 1
@@ -58,9 +58,11 @@ class Worker(Caller):
         )
 
     def _append_command(self, records: list[Record], key: str, node: SimNode) -> Command:
-        return append_of(STREAM, encode_records(records), 10, node, count=len(records), key=key)
+        return build_untracked_append(
+            STREAM, encode_records(records), 10, node, count=len(records), key=key
+        )
 
-    def _take(self) -> None:
+    def _take_jobs(self) -> None:
         command = self._work_command(
             take=self.rng.choice((1, 2, 10)),
             ttl_ms=self.rng.choice(TTLS_MS),
@@ -74,7 +76,7 @@ class Worker(Caller):
 
     def _on_taken(self, ttl_ms: int, taken: Any) -> None:
         if not isinstance(taken, TakenJobs) or taken.lease is None:
-            self._next()
+            self._next_step()
             return
         self.world.checks.record_committed(taken.index, taken.term)
         offsets = [offset for offset, _ in taken.jobs]
@@ -89,7 +91,7 @@ class Worker(Caller):
             self._abandon_jobs,
         )
         (end,) = self.rng.choices(ends, (8, 2, 2, 1, 1))
-        self.later(pause_s, partial(end, leased))
+        self.call_later(pause_s, partial(end, leased))
 
     def _finish(self, leased: LeasedJobs) -> None:
         self._retry_until_acked(
@@ -110,7 +112,7 @@ class Worker(Caller):
         begun = [LeasedJobs(leased.lease, some)]
         command = self._work_command(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
         finish = partial(self._finish, LeasedJobs(leased.lease, some))
-        self.call(partial(_constant_command, command), lambda outcome: self.later(0.1, finish))
+        self.call(partial(_constant_command, command), lambda outcome: self.call_later(0.1, finish))
 
     def _give_back(self, leased: LeasedJobs) -> None:
         delay_ms, is_tried = self.rng.choice((0, 0, 200)), self.rng.random() < 0.5
@@ -124,11 +126,11 @@ class Worker(Caller):
         done = [DoneJobs(GROUP, STREAM, leased.lease, leased.offsets)]
         self.call(
             lambda node: Transact([], [], None, b"", node.wall_ms(), done),
-            lambda outcome: self._next(),
+            lambda outcome: self._next_step(),
         )
 
     def _abandon_jobs(self, leased: LeasedJobs) -> None:
-        self._next()
+        self._next_step()
 
     def _retry_until_acked(
         self, make: Callable[[SimNode], Command], then: Callable[[Any], None]
@@ -139,11 +141,11 @@ class Worker(Caller):
             if isinstance(outcome, (TakenJobs, Receipt)):
                 self.world.checks.record_committed(outcome.index, outcome.term)
                 then(outcome)
-                self._next()
+                self._next_step()
             elif is_decided(outcome):
                 self.world.checks.violate("refused for no reason", f"{self._member}: {outcome!r}")
             elif not self.world.is_healing:
-                self.later(
+                self.call_later(
                     self.rng.uniform(0.01, 0.1), partial(self._retry_until_acked, make, then)
                 )
 
@@ -163,7 +165,7 @@ class Worker(Caller):
     ) -> None:
         """Call the node's `Jobs`, which reads and offers the records as in a real node."""
         assert node.process is not None
-        work = JobsWork(
+        work = WorkerRequest(
             GROUP,
             STREAM,
             command.member,
@@ -176,9 +178,11 @@ class Worker(Caller):
             command.is_ahead,
         )
         wait_s = self.rng.choice((0.0, 0.0, 0.6)) if command.take else 0.0
-        node.process.jobs.take_removed(GROUP, STREAM)  # otherwise no request would wait
+        node.process.jobs.take_removal_reports(GROUP, STREAM)  # otherwise no request would wait
         try:
-            callback(await node.process.jobs.work(work, wait_s=wait_s, timeout_s=TIMEOUT_S))
+            callback(
+                await node.process.jobs.report_and_take(work, wait_s=wait_s, timeout_s=TIMEOUT_S)
+            )
         except ReplicationError as error:
             callback(error)
 

@@ -18,7 +18,7 @@ from ..limits import LIMITS
 from ..modes import OLD_BYTES
 from ..world.disk import ROOM_BYTES
 from ..world.network import SILENT_LINK_S
-from ..world.node import SimNode, ignore
+from ..world.node import SimNode, ignore_result
 from .folder_rot import FolderRot
 from .rot import Rot
 from .stale_data import StaleDataFaults
@@ -54,7 +54,7 @@ class Faults:
             "kill_leader": lambda node: self._kill(self._pick_target(node), power=False),
             "kill_writing": self._stop_writing,
             "kill_all": lambda node: self._kill_all(power=False),
-            "absent": self._keep_down,
+            "absent": self._stop_until_snapshot_needed,
             "restart": SimNode.stop,
             "other_build": self._swap_build,
             "power": lambda node: self._kill(node, power=True),
@@ -159,7 +159,7 @@ class Faults:
             self._world.trace.add(f"{node.id} gets a build of level {node.level}")
             node.start_after(self._random_duration((0.05, 0.3)))
 
-    def _keep_down(self, node: SimNode) -> None:
+    def _stop_until_snapshot_needed(self, node: SimNode) -> None:
         """Keep a node down for several seconds, so that it needs a snapshot to catch up."""
         node.kill(power=self._rng.random() < 0.5)
         node.start_after(self._rng.uniform(2.0, 6.0))
@@ -327,7 +327,9 @@ class Faults:
                 self._rng.choice((None, self._other_node(leader))),
             )
             leader.enter(
-                lambda: None if engine.stopped else ignore(engine.hand_off_leadership(target))
+                lambda: (
+                    None if engine.stopped else ignore_result(engine.hand_off_leadership(target))
+                )
             )
 
     def _wall_jump(self, node: SimNode) -> None:

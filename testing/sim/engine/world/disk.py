@@ -237,15 +237,15 @@ class SimFile:
         self._is_closed = False
 
     def size(self) -> int:
-        self._check()
+        self._check_access()
         return self._node.size
 
     def read_at(self, position: int, length: int) -> bytes:
-        self._check()
+        self._check_access()
         return self._node.read(position, length)
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
-        self._check()
+        self._check_access()
         data = b"".join(buffers)
         try:
             self._disk.before_change(self._path, takes_space=True)
@@ -255,12 +255,12 @@ class SimFile:
         self._node.write(position, data)
 
     def truncate(self, size: int) -> None:
-        self._check()
+        self._check_access()
         self._disk.before_change(self._path)
         self._node.truncate(size)
 
     def sync(self) -> None:
-        self._check()
+        self._check_access()
         try:
             self._disk.before_change(self._path)
         except OSError:
@@ -270,13 +270,13 @@ class SimFile:
         self._node.sync()
 
     def map(self, length: int) -> memoryview:
-        self._check()
+        self._check_access()
         return self._node.map(length)
 
     def close(self) -> None:
         self._is_closed = True
 
-    def _check(self) -> None:
+    def _check_access(self) -> None:
         self._disk.before_access()
         assert not self._is_closed, f"{self._path} is closed"
 

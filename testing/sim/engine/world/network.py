@@ -214,7 +214,7 @@ class Network:
             members.may_bootstrap,
         )
         self._send(connection, hello)
-        source.enter(partial(source.inbox.connected, peer))
+        source.enter(partial(source.inbox.on_connected, peer))
 
     def _close(self, connection: Connection, *, loses: bool) -> None:
         connection.is_open = False
@@ -230,7 +230,7 @@ class Network:
         self._close(connection, loses=self._rng.random() < 0.5)
         self._trace.add(f"{source.id}→{peer} broken")
         if source.inbox is not None and source.life == connection.source_life:
-            source.enter(partial(source.inbox.disconnected, peer))
+            source.enter(partial(source.inbox.on_disconnected, peer))
             pause_s = REFUSED_REDIAL_S if connection.is_refused else REDIAL_S
             self._dial_after(source, source.life, peer, self._rng.uniform(*pause_s))
 
@@ -295,10 +295,10 @@ class Network:
                 self._guests.add((target.id, source))
             if (target.id, source) not in self._outbound:
                 self._dial_after(target, target.life, source, 0.0)
-            inbox.introduced(source, message)
+            inbox.on_introduced(source, message)
         elif self._inbound.get((target.id, source)) is connection:
             if self._rng.random() < 0.02:
-                inbox.still_receiving(source)
+                inbox.on_still_receiving(source)
             self._trace.add_digest(connection.taking, head, partial(_summarize, message))
             inbox.receive(source, message)
 

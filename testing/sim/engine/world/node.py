@@ -105,7 +105,7 @@ class SimNode(Machine):
         self.disk_id = self.process.recovered.folder.disk_id
         for _, damage in self.process.recovered.stream_files.detected_damage:
             self._check_damage(damage)
-        self._world.checks.started(self.id)
+        self._world.checks.on_started(self.id)
         self._world.network.dial_all(self)
         self.enter(self.process.engine.start)
 
@@ -177,7 +177,7 @@ class SimNode(Machine):
         if self.process is not None and self.life == life:
             world = self._world
             world.trace.add(f"{self.id} opens a snapshot")
-            self._end(power=False)
+            self._end_process(power=False)
             if "kill_writing" in world.mode.faults and not world.is_healing:
                 # Installing is short and rare: random stops would hardly ever hit it.
                 self.disk.stop_after = world.rng.choice((None, world.rng.randint(0, 30)))
@@ -187,9 +187,9 @@ class SimNode(Machine):
         """End the process at once; with `power`, as a power loss of the machine."""
         if self.process is not None:
             self._world.trace.add(f"{self.id} {'loses power' if power else 'is killed'}")
-            self._end(power=power)
+            self._end_process(power=power)
 
-    def _end(self, *, power: bool) -> None:
+    def _end_process(self, *, power: bool) -> None:
         process, self.process = self.process, None
         if process is not None:
             process.close()
@@ -211,7 +211,7 @@ class SimNode(Machine):
         process.is_stopping = True
         process.writes.close()
         life = self.life
-        self.enter(lambda: ignore(process.engine.hand_off_leadership(None)))
+        self.enter(lambda: ignore_result(process.engine.hand_off_leadership(None)))
 
         def checkpoint() -> None:
             if not process.engine.stopped:
@@ -232,7 +232,7 @@ class SimNode(Machine):
         finally:
             self.disk.is_usable = False
         self._world.trace.add(f"{self.id} has stopped")
-        self._end(power=False)
+        self._end_process(power=False)
         self.start_after(0.5)
 
     def pause(self, duration_s: float) -> None:
@@ -295,7 +295,7 @@ class SimNode(Machine):
 
     def on_crash_in_write(self) -> None:
         self._world.trace.add(f"{self.id} stopped while it wrote")
-        self._end(power=self._world.rng.random() < 0.5)
+        self._end_process(power=self._world.rng.random() < 0.5)
         self.start_after(self._world.rng.uniform(0.05, 2.0))
 
     def on_job_failed(self, error: BaseException) -> None:
@@ -314,7 +314,7 @@ class SimNode(Machine):
         if not is_explained:
             self._world.checks.violate("a node died", f"{self.id}: {error!r}")
         self._world.trace.add(f"{self.id} exits: {error!r}")
-        self._end(power=False)
+        self._end_process(power=False)
         self.start_after(self._world.rng.uniform(0.3, 2.0))
 
     def _emit(self, life: int, peer: str, message: Message) -> None:
@@ -352,10 +352,10 @@ class SimNode(Machine):
 
     def _on_applied(self) -> None:
         assert self.process is not None
-        self.process.reads.applied()
+        self.process.reads.on_applied()
 
 
-def ignore(accepted: bool) -> None:
+def ignore_result(accepted: bool) -> None:
     """Discard whether a leadership transfer was accepted, so that a step returns None."""
 
 

@@ -89,7 +89,7 @@ class SimRuntime:
         waiting = self._threads[thread]
         waiting.append(partial(self._execute, thread, job, done))
         if len(waiting) == 1:
-            self._begin(thread)
+            self._schedule_next_job(thread)
 
     def may_wait(self, seconds: float) -> bool:
         """Return a random answer: `seconds` is real time, and would break determinism."""
@@ -108,7 +108,7 @@ class SimRuntime:
     def token(self) -> str:
         return f"{self._rng.getrandbits(128):032x}"
 
-    def _begin(self, thread: WorkerThread) -> None:
+    def _schedule_next_job(self, thread: WorkerThread) -> None:
         step = partial(self._host.enter, self._threads[thread][0], self._life)
         self._scheduler.after(self._latency(), step)
 
@@ -140,7 +140,7 @@ class SimRuntime:
         waiting = self._threads[thread]
         waiting.popleft()
         if waiting:
-            self._begin(thread)
+            self._schedule_next_job(thread)
         done(future)
         error = future.exception()
         if error is not None:

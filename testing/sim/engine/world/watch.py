@@ -18,15 +18,15 @@ class Watcher(Protocol):
     def violate(self, kind: str, text: str) -> None:
         """Report a broken guarantee."""
 
-    def started(self, node_id: str) -> None: ...
+    def on_started(self, node_id: str) -> None: ...
     def check(self, node_id: str, core: RaftCore) -> None:
         """Check a node after each of its steps."""
 
     def check_timestamp(self, leader: str, wall_ms: int) -> None:
         """Check the timestamp that a leader is about to give a command."""
 
-    def membership_applied(self, node_id: str, index: int, config: Config) -> None: ...
-    def applied(
+    def on_membership_applied(self, node_id: str, index: int, config: Config) -> None: ...
+    def on_applied(
         self,
         node_id: str,
         index: int,
@@ -54,9 +54,9 @@ class WatchedMachine:
 
     def apply_membership(self, index: int, config: Config) -> None:
         self._machine.apply_membership(index, config)
-        self._checks.membership_applied(self._node_id, index, config)
+        self._checks.on_membership_applied(self._node_id, index, config)
 
     def apply(self, index: int, term: int, command: memoryview | None) -> Any:
         results = self._machine.apply(index, term, command)
-        self._checks.applied(self._node_id, index, term, command, results, self._machine)
+        self._checks.on_applied(self._node_id, index, term, command, results, self._machine)
         return results

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from cute_logger.node.cli.bench.histogram import Histogram, merged
+from cute_logger.node.cli.bench.histogram import Histogram, merge_histograms
 
 
 def counted(durations: list[float]) -> Histogram:
@@ -32,7 +32,7 @@ def test_a_percentile_never_passes_the_largest_duration() -> None:
 
 def test_merging_equals_counting_all_in_one() -> None:
     left, right = counted([0.001, 0.002]), counted([0.5])
-    assert merged([left, right]).to_dict() == counted([0.001, 0.002, 0.5]).to_dict()
+    assert merge_histograms([left, right]).to_dict() == counted([0.001, 0.002, 0.5]).to_dict()
 
 
 def test_histogram_round_trips_through_json() -> None:

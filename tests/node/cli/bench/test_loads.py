@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from cute_logger.node.cli.bench.case import Assignment, Case, Kind
 from cute_logger.node.cli.bench.loads import due_times, run_assignment
-from cute_logger.node.cli.bench.results import Share
+from cute_logger.node.cli.bench.results import WorkerResult
 from cute_logger.node.cli.bench.target import Acknowledged, Sender, Target
 
 
@@ -70,7 +70,7 @@ async def play(
     role: str = "produce",
     records: int = 0,
     begins_at: float | None = None,
-) -> Share:
+) -> WorkerResult:
     def open_target(servers: Sequence[str], job: Assignment) -> Target:
         return log
 

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-from cute_logger.node.requests.admission.time_slices import REQUEST_US, SLICE_US, Share, TimeSlices
+from cute_logger.node.requests.admission.time_slices import (
+    REQUEST_US,
+    SLICE_US,
+    CpuShare,
+    TimeSlices,
+)
 
 
 async def test_a_few_requests_wait_for_nothing() -> None:
-    turns, share = TimeSlices(), Share()
+    turns, share = TimeSlices(), CpuShare()
     loop_went_on = asyncio.Event()
     asyncio.get_running_loop().call_soon(loop_went_on.set)
     for _ in range(SLICE_US // REQUEST_US):
@@ -22,7 +27,7 @@ async def test_scheduler_yields_to_the_loop_between_requests() -> None:
     turns, served, seen = TimeSlices(), [], []
 
     async def ask(number: int) -> None:
-        await turns.take(Share())
+        await turns.take(CpuShare())
         served.append(number)
 
     asks = [asyncio.ensure_future(ask(number)) for number in range(200)]
@@ -39,7 +44,7 @@ async def test_cheap_requests_are_served_first() -> None:
     turns, served = TimeSlices(), []
 
     async def ask(cost_us: int) -> None:
-        await turns.take(Share(), cost_us)
+        await turns.take(CpuShare(), cost_us)
         served.append(cost_us)
 
     asks = [asyncio.ensure_future(ask(5 * SLICE_US)) for _ in range(100)]
@@ -54,7 +59,7 @@ async def test_repeated_cheap_requests_do_not_wait_longer_each_time() -> None:
 
     async def read() -> None:
         nonlocal pages
-        share = Share()
+        share = CpuShare()
         while pages < 2_000:
             await turns.take(share)
             await turns.take(share, 5 * REQUEST_US)
@@ -62,7 +67,7 @@ async def test_repeated_cheap_requests_do_not_wait_longer_each_time() -> None:
 
     readers = [asyncio.ensure_future(read()) for _ in range(100)]
     await asyncio.sleep(0)
-    share = Share()
+    share = CpuShare()
     while pages < 1_500:
         before = pages
         await turns.take(share)
@@ -77,7 +82,7 @@ async def test_occasional_clients_are_served_before_busy_ones() -> None:
 
     async def ask() -> None:
         nonlocal served
-        share = Share()
+        share = CpuShare()
         while served < 5_000:
             await turns.take(share)
             served += 1
@@ -86,17 +91,17 @@ async def test_occasional_clients_are_served_before_busy_ones() -> None:
     while served < 1_000:
         await asyncio.sleep(0)
     before = served
-    await turns.take(Share())
+    await turns.take(CpuShare())
     assert served - before <= SLICE_US // REQUEST_US
     await asyncio.gather(*flood)
 
 
 async def test_endless_cheap_requests_starve_no_other_request() -> None:
     turns = TimeSlices()
-    flood = [asyncio.ensure_future(turns.take(Share())) for _ in range(100)]
-    asked = asyncio.ensure_future(turns.take(Share(), 5 * SLICE_US))
+    flood = [asyncio.ensure_future(turns.take(CpuShare())) for _ in range(100)]
+    asked = asyncio.ensure_future(turns.take(CpuShare(), 5 * SLICE_US))
     for _ in range(3000):
-        flood += [asyncio.ensure_future(turns.take(Share())) for _ in range(10)]
+        flood += [asyncio.ensure_future(turns.take(CpuShare())) for _ in range(10)]
         await asyncio.sleep(0)
         if asked.done():
             break

@@ -85,14 +85,14 @@ async def get(node: Any, path: str, accept: str = "application/json", **query: A
 @pytest.fixture
 def unpacked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
     """The size of each decompressed body, and whether the event loop decompressed it."""
-    sizes, unpack = [], batch_module.unpack
+    sizes, unpack = [], batch_module.decompress
 
     def counted(*arguments: Any) -> Any:
         body = unpack(*arguments)
         sizes.append((len(body), threading.current_thread() is threading.main_thread()))
         return body
 
-    monkeypatch.setattr(batch_module, "unpack", counted)
+    monkeypatch.setattr(batch_module, "decompress", counted)
     return sizes
 
 

@@ -20,7 +20,7 @@ from cute_logger.node.backup.point_in_time import RestorePoint
 from cute_logger.node.backup.progress import NO_PROGRESS
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.errors import NotReady
-from cute_logger.replication.model.patterns import patterns_of
+from cute_logger.replication.model.patterns import compile_patterns
 from cute_logger.replication.state.global_order import removals
 from cute_logger.replication.streams.compaction.schedule import pass_for_stream
 from cute_logger.replication.streams.global_order import merge
@@ -386,6 +386,6 @@ async def test_point_in_time_restore_keeps_the_global_order(node, log, tmp_path)
 async def test_global_order_is_refused_below_its_feature_level(node):
     node.replica._engine.machine.feature_level = 5
     with pytest.raises(NotReady, match="older build"):
-        node.replica.reads.order.streams(patterns_of("*"))
+        node.replica.reads.order.streams(compile_patterns("*"))
     with pytest.raises(NotReady, match="older build"):
         await node.replica.groups.acquire_lease("g", "@*", "me", 1000, timeout_s=60)

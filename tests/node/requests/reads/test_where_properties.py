@@ -16,8 +16,8 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import scan, search, sieve, tally
 from cute_logger.storage.batches.record import StoredRecord
-from cute_logger.storage.indexes.members import cell_of, columns
-from cute_logger.storage.indexes.values import source_of
+from cute_logger.storage.indexes.members import columns, to_cell
+from cute_logger.storage.indexes.values import parse_source
 from support.extent import extent
 
 BASE = 1_769_000_000_000
@@ -255,8 +255,8 @@ def test_members_decoded_together_equal_the_values_of_an_index() -> None:
         damaged = bytearray(random.choice(values[:350]) or b" ")[:300]
         damaged[random.randrange(len(damaged))] = random.choice(b'"\\{}[],: 0-.e\x00\xffa')
         values.append(bytes(damaged))
-    sources = [source_of(f"value:/{name}") for name in ("a", "0", "", "level", "service")]
+    sources = [parse_source(f"value:/{name}") for name in ("a", "0", "", "level", "service")]
     for source, cells in zip(sources, columns(sources, values), strict=True):
         for value, cell in zip(values, cells, strict=True):
             found = source.values(StoredRecord(0, 0, None, value, {}))
-            assert [cell] == ([*map(cell_of, found)] or [msgspec.UNSET]), value
+            assert [cell] == ([*map(to_cell, found)] or [msgspec.UNSET]), value

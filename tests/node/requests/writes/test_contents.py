@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from cute_logger.node.requests.problems import Problem
 from cute_logger.node.requests.writes import appends
-from cute_logger.node.requests.writes.appends import Sent
+from cute_logger.node.requests.writes.appends import SentAppend
 from cute_logger.node.requests.writes.contents import BatchSummary, summarize_batch
 from cute_logger.replication.state.idempotency_keys import body_digest
 from cute_logger.storage import build_batch
@@ -38,7 +38,7 @@ def plainly(body: bytes) -> BatchSummary | None:
 
 def found(body: bytes, count: int, max_timestamp: int = 0) -> BatchSummary | None:
     batch = build_batch(body, count=count, base_offset=0, timestamp=0, max_timestamp=max_timestamp)
-    sent = Sent("s", bytes(batch.data))
+    sent = SentAppend("s", bytes(batch.data))
     single = appends._single_append(sent)
     try:
         contents = summarize_batch(batch, 1 << 24)
@@ -56,14 +56,14 @@ def test_single_record_is_accepted_only_with_a_header_that_the_general_checks_ac
     body = encode_rows([(b"key", b"value", None, None)])
     zeros = {"base_offset": 0, "timestamp": 0, "max_timestamp": 0}
     right = bytes(build_batch(body, count=1, producer_id=producer_id, **zeros).data)
-    assert appends._single_append(Sent("s", right)) is not None
-    assert appends._single_append(Sent("s", right[:-1] + b"\xc1")) is None
-    assert appends._single_append(Sent("s", bytes(4) + right[4:])) is None
+    assert appends._single_append(SentAppend("s", right)) is not None
+    assert appends._single_append(SentAppend("s", right[:-1] + b"\xc1")) is None
+    assert appends._single_append(SentAppend("s", bytes(4) + right[4:])) is None
     for bit in range(8 * 4, 8 * 96):
         raw = bytearray(right)
         raw[bit // 8] ^= 1 << bit % 8
         raw[:4] = crc32c(raw[4:]).to_bytes(4, "little")
-        sent = Sent("s", bytes(raw))
+        sent = SentAppend("s", bytes(raw))
         if (single := appends._single_append(sent)) is not None:
             batch = appends._parse_batch(sent.raw)
             appends._check_header(batch)

@@ -16,13 +16,13 @@ from cute_logger.replication.engine import engine
 from cute_logger.replication.errors import OutcomeUnknown, RecordTooLarge
 from cute_logger.replication.model.types import (
     Append,
-    JobsWork,
     LeasedJobs,
     NoRecord,
     TakenJobs,
     Transaction,
+    WorkerRequest,
 )
-from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_ZSTD, pack
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_ZSTD, compress
 from cute_logger.storage.batches.kafka import build_kafka_batch
 from cute_logger.storage.batches.record import Record, encode_records
 
@@ -41,7 +41,7 @@ def batch(*keys: bytes | None, stream: str = "s", **headers: str) -> Append:
 
 
 def zstd(append: Append) -> Append:
-    codec, body = pack(CODEC_ZSTD, append.body)
+    codec, body = compress(CODEC_ZSTD, append.body)
     assert codec == CODEC_ZSTD
     return replace(append, body=body, codec=codec)
 
@@ -60,10 +60,12 @@ async def waiting(
 ) -> asyncio.Task[TakenJobs]:
     """Start a worker's request, and return once it waits for a job."""
     report = [LeasedJobs(done.lease or 0, [at for at, _ in done.jobs])] if done else []
-    work = JobsWork(group, stream, "m", take, 600_000, report, [], [])
+    work = WorkerRequest(group, stream, "m", take, 600_000, report, [], [])
     waiters = node.replica.reads._change_waiters
     before = len(waiters.get(f"{group}/{stream}", ()))
-    task = asyncio.create_task(node.replica.jobs.work(work, wait_s=WAIT_S, timeout_s=WAIT_S))
+    task = asyncio.create_task(
+        node.replica.jobs.report_and_take(work, wait_s=WAIT_S, timeout_s=WAIT_S)
+    )
     await node.until(lambda: len(waiters.get(f"{group}/{stream}", ())) > before or task.done())
     return task
 
@@ -205,11 +207,13 @@ async def test_a_worker_gets_an_error_if_the_entry_cannot_commit(cluster) -> Non
     await leader.create("s")
     machine = leader.replica.jobs._machine
     await leader.until(lambda: machine.feature_level >= levels.JOBS_WITH_APPEND)
-    await leader.replica.jobs.work(
-        JobsWork("g", "s", "m", 1, 1, [], [], []), wait_s=0, timeout_s=60
+    await leader.replica.jobs.report_and_take(
+        WorkerRequest("g", "s", "m", 1, 1, [], [], []), wait_s=0, timeout_s=60
     )
-    work = JobsWork("g", "s", "m", 1, 600_000, [], [], [])
-    worker = asyncio.create_task(leader.replica.jobs.work(work, wait_s=WAIT_S, timeout_s=0.1))
+    work = WorkerRequest("g", "s", "m", 1, 600_000, [], [], [])
+    worker = asyncio.create_task(
+        leader.replica.jobs.report_and_take(work, wait_s=WAIT_S, timeout_s=0.1)
+    )
     await leader.until(lambda: bool(leader.replica.jobs._awaited))
     for follower in followers:
         follower.replica.jobs._engine.stop()

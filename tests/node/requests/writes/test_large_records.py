@@ -137,7 +137,7 @@ async def test_large_kafka_record_is_readable_by_all_clients(
                 break
         place, bar = Folder(str(tmp_path / "backups")), NO_PROGRESS
         await create.take(BackupCalls(log), place, bar)
-    check(place, catalog.load(place, catalog.manifest_names(place)[0]), bar, {})
+    check(place, catalog.load_manifest(place, catalog.manifest_names(place)[0]), bar, {})
     await node.until(lambda: not (node.context.responses.taken or node.context.bodies.taken))
 
 
@@ -153,7 +153,7 @@ async def write(node: Any, log: AsyncClient, way: str, value: bytes) -> None:
         await log.transact([TxAppend("films", [value])])
     else:
         if way == "batch":
-            kind, body = wire.BATCHES, pack_rows([value], codec or None).with_stamp()
+            kind, body = wire.BATCHES, pack_rows([value], codec or None).to_batch()
         elif way == "msgpack":
             kind, body = wire.MSGPACK, msgpack.packb({"records": [{"value": value}]})
         else:
@@ -161,7 +161,9 @@ async def write(node: Any, log: AsyncClient, way: str, value: bytes) -> None:
         url = node.url("/v1/streams/films/records?timeout_ms=60000")
         sent = node.http.post(url, data=io.BytesIO(body), headers={"Content-Type": kind})
         async with sent as response:
-            if error := wire.error_from(response.status, response.headers, await response.read()):
+            if error := wire.response_error(
+                response.status, response.headers, await response.read()
+            ):
                 raise error
 
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cute_logger.client.protocol.batches import RecordRow, pack_rows
-from cute_logger.common.headers import HEADER_LIST, escaped, mapping_of, to_stored
+from cute_logger.common.headers import HEADER_LIST, escape_bytes, to_mapping, to_stored
 from cute_logger.common.units import MiB
 from cute_logger.node.http import bodies
 from cute_logger.node.http.bodies import BATCHES, JSON, MSGPACK
@@ -47,7 +47,7 @@ def sent(body: object, content_type: str) -> dict[str, object]:
 def append_of(headers: list[dict[str, str]], content_type: str) -> dict[str, object]:
     if content_type == BATCHES:
         rows = [RecordRow(None, b"", each) for each in headers]
-        return sent(pack_rows(rows, "zstd").with_stamp(), BATCHES)
+        return sent(pack_rows(rows, "zstd").to_batch(), BATCHES)
     return sent({"records": [{"value": "", "headers": each} for each in headers]}, content_type)
 
 
@@ -106,7 +106,7 @@ async def test_the_pairs_of_a_stored_header_list_count_as_headers(
 ) -> None:
     monkeypatch.setattr(header_limits, "RECORD_HEADERS_MAX", 100)
     await node.create("s")
-    fits, exceeds = (to_stored(mapping_of([("", "")] * pairs)) for pairs in (100, 101))
+    fits, exceeds = (to_stored(to_mapping([("", "")] * pairs)) for pairs in (100, 101))
     await node.call("POST", RECORDS, status=200, **append_of([fits], content_type))
     await node.refused("POST", RECORDS, "invalid_request", **append_of([exceeds], content_type))
 
@@ -165,7 +165,7 @@ async def test_dense_compressed_frames_are_checked_in_separate_iterations_of_the
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await node.create("orders")
-    dense = pack_rows([RecordRow(None, b"", named(10))] * 5_000, "zstd").with_stamp()
+    dense = pack_rows([RecordRow(None, b"", named(10))] * 5_000, "zstd").to_batch()
     runs = calls_per_iteration(monkeypatch, appends, "summarize_batch")
     async with door(node.config.http) as end:
         await end.frame()
@@ -203,7 +203,7 @@ def test_a_kafka_batch_is_decoded_only_until_its_headers_exceed_the_limit(
         attributes=4,
     )
     bytes_max, fields = len(plain) + 100, calls(monkeypatch, kafka, "_read_bytes")
-    rows = decode_rows(kafka.unpack_kafka(data, bytes_max))
+    rows = decode_rows(kafka.to_native_body(data, bytes_max))
     assert rows == [kafka.placeholder(kafka.TOO_LARGE)] * number
     assert fields.total() < number * headers * 2 // 3  # each header has two
 
@@ -214,13 +214,13 @@ def test_many_kafka_headers_convert_like_few(odd: tuple[str, bytes] | None, plac
     pairs = [(str(number), "é".encode()) for number in range(9_000)]
     pairs[place:place] = [odd] if odd else []
     ((_, _, headers, _),) = decode_rows(
-        kafka.unpack_kafka(kafka_batch([(1, None, None, pairs)]), BODY_BYTES_MAX)
+        kafka.to_native_body(kafka_batch([(1, None, None, pairs)]), BODY_BYTES_MAX)
     )
-    whole = to_stored(mapping_of(pairs))
+    whole = to_stored(to_mapping(pairs))
     assert [*headers.items()] == [*whole.items()]
     assert (HEADER_LIST in headers) == (odd is not None)
 
 
 def test_long_binary_headers_are_escaped_like_short_ones() -> None:
     data = (bytes(range(256)) + "é😀".encode() + b"\xed\xa0\x80\xf0\x9f\\udcff") * 50
-    assert escaped(data) == data.decode(errors="backslashreplace")
+    assert escape_bytes(data) == data.decode(errors="backslashreplace")

@@ -19,7 +19,7 @@ from cute_logger.replication.engine import batcher
 from cute_logger.replication.engine.batcher import BURST_COMMANDS
 from cute_logger.testing.sim.engine.cluster import Cluster
 from cute_logger.testing.sim.engine.modes import Mode
-from cute_logger.testing.sim.engine.patching import patched
+from cute_logger.testing.sim.engine.patching import simulated_time_and_randomness
 from cute_logger.testing.sim.engine.world.process import Process
 from support.replicas import append_of
 
@@ -116,7 +116,7 @@ def run_on_leader(work: Callable[[Process], Awaitable[None]], folder: Path) -> N
         world.scheduler.is_over = True
 
     world = Cluster(1, Mode("quiet", varies=False), None, str(folder))
-    with patched(world.monotonic, 1):
+    with simulated_time_and_randomness(world.monotonic, 1):
         for node in world.nodes.values():
             node.start()
         world.scheduler.run_until(3.0)

@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.replication.engine.recovery import recover
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
-from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan
+from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan_pieces
 from cute_logger.storage.log.log import LogState
 from cute_logger.testing.sim.engine.world.disk import Stopped
 from support.installs import CONFIG, HERE, THERE, fetched, is_whole
@@ -138,4 +138,4 @@ def test_bytes_that_break_the_digest_chain_are_detected() -> None:
 def test_a_log_that_disagrees_is_fetched_whole() -> None:
     wanted = {1: LogState(0, 100, ((0, 500), (40, 300)))}
     longer = {1: LocalExtent(LogState(0, 60, ((0, 900),)), b"")}
-    assert plan(wanted, longer) == [Piece(1, 0, 0, 500), Piece(1, 40, 0, 300)]
+    assert plan_pieces(wanted, longer) == [Piece(1, 0, 0, 500), Piece(1, 40, 0, 300)]

@@ -37,10 +37,12 @@ def place(tmp_path: Path) -> BackupLocation:
         for name in log.names():
             data = read_all(disk, store_path(node.folder.stream_folder(stream), *name))
             label = SegmentPiece(stream, name, 0, len(data)).label(OLD)
-            pieces.append(catalog.write_named(place, label, data))
+            pieces.append(catalog.write_with_digest(place, label, data))
             size += len(data)
-    state = catalog.write_named(place, f"{OLD}/checkpoints/{THERE:020d}", read_all(disk, path))
-    catalog.save(place, Backup(1, OLD, THERE, 0, state, pieces, {"s": THERE - 1}, size))
+    state = catalog.write_with_digest(
+        place, f"{OLD}/checkpoints/{THERE:020d}", read_all(disk, path)
+    )
+    catalog.save_manifest(place, Backup(1, OLD, THERE, 0, state, pieces, {"s": THERE - 1}, size))
     return place
 
 

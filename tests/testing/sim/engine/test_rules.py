@@ -41,7 +41,7 @@ from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.transport.admission import admission_refusal
 from cute_logger.storage.wal.wal import Entry, Wal
-from cute_logger.testing.sim.engine.patching import patched
+from cute_logger.testing.sim.engine.patching import simulated_time_and_randomness
 from cute_logger.testing.sim.engine.world.clock import NodeClock
 from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.mutations.log import all_is_durable
@@ -58,9 +58,9 @@ SOON_S = 0.35
 class Nobody:
     """A waiter for an entry that ignores the outcome."""
 
-    def applied(self, result: Any) -> None: ...
+    def on_applied(self, result: Any) -> None: ...
     def replaced(self) -> None: ...
-    def unknown(self) -> None: ...
+    def on_unknown_outcome(self) -> None: ...
 
 
 class Applied:
@@ -114,8 +114,8 @@ class Lone:
             machine=self.machine,
         )
         for peer in links:
-            self.core.introduced(peer, "")
-            self.core.connected(peer)
+            self.core.on_introduced(peer, "")
+            self.core.on_connected(peer)
 
     def lose_power(self) -> None:
         self.disk = self.disk.synced_only(without="")
@@ -174,7 +174,7 @@ class Lone:
 @pytest.fixture
 def lone() -> Iterator[Lone]:
     lone = Lone()
-    with patched(lone.monotonic, seed=1):
+    with simulated_time_and_randomness(lone.monotonic, seed=1):
         lone.restart()
         yield lone
 
@@ -223,7 +223,7 @@ def who_led_longest_ago_stands_first(lone: Lone) -> bool:
     stood = []
     for term, leader in ((5, PEERS[-1]), (6, PEERS[0])):
         lone.follow(term, leader=leader)
-        lone.core.disconnected(leader)
+        lone.core.on_disconnected(leader)
         lone.now += SOON_S / 3
         lone.core.doTick(0.0)
         stood.append(bool(lone.take(PreVoteRequest)))
@@ -239,8 +239,8 @@ def a_minority_waits_for_the_timer(lone: Lone) -> bool:
 
 def who_has_a_leader_does_not_hurry(lone: Lone) -> bool:
     lone.follow(5, leader="n1")
-    lone.core.introduced("n2", "")
-    lone.core.connected("n2")
+    lone.core.on_introduced("n2", "")
+    lone.core.on_connected("n2")
     lone.now += SOON_S
     lone.core.doTick(0.0)
     return not lone.take(PreVoteRequest)
@@ -283,7 +283,7 @@ def nobody_helps_to_found_a_cluster_beside_data(lone: Lone) -> bool:
     """An operator declared n1 lost, but this node is connected to n1, which has data."""
     lone.restart(Members("n0", "", Config.of(Member(name, name, 0) for name in ["n0", *PEERS])))
     hello = Hello(PROTOCOL, "n1", "c", None, "", ("n1", 0), 2, "n0")
-    lone.core.bootstrap.introduced(hello)
+    lone.core.bootstrap.on_introduced(hello)
     lone.tell("n2", VoteRequest(1, 0, 0, transfer=False, voter=None))
     lone.flush()
     return not lone.take(Vote)
@@ -559,7 +559,7 @@ def a_learner_becomes_a_voter_once_it_has_caught_up(lone: Lone) -> bool:
 
     commit()
     newest = lone.core.members.newest
-    lone.core.introduced("n5", "its disk")
+    lone.core.on_introduced("n5", "its disk")
     lone.core.change_members(with_member(newest, "n5", ("n5", 0), as_voter=True))
     commit()
     early = lone.core.members.newest.voters()
@@ -578,7 +578,7 @@ def a_learner_does_not_count(lone: Lone) -> bool:
             lone.tell(peer, AppendReply(term, 1, lone.journal.last_index + 1, success=True))
 
     acknowledge("n1", "n2")
-    lone.core.introduced("n5", "its disk")
+    lone.core.on_introduced("n5", "its disk")
     lone.core.change_members(with_member(lone.core.members.newest, "n5", ("n5", 0), as_voter=False))
     newest = lone.journal.last_index
     acknowledge("n1", "n5")
@@ -591,7 +591,7 @@ def a_learner_does_not_count(lone: Lone) -> bool:
 def another_disk_under_a_voters_id_does_not_count(lone: Lone) -> bool:
     term = lone.lead()
     lone.flush()
-    lone.core.introduced("n1", "another disk")
+    lone.core.on_introduced("n1", "another disk")
     for peer in ("n1", "n2"):
         lone.tell(peer, AppendReply(term, 1, 2, success=True))
     early = lone.core.commit_index()
@@ -839,7 +839,7 @@ def _any_disk_is_seated(patch: pytest.MonkeyPatch) -> None:
         self._counted = set(self._others)
 
     patch.setattr(RaftCore, "_update_voters", seat)
-    patch.setattr(RaftCore, "introduced", lambda self, peer, disk_id: None)
+    patch.setattr(RaftCore, "on_introduced", lambda self, peer, disk_id: None)
 
 
 def _only_the_newest_list(patch: pytest.MonkeyPatch) -> None:

@@ -36,7 +36,7 @@ class PendingMetadata:
         self._head, self.rows = metadata, dict(metadata.members)
         self._mark_changed()
 
-    def put_head(self, metadata: GroupMetadata) -> None:
+    def set_group_fields(self, metadata: GroupMetadata) -> None:
         """Record everything but the members."""
         self._head = metadata
         self._mark_changed()
