@@ -164,7 +164,7 @@ class SendWindow:
         (OutOfOrderSequence), resend it once all earlier batches are resolved.
         """
         packed = await flight.batch.packed_body(self._compression)
-        body = packed.to_batch(flight.stamp)
+        body = packed.with_stamp(flight.stamp)
         while True:
             was_oldest = flight.is_oldest.is_set()
             try:

@@ -102,7 +102,7 @@ class PackedBody(msgspec.Struct, frozen=True, gc=False):
     max_timestamp: int
     """Largest timestamp of the records; 0 if none has a timestamp."""
 
-    def to_batch(self, producer: tuple[int, int, int] | None = None) -> bytes:
+    def with_stamp(self, producer: tuple[int, int, int] | None = None) -> bytes:
         """Return the complete batch with header and CRC; `producer` is (id, epoch, sequence)."""
         body, count, crc32c = self.body, self.count, _crc32c()
         producer_id, epoch, sequence = producer or (_NO_PRODUCER, 0, 0)

@@ -60,7 +60,7 @@ def stored(values: Sequence[bytes], base_offset: int = 0, codec: str = "none") -
 def test_a_batch_is_byte_for_byte_what_a_node_would_build(
     records: list[Record], producer: tuple[int, int, int] | None
 ) -> None:
-    sent = pack_rows([to_row(r) for r in records]).to_batch(producer)
+    sent = pack_rows([to_row(r) for r in records]).with_stamp(producer)
     producer_id, epoch, sequence = producer or (None, 0, 0)
     built = build_batch(
         encode_records(stored_like(records)),
@@ -117,7 +117,7 @@ def test_a_node_unpacks_what_the_client_compressed(compression: str) -> None:
     batch = build_batch(
         packed.body, codec=packed.codec, count=10, base_offset=0, timestamp=0, max_timestamp=0
     )
-    assert packed.to_batch() == batch.data
+    assert packed.with_stamp() == batch.data
     assert [record.value for record in batch.records()] == [b"apples " * 20] * 10
     small = pack_rows([b"x"], compression)
     assert small.codec == 0

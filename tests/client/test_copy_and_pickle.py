@@ -35,7 +35,7 @@ copied = pytest.mark.parametrize("copied", COPIES.values(), ids=COPIES)
 
 def stored_records() -> list[Record]:
     rows = [RecordRow(b"k", b"a", {"h": "x"}), b"b"]
-    return decode_batches(pack_rows(rows).to_batch(), Cut(0, 2, None, 1 << 20))[0]
+    return decode_batches(pack_rows(rows).with_stamp(), Cut(0, 2, None, 1 << 20))[0]
 
 
 @copied

@@ -64,7 +64,7 @@ FIXED_ROWS = [
 async def append_rows(node: Node, stream: str, rows: list[RecordRow]) -> None:
     """Append a packed batch: like Kafka's, its `cute-not-before` headers are not checked."""
     sent = {
-        "data": io.BytesIO(pack_rows(rows).to_batch()),
+        "data": io.BytesIO(pack_rows(rows).with_stamp()),
         "headers": {"Content-Type": wire.BATCHES},
     }
     await node.call("POST", f"/v1/streams/{stream}/records", status=200, **sent)

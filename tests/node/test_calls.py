@@ -74,7 +74,7 @@ async def _count(node: Any, sequences: range) -> int:
     """Append a record for each sequence concurrently; count the calls until all have a receipt."""
     reader = FrameReader(1 << 20)
     for sequence in sequences:
-        batch = pack_rows([b"x" * 1000]).to_batch((1, 0, sequence))
+        batch = pack_rows([b"x" * 1000]).with_stamp((1, 0, sequence))
         reader.feed(append_frame(1, packed_head(AppendHead("orders", 10_000)), batch))
     frames, responses = list(iter(reader.next, None)), asyncio.Queue[bytes]()
     with Calls(*OURS) as calls:

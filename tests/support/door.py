@@ -36,7 +36,7 @@ def frame(request_id: int, kind: int, payload: bytes) -> bytes:
 
 
 def batch(*values: bytes, stamp: tuple[int, int, int] | None = None) -> bytes:
-    return pack_rows([to_row(Record(value)) for value in values]).to_batch(stamp)
+    return pack_rows([to_row(Record(value)) for value in values]).with_stamp(stamp)
 
 
 def append(request_id: int, body: bytes, **head: Any) -> bytes:

@@ -185,7 +185,7 @@ async def _overflow(
         while sent < until_bytes:
             rows = next(batches)
             headers = {"Content-Type": wire.BATCHES, "Idempotency-Key": str(count)}
-            body = pack_rows(rows).to_batch()
+            body = pack_rows(rows).with_stamp()
 
             async def is_taken(body: bytes = body, headers: Any = headers) -> bool:
                 async with http.post(url, data=body, headers=headers) as response:

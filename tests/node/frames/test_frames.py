@@ -483,7 +483,7 @@ async def test_appends_that_arrive_together_succeed_or_fail_separately(node, odd
 
 async def test_a_condition_sees_the_append_that_arrived_just_before_it(node) -> None:
     await node.create("orders")
-    keyed = pack_rows([to_row(Record(b"a", key=b"k"))]).to_batch()
+    keyed = pack_rows([to_row(Record(b"a", key=b"k"))]).with_stamp()
     condition = {"if": '{"unchanged": {"key": "k", "since": -1}}'}
     async with door(node.config.http) as end:
         await end.frame()

@@ -333,7 +333,7 @@ async def test_the_time_of_a_job_may_be_spelled_like_other_headers(node) -> None
     later = "2099-01-31T12:00:00Z"
     rows = [RecordRow(None, b"x", {name: later}) for name in names]
     types = {"Content-Type": "application/vnd.cute.batch"}
-    batch = pack_rows([*rows, b"now"]).to_batch()
+    batch = pack_rows([*rows, b"now"]).with_stamp()
     await node.call("POST", "/v1/streams/jobs/records", status=200, data=batch, headers=types)
     assert values(await work(node, take=9)) == ["now"]
     for name in names:
@@ -364,7 +364,7 @@ async def test_batched_job_with_an_invalid_time_is_never_delivered(node) -> None
     await node.create("jobs")
     await node.create("dead")
     rows = [RecordRow(None, b"x", {"cute-not-before": wrong}) for wrong in NO_TIMES]
-    batch = pack_rows([*rows, b"now"]).to_batch()
+    batch = pack_rows([*rows, b"now"]).with_stamp()
     types = {"Content-Type": "application/vnd.cute.batch"}
     await node.call("POST", "/v1/streams/jobs/records", status=200, data=batch, headers=types)
     assert values(await work(node, take=9)) == ["now"]

@@ -22,7 +22,7 @@ class Bug(NamedTuple):
 
 BUGS = {
     "a produce is sent again without its sequence": Bug(
-        "client.async_client:AsyncClient.produce", "to_batch(stamp)", "to_batch()", "appender"
+        "client.async_client:AsyncClient.produce", "with_stamp(stamp)", "with_stamp()", "appender"
     ),
     "a record counts as done when it is handed out": Bug(
         "client.consumer.consumer:Consumer.take",

@@ -153,7 +153,7 @@ async def write(node: Any, log: AsyncClient, way: str, value: bytes) -> None:
         await log.transact([TxAppend("films", [value])])
     else:
         if way == "batch":
-            kind, body = wire.BATCHES, pack_rows([value], codec or None).to_batch()
+            kind, body = wire.BATCHES, pack_rows([value], codec or None).with_stamp()
         elif way == "msgpack":
             kind, body = wire.MSGPACK, msgpack.packb({"records": [{"value": value}]})
         else:

@@ -47,7 +47,7 @@ def sent(body: object, content_type: str) -> dict[str, object]:
 def append_of(headers: list[dict[str, str]], content_type: str) -> dict[str, object]:
     if content_type == BATCHES:
         rows = [RecordRow(None, b"", each) for each in headers]
-        return sent(pack_rows(rows, "zstd").to_batch(), BATCHES)
+        return sent(pack_rows(rows, "zstd").with_stamp(), BATCHES)
     return sent({"records": [{"value": "", "headers": each} for each in headers]}, content_type)
 
 
@@ -165,7 +165,7 @@ async def test_dense_compressed_frames_are_checked_in_separate_iterations_of_the
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await node.create("orders")
-    dense = pack_rows([RecordRow(None, b"", named(10))] * 5_000, "zstd").to_batch()
+    dense = pack_rows([RecordRow(None, b"", named(10))] * 5_000, "zstd").with_stamp()
     runs = calls_per_iteration(monkeypatch, appends, "summarize_batch")
     async with door(node.config.http) as end:
         await end.frame()
