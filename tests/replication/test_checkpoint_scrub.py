@@ -58,6 +58,17 @@ def test_any_flipped_bit_is_noticed(folder: Path) -> None:
         flip(path, position)
 
 
+def test_damaged_checkpoint_counts_once_until_it_is_replaced(folder: Path) -> None:
+    measures = Counters()
+    scrub = CheckpointScrub(OS_FILES, str(folder), measures, lambda: None)
+    flip(folder / "checkpoint", 0)
+    for saved_count in (0, 0, 1, 1):  # the replacement is damaged, too
+        measures.checkpoints = saved_count
+        scrub.begin()
+        assert scrub.on_step(scrub.step()) is None
+        assert measures.damaged_checkpoints == saved_count + 1
+
+
 def test_checkpoint_replaced_during_the_scrub_is_not_damage(folder: Path) -> None:
     measures = Counters()
 

@@ -211,6 +211,8 @@ class CheckpointScrub:
         """Number of sections that the last step verified."""
         self._saved = 0
         """Number of checkpoints saved when this pass began."""
+        self._reported: int | None = None
+        """The same number for the last damaged checkpoint, which may be read again."""
 
     def begin(self) -> None:
         self._at = checkpoint.SectionCursor()
@@ -236,8 +238,10 @@ class CheckpointScrub:
             # A new checkpoint has replaced the one being read.
             return None
         if isinstance(found, Damaged):
-            logger.error("the checkpoint is damaged", extra={"reason": str(found)})
-            self._measures.damaged_checkpoints += 1
+            if self._reported != self._saved:
+                logger.error("the checkpoint is damaged", extra={"reason": str(found)})
+                self._measures.damaged_checkpoints += 1
+                self._reported = self._saved
             self._renew()
         if not isinstance(found, checkpoint.SectionCursor):
             return None
