@@ -33,6 +33,7 @@ import pytest
 
 from support import browser
 from support.extent import extent
+from support.tar import extract
 
 ROOT = Path(__file__).parents[1]
 BUILDS = ROOT / "tests/builds"
@@ -108,8 +109,7 @@ def sampled(source: str, numbers: Iterator[int]) -> str:
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout with the release's tests, and this build's manual and settings."""
     folder = tmp_path_factory.mktemp("release")
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder, filter="data")
+    extract(ARCHIVE, folder)
     counter = count()
     for path in sorted(folder.rglob("*.py")):
         source = path.read_text()
@@ -118,6 +118,8 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for old, new in TABLES["renamed"].items():
             source = re.sub(rf"\b{old}\b", new, source)
         source = source.replace('shutil.which("chromium")', repr(browser.PROGRAM))
+        if not hasattr(tarfile, "data_filter"):  # before Python 3.11.4
+            source = source.replace(', filter="data"', "")
         path.write_text(sampled(source, counter) if path.name.startswith("test_") else source)
     for name in ("deploy", "docs", "node", "pyproject.toml", "tests/builds", "tools"):
         (folder / name).symlink_to(ROOT / name)

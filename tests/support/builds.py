@@ -13,11 +13,12 @@ level 7. From 0.2.0 on they are without the web UI and `node/cli/{health,certs}`
 
 from __future__ import annotations
 
-import tarfile
 import tempfile
 import zlib
 from contextlib import suppress
 from pathlib import Path
+
+from .tar import extract
 
 _BUILDS = Path(__file__).parents[1] / "builds"
 _UNPACKED = Path(__file__).parents[2] / "build" / "releases"
@@ -47,8 +48,7 @@ def command_of(build: Path, folder: Path | None = None) -> tuple[str, ...]:
 
 
 def _unpack(build: Path, folder: Path) -> None:
-    with tarfile.open(build) as archive:
-        archive.extractall(folder, filter="data")
+    extract(build, folder)
     # Without it Python takes the installed package instead.
     (folder / "cute_logger" / "__init__.py").touch()
     version = _CLAIMED_VERSIONS[build]

@@ -8,6 +8,7 @@ import tarfile
 from pathlib import Path
 from typing import Any, Final
 
+from .tar import extract
 from .waiting import until_blocking
 
 COMMITTED: Final = Path(__file__).parents[1] / "data_folders"
@@ -16,8 +17,7 @@ COMMITTED: Final = Path(__file__).parents[1] / "data_folders"
 def copied(name: str, folder: Path) -> Path:
     """Copy or unpack the committed data folder `name` into `folder`, and return its path."""
     if (packed := COMMITTED / f"{name}.tar.xz").exists():
-        with tarfile.open(packed) as archive:
-            archive.extractall(folder, filter="data")
+        extract(packed, folder)
         return folder / name
     return Path(shutil.copytree(COMMITTED / name, folder / name))
 

@@ -71,7 +71,7 @@ def _lines(logs: str) -> Iterator[Record]:
     random = Random(1)
     texts = [
         (path.stem, line)
-        for path in (sorted(Path(logs).glob("*.log")) if logs else ())
+        for path in (sorted(Path(logs).rglob("*.log")) if logs else ())
         for line in path.read_text(errors="replace").splitlines()
     ]
     assert texts or not logs, f"{logs} has no lines"

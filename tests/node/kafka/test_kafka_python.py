@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 
 from cute_logger.testing import CuteCluster
+from support.tar import extract
 
 SOURCE = "kafka-python==3.0.12"
 BROKER = "3.8"
@@ -31,8 +31,7 @@ def suite(tmp_path: Path) -> Path:
     options = ["--quiet", "--no-deps", "--no-binary", ":all:", "--dest", str(tmp_path)]
     if subprocess.run([sys.executable, "-m", "pip", "download", *options, SOURCE]).returncode:
         pytest.skip(f"the source of {SOURCE} cannot be had")
-    with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as package:
-        package.extractall(tmp_path, filter="data")
+    extract(next(tmp_path.glob("*.tar.gz")), tmp_path)
     (root,) = (path for path in tmp_path.iterdir() if path.is_dir())
     (root / "test" / "__init__.py").touch()
     (root / "test" / "service.py").write_text(SERVICE)
