@@ -15,7 +15,7 @@ from typing import Final
 CONTAINS_CHARS_MAX: Final = 4096
 
 _JSON: Final = re.compile(
-    rb'\A(?:\xef\xbb\xbf)?\s*+(?:\[(?:[][{}\s,0-9.eE+-]|true|false|null|NaN|Infinity)*+)?"|\{\s*+"'
+    rb'\A(?:\xef\xbb\xbf)?\s*+(?:\[(?>[][{}\s,0-9.eE+-]|true|false|null|NaN|Infinity)*+)?"|\{\s*+"'
 )
 """Matches in a value that begins as a JSON string or array, or has a JSON object anywhere."""
 _NOT_AN_ESCAPE: Final = re.compile(r'\\(?!["/bfnrt]|u[0-9a-fA-F]{4})')

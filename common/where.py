@@ -23,7 +23,7 @@ TERMS_MAX: Final = 100
 NAMES_MAX: Final = 16
 """Maximum number of different names in a filter; each may cost one more parse of a record."""
 
-_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
+_QUOTED: Final = r'"(?>[^"\\]|\\.)*+"'
 _WORD: Final = re.compile(rf"(?:{_QUOTED}|\S)+", re.DOTALL)
 _TERM: Final = re.compile(rf"({_QUOTED}|[^=]*?)(!?=)(.*)", re.DOTALL)
 _VALUE: Final = re.compile(rf"({_QUOTED}|[^,]*)(?:,|\Z)", re.DOTALL)

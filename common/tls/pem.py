@@ -18,7 +18,7 @@ PEM_BYTES_MAX: Final = 16 << 20
 """The size limit of a certificate file: some systems keep thousands in one."""
 
 _BLOCK: Final = re.compile(
-    rb"-----BEGIN(?P<label>[A-Z0-9\s]{1,40})-----(?P<body>(?:[^-]|-(?!-))*+)-----END(?P=label)-----"
+    rb"-----BEGIN(?P<label>[A-Z0-9\s]{1,40})-----(?P<body>(?>[^-]|-(?!-))*+)-----END(?P=label)-----"
 )
 _WORD: Final = re.compile(rb"(ENCRYPTED|RSA|^EC|PRIVATE|TRUSTED|X509)(?=\w)")
 """The words that a space follows in a label."""

@@ -23,11 +23,11 @@ OPAQUE: Final = object()
 """The sentinel for a document item that was skipped or cannot be indexed."""
 
 _BOM: Final = b"\xef\xbb\xbf"
-_STRING: Final = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
+_STRING: Final = rb'"[^"\\]*+(?>\\.[^"\\]*+)*+"'
 _SPACE: Final = rb"[ \t\r\n]*+"
 _token = re.compile(_SPACE + rb"(%s|[^ \t\r\n\"\[\]{},:]++|[\[\]{},:])" % _STRING, re.DOTALL).match
 _brackets = re.compile(
-    rb'[^"\[\]{}]*+(?:%s[^"\[\]{}]*+)*+(?:([\[{]++)|([\]}]++))' % _STRING, re.DOTALL
+    rb'[^"\[\]{}]*+(?>%s[^"\[\]{}]*+)*+(?:([\[{]++)|([\]}]++))' % _STRING, re.DOTALL
 ).match
 _number = re.compile(rb"-?(?:0|[1-9][0-9]*+)((?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)").fullmatch
 _plain_run = re.compile(
@@ -38,7 +38,7 @@ _plain_run = re.compile(
 
 These are strings without escapes or short numbers, each followed by a comma.
 """
-_ESCAPES: Final = re.compile(rb'(?:\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})++')
+_ESCAPES: Final = re.compile(rb'(?>\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})++')
 _WORDS: Final = {
     b"null": None,
     b"true": True,

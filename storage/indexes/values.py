@@ -55,7 +55,7 @@ POINTER_PARTS_MAX: Final = 32
 NULL, FALSE, TRUE, NUMBER, TEXT = 1, 2, 3, 4, 5
 
 _ARRAY_INDEX = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
-_ODD_LITERAL = re.compile(rb'-?[1-9][0-9]*+|"(?:[^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*+"')
+_ODD_LITERAL = re.compile(rb'-?[1-9][0-9]*+|"(?>[^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*+"')
 """Matches any JSON integer or string, including huge integers and lone surrogates."""
 _FLOAT = struct.Struct(">d")
 _BITS = struct.Struct(">Q")

@@ -16,13 +16,13 @@ from .spool import Bytes
 
 _WINDOW_BYTES: Final = 128 * KiB
 _DEPTH_MAX: Final = 10_000
-TEXT: Final = rb'[^"\\]*+(?:\\.[^"\\]*+)*+'
+TEXT: Final = rb'[^"\\]*+(?>\\.[^"\\]*+)*+'
 
 
 def _balanced_pattern(depth: int) -> bytes:
     """Return a pattern for whole strings and pairs of brackets, nested up to `depth` times."""
     nested = rb"|[\[{]%b[\]}]" % _balanced_pattern(depth - 1) if depth else b""
-    return rb'(?:[^"\[\]{}]++|"%b"%b)*+' % (TEXT, nested)
+    return rb'(?>[^"\[\]{}]++|"%b"%b)*+' % (TEXT, nested)
 
 
 _IN_STRING: Final = re.compile(TEXT, re.DOTALL)

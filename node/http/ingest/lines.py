@@ -62,7 +62,7 @@ _NEXT_OBJECT: Final = re.compile(rb'\}(?= *+\{\s*+"[\w@])|(\n\{)')
 """Places where an object seems to begin. The group is a sign of JSON lines instead."""
 _WRONG_END: Final = re.compile(rb". *+(?:[^\s,\]{]|\]\s*+[,\]}])|\]\s*+\Z")
 """A value's last byte and what follows, if it was closed too early or took the array's end."""
-_STRAY_QUOTE: Final = re.compile(rb'(?:[^"]++|"%b"(?![\w@]))*+"%b"' % (TEXT, TEXT), re.DOTALL)
+_STRAY_QUOTE: Final = re.compile(rb'(?>[^"]++|"%b"(?![\w@]))*+"%b"' % (TEXT, TEXT), re.DOTALL)
 _SEARCH_BYTES: Final = 1024
 
 

@@ -262,12 +262,12 @@ _VALUE_BYTES: Final = 12
 """Bytes of the body size limit for each JSON value that a body may have."""
 _COMMAS: Final = 1000
 _SOME_VALUES: Final = re.compile(
-    rb'(?:(?:[^",]++|"(?:[^"\\]++|\\.)*+")*+,){%d}+' % _COMMAS, re.DOTALL
+    rb'(?>(?>[^",]++|"(?>[^"\\]++|\\.)*+")*+,){%d}+' % _COMMAS, re.DOTALL
 )
 """JSON up to the thousandth comma outside of strings."""
 _SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]")
 _UP_TO_LONE_SURROGATE: Final = re.compile(
-    rb"((?:[^\\]++|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\(?!u[dD][89a-fA-F]).)*+)(\\u[dD]...)?",
+    rb"((?>[^\\]++|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\(?!u[dD][89a-fA-F]).)*+)(\\u[dD]...)?",
     re.DOTALL,
 )
 
