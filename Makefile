@@ -125,7 +125,7 @@ fuzz: $(STAMP)
 # The tests import a small part of the libraries, so Python compiles only that, at its first use.
 # The editable install links file by file: a module that was added or removed needs it again.
 $(BIN)/cute $(STAMP): pyproject.toml $(shell find client common node replication storage testing -type d ! -name __pycache__)
-	$(PYTHON) -m venv $(VENV)
+	$(BIN)/pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
 	$(if $(filter $(STAMP),$@),$(INSTALL) 'pip>=25')
 	$(INSTALL) --no-compile --editable '.[$(if $(filter $(STAMP),$@),dev,node)]'
 	touch $@ $(BIN)/cute
