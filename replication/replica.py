@@ -44,7 +44,7 @@ from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, copy_settings
 from .engine.assembly import assemble
 from .engine.engine import Engine, Host
-from .engine.forced_recovery import recover_to_start
+from .engine.forced_recovery import recover_at_startup
 from .errors import ReplicationError
 from .model.metrics import Counters
 from .runtime import clock, descriptors
@@ -128,7 +128,7 @@ class Replica:
     async def _open(self) -> None:
         """Recover from the data folder, build the engine, and attach the APIs to it."""
         loop = asyncio.get_running_loop()
-        recovered = await loop.run_in_executor(None, recover_to_start, self._config, self._disk)
+        recovered = await loop.run_in_executor(None, recover_at_startup, self._config, self._disk)
         self._runtime = AsyncioRuntime()
         self._peers.set_members(recovered.members)
         self._engine = assemble(

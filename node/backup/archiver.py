@@ -298,7 +298,9 @@ class Archiver:
         after = None
         if (await compare(self._reads, archive)).is_same_history:
             usable = [each for each in archive.backups if each.raft_index >= oldest - 1]
-            after = await asyncio.to_thread(_piece_after_readable, archive, usable, self._say)
+            after = await asyncio.to_thread(
+                _piece_after_readable_backup, archive, usable, self._say
+            )
             self._history = archive.history
         if after is None:
             after = await self._piece_after_new_backup()
@@ -423,10 +425,10 @@ def _piece_after_archive(archive: Archive, say: Callable[[str], None]) -> Archiv
     files = (each for each in archive.pieces if archive.backups[0].raft_index <= each.last <= end)
     if (piece := archive.last_readable(files)) is not None:
         return piece.successor()
-    return _piece_after_readable(archive, [newest], say)
+    return _piece_after_readable_backup(archive, [newest], say)
 
 
-def _piece_after_readable(
+def _piece_after_readable_backup(
     archive: Archive, backups: list[BackupFile], say: Callable[[str], None]
 ) -> ArchivePiece | None:
     for backup in backups:

@@ -51,7 +51,7 @@ class RestorePoint(NamedTuple):
     def __str__(self) -> str:
         return f"{self.stream}:{self.offset}" if self.stream else time_text(self.timestamp)
 
-    def is_behind(self, location: BackupLocation, file: BackupFile) -> bool:
+    def is_after_backup(self, location: BackupLocation, file: BackupFile) -> bool:
         """Return whether everything in the backup lies before this point. Raises BadBackup."""
         if self.stream is None:
             return file.timestamp <= self.timestamp
@@ -85,7 +85,7 @@ def backups_around(
     later: BackupFile | None = None
     for file in reversed(archive.backups):
         with suggest_alternative(archive, file):
-            if not point.is_behind(location, file):
+            if not point.is_after_backup(location, file):
                 # One with a wrong date has the next one's time, but may end before the point.
                 is_tied = later is not None and later.timestamp == file.timestamp
                 later = later if is_tied and point.stream is None else file

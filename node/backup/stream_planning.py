@@ -285,7 +285,7 @@ class _Planner:
         is_newest = True
         for at, file in reversed([*enumerate(archive.backups)]):
             with suggest_alternative(archive, file):
-                if until is not None and not until.is_behind(location, file):
+                if until is not None and not until.is_after_backup(location, file):
                     continue
                 backup = load_manifest(location, file.name)
                 names = [*filter(self._is_wanted, backup.streams)]

@@ -174,7 +174,7 @@ def rebootstrap(
     return done
 
 
-def recover_to_start(config: ReplicaConfig, files: FileSystem) -> Recovered:
+def recover_at_startup(config: ReplicaConfig, files: FileSystem) -> Recovered:
     """Like `recover`; at a new cluster's first start, also correct job delays for the wait.
 
     The correction counts as an entry, so it is made once, and before any node has a copy.

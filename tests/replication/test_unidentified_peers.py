@@ -61,7 +61,7 @@ async def test_unidentified_peer_has_a_small_frame_limit() -> None:
 
 
 async def test_identified_node_may_send_large_messages() -> None:
-    """Its hello is longer than unidentified peers usually send, and messages may have megabytes."""
+    """The size limit for unidentified peers admits a long `Hello`, and ends after it."""
     peers, inbox = peers_of(Member("b", "127.0.0.1", 1)), Inbox()
     peers.set_inbox(inbox)
     link, transport = Inbound(peers), Transport()

@@ -92,7 +92,7 @@ async def test_delayed_jobs_keep_their_time_if_the_restored_node_starts_much_lat
     await old.cute("restore", *words)
     later = SimpleNamespace(time_ns=lambda: time.time_ns() + 20 * HOUR_MS * 10**6)
     monkeypatch.setattr(forced_recovery, "time", later)
-    forced_recovery.recover_to_start(replica_config(config, None), OS_FILES).close()
+    forced_recovery.recover_at_startup(replica_config(config, None), OS_FILES).close()
     for _ in range(2):
         async with leading(config) as new:
             jobs = new.replica.jobs.open("g", "jobs", 0, 2)

@@ -610,7 +610,7 @@ def a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bo
 
 
 def a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bool:
-    """No other node may be left to vouch for the candidate, and it may need this node's vote."""
+    """The candidate may need this vote, and no other node may be left to confirm its membership."""
     members = lone.core.members
     members.add(7, members.newest.without("n1"))
     members.is_leaderless = True
