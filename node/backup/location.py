@@ -79,6 +79,10 @@ class BackupLocation(Hashable, Protocol):
         """Return every file below `folder`, by name; none if it is not there."""
         ...
 
+    def top_level_names(self) -> list[str]:
+        """Return the names of the files and folders directly at the location."""
+        ...
+
     def exists(self, name: str) -> bool: ...
 
     def read(self, name: str) -> bytes:
@@ -189,6 +193,9 @@ class Folder:
                     facts = os.stat(f"{parent}/{name}")
                     found[prefix + name] = StoredFile(facts.st_size, facts.st_mtime_ns // 1_000_000)
         return found
+
+    def top_level_names(self) -> list[str]:
+        return os.listdir(self._root) if self._root.exists() else []
 
     def exists(self, name: str) -> bool:
         return os.path.isfile(self._root / name)
@@ -324,6 +331,12 @@ class ObjectStorage:
             for name, stored in names.items()
             if name.startswith(prefix) and not name.endswith("/")  # consoles store folders so
         }
+
+    def top_level_names(self) -> list[str]:
+        with self._translate_errors(), suppress(FileNotFoundError):
+            paths = self._system.ls(self._root, detail=False, refresh=True)
+            return [path.rstrip("/").rpartition("/")[2] for path in paths]
+        return []
 
     def exists(self, name: str) -> bool:
         with self._translate_errors(), suppress(FileNotFoundError, PermissionError):  # see `read`

@@ -236,13 +236,15 @@ def file_checksum(file: IO[bytes]) -> str:
 def catalogs_in(location: BackupLocation, root: str, stream: str = "") -> Iterator[Catalog]:
     """Yield the partitions, of one stream or all, that have files in `COMMITS` or `STAGED`.
 
-    With `COMMITS`, those streams' partitions that have lost all their commits are included.
+    With `COMMITS`, the partitions that have lost all their commits are included.
     """
     paths = (path.split("/") for path in location.files(f"{root}/{stream}".rstrip("/")))
     found = {(each[2], int(each[3])) for each in paths if len(each) > 4 and each[3].isdigit()}
-    for name in {name for name, _ in found if root == COMMITS}:
-        numbers = map(_partition_of, location.files(f"stream={name}"))
-        found |= {(name, number) for number in numbers if number is not None}
+    if root == COMMITS:
+        for folder in [f"stream={stream}"] if stream else location.top_level_names():
+            if (name := folder.removeprefix("stream=")) != folder:
+                numbers = map(_partition_of, location.files(folder))
+                found |= {(name, number) for number in numbers if number is not None}
     return (Catalog(location, *each) for each in sorted(found))
 
 

@@ -141,6 +141,17 @@ async def test_files_without_their_commits_are_not_passed_over(site: Site, lost:
         assert "belongs to no commit" in (await site.cute(*words, code=1)).stderr
 
 
+async def test_verify_finds_a_stream_that_lost_all_its_commits(site: Site) -> None:
+    await site.append("a")
+    await site.log.create_stream("orders")
+    await site.log.produce("orders", "b")
+    await site.cute("history", "copy", "logs,orders", site.path)
+    shutil.rmtree(site.path / "_history/commits/orders")
+    told = (await site.cute("history", "verify", site.path, code=1)).stderr
+    assert "stream=orders" in told
+    assert "belongs to no commit" in told
+
+
 async def test_verify_finds_a_file_with_a_foreign_name(site: Site) -> None:
     await site.append("a")
     await site.copy()

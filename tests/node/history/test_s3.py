@@ -40,6 +40,21 @@ async def test_concurrent_runs_then_trim_verify_and_import(bucket: Site) -> None
     assert [each.value for each in await bucket.log.read("logs")] == [b"a", b"b", b"c", b"d"]
 
 
+async def test_verify_tells_lost_commits_from_an_empty_location(
+    bucket: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "has no history" in (await bucket.cute("history", "verify", bucket.path, code=1)).stderr
+    await bucket.append("a")
+    await bucket.copy()
+    for name, value in bucket.variables.items():
+        monkeypatch.setenv(name, value)
+    location = parse_location(bucket.path)
+    for name in await asyncio.to_thread(location.files, "_history/commits"):
+        await asyncio.to_thread(location.remove, name)
+    told = (await bucket.cute("history", "verify", bucket.path, code=1)).stderr
+    assert "belongs to no commit" in told
+
+
 async def test_idle_run_makes_the_same_requests_whatever_the_history(
     bucket: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
