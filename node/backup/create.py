@@ -184,7 +184,7 @@ class _BackupRun:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
 
     async def attempt(self) -> BackupResult:
-        began = time.monotonic()
+        began_ms, began = time.time_ns() // 1_000_000, time.monotonic()
         async with AsyncExitStack() as holding:
             state = await self._fetch_checkpoint(holding)
             _, machine, logs = await self._run_in_thread(
@@ -192,9 +192,15 @@ class _BackupRun:
             )
             assert machine.cluster_id is not None, "nobody acknowledges anything before it has one"
             self._cluster_id, index = machine.cluster_id, machine.applied_index
+            asked = time.monotonic()
             log = await log_after(self._calls, index)
-            now_ms = log.timestamp if log is not None else time.time_ns() // 1_000_000
-            now_ms -= int((time.monotonic() - began) * 1000)
+            now_ms = began_ms
+            if log is not None:
+                # The node read its clock during the request. This machine's is more precise, and
+                # is used if the two agree; the 2 ms cover rounding.
+                earliest = log.timestamp - int((time.monotonic() - began) * 1000)
+                latest = log.timestamp - int((asked - began) * 1000)
+                now_ms = began_ms if earliest - 2 <= began_ms <= latest + 2 else earliest
             await self._list_location(log.digest_before if log is not None else None, now_ms)
             pieces = await self._copy_segments(logs)
         label = f"{self._cluster_id}/checkpoints/{index:020d}"

@@ -493,6 +493,23 @@ async def test_restore_names_a_stream_whose_earlier_records_are_all_gone(
         assert await values(new, "orders") == before
 
 
+async def test_slow_response_does_not_date_a_backup_before_its_start(
+    node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A restore to a time just before a deletion would pick the backup taken after it."""
+    log = BackupCalls.log
+
+    async def slow_log(*arguments, **options) -> bytes:
+        response = await log(*arguments, **options)
+        await asyncio.sleep(0.2)
+        return response
+
+    monkeypatch.setattr(BackupCalls, "log", slow_log)
+    await asyncio.sleep(0.01)  # later than the last append, which also bounds the date
+    began_ms = time.time_ns() // 1_000_000
+    assert (await create.take(calls, place, NO_PROGRESS)).backup.timestamp >= began_ms
+
+
 async def test_restore_picks_the_newest_backup_before_a_time(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
