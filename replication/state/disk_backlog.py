@@ -23,7 +23,7 @@ Runs that copy a staged segment into its partition do not count.
 class UnwrittenChanges:
     """One stream's applied batches and trims that are not yet written to its files."""
 
-    __slots__ = ("end_offset", "is_emptied", "log_start_offset", "runs", "size_bytes")
+    __slots__ = ("end_offset", "is_emptied", "log_start_offset", "rolls", "runs", "size_bytes")
 
     def __init__(self) -> None:
         self.runs: list[list[Batch]] = [[]]
@@ -31,6 +31,8 @@ class UnwrittenChanges:
 
         If the last list is empty, its segment is too.
         """
+        self.rolls = 0
+        """Number of new segments that follow a segment with records."""
         self.size_bytes = 0
         self.end_offset: int | None = None
         """End offset of the newest batch; None without a batch."""
@@ -52,6 +54,10 @@ class DiskBacklog:
         self.unwritten: defaultdict[int, UnwrittenChanges] = defaultdict(UnwrittenChanges)
         """Applied batches and trims that are not yet written, by stream id."""
         self.unwritten_bytes = 0
+        self.rolls = 0
+        """Total of `UnwrittenChanges.rolls` so far."""
+        self.finished_rolls = 0
+        """Those of `rolls` that were written, or dropped with their stream."""
         self.has_unwritten_reference = False
         """True if a segment reference is unwritten; it can be resolved only from the files."""
         self.created: list[Stream] = []
@@ -87,13 +93,19 @@ class DiskBacklog:
         unwritten, size = self.unwritten[stream.id], size_of(batches)
         if begins_segment:
             unwritten.runs.append([])
+            if batches[0].base_offset > stream.log_start_offset:
+                unwritten.rolls += 1
+                self.rolls += 1
         unwritten.runs[-1] += batches
         unwritten.end_offset = batches[-1].base_offset + batches[-1].span
         unwritten.size_bytes += size
         self.unwritten_bytes += size
 
     def end_segment(self, stream: Stream) -> None:
-        self.unwritten[stream.id].runs.append([])
+        unwritten = self.unwritten[stream.id]
+        unwritten.runs.append([])
+        unwritten.rolls += 1
+        self.rolls += 1
 
     def trim(self, stream: Stream) -> None:
         """Queue a trim of the files to the stream's log start offset."""
@@ -105,7 +117,9 @@ class DiskBacklog:
         """Drop a deleted stream's pending work, and queue its files for removal."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
         self._cache.forget_stream(stream.id)
-        self.unwritten_bytes -= self.unwritten.pop(stream.id, UnwrittenChanges()).size_bytes
+        unwritten = self.unwritten.pop(stream.id, UnwrittenChanges())
+        self.unwritten_bytes -= unwritten.size_bytes
+        self.finished_rolls += unwritten.rolls
         self.deleted.append(stream.id)
         self.dropped = True
 
@@ -121,6 +135,7 @@ class DiskBacklog:
         """Record that the batches returned by `take_unwritten` are now in the streams' files."""
         for stream_id, written in taken.items():
             self.unwritten_bytes -= written.size_bytes
+            self.finished_rolls += written.rolls
             if written.end_offset is not None:
                 self._cache.mark_written(stream_id, written.end_offset)
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import asdict
 from pathlib import Path
@@ -20,6 +21,7 @@ from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import DiskFull
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.runtime.runtime import WorkerThread
 from cute_logger.replication.streams.disk import inodes
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.folder.spare_inodes import SpareInodes
@@ -136,12 +138,20 @@ async def test_node_restarts_and_deletes_after_other_files_took_every_inode(star
     await until(lambda: len(os.listdir(folder / "streams")) == 1, "the removal")
 
 
-async def test_small_segments_do_not_use_up_the_inodes(start: Start) -> None:
+@pytest.mark.parametrize("is_stalled", [False, True])
+async def test_small_segments_do_not_use_up_the_inodes(start: Start, is_stalled: bool) -> None:
+    """While the streams thread is stalled, no segment is created and nothing is measured."""
     node = await (await start(300)).leader()
     await node.writes.create_stream("s", {"segment.bytes": 16_384}, timeout_s=60)
-    with pytest.raises(DiskFull):  # noqa: PT012
-        for _ in range(2000):
-            await append(node, "s")
+    resume = threading.Event()
+    if is_stalled:
+        node._runtime.run(WorkerThread.STREAMS, resume.wait, lambda _: None)
+    try:
+        with pytest.raises(DiskFull):  # noqa: PT012
+            for _ in range(2000):
+                await append(node, "s")
+    finally:
+        resume.set()
     await node.writes.trim("s", node.reads.stream("s").high_watermark, timeout_s=60)
     await until(lambda: not findings_of(node), "free inodes")
 

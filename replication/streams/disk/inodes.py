@@ -1,6 +1,6 @@
 """Free inodes, tracked so that new streams and appends are refused before a file cannot be created.
 
-The inodes that existing streams still need for their folder and first segment count as used. The
+The inodes that streams still need, for their folder and for unwritten segments, count as used. The
 thresholds have the effects of those for bytes (`capacity.py`), and are shares of the inode reserve:
 
     short      below the reserve     new streams are refused too
@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 from cute_logger.storage.folder.ballast import BallastFiles
@@ -39,6 +40,8 @@ class _Measurement(NamedTuple):
     """Free inodes, minus one for each open log that has no segment."""
     reserve: int
     log_count: int
+    finished_rolls: int
+    """The backlog's count before the measurement."""
 
 
 class Inodes:
@@ -61,27 +64,31 @@ class Inodes:
             return
         if clock.now() >= self._check_at or (files.has_new_names and self.is_near_reserve()):
             self._is_measuring, files.has_new_names = True, False
-            self._context.jobs.run(WorkerThread.STREAMS, self._measure, self._on_measured)
+            measure = partial(self._measure, self._context.machine.backlog.finished_rolls)
+            self._context.jobs.run(WorkerThread.STREAMS, measure, self._on_measured)
 
-    def _measure(self) -> _Measurement | None:
+    def _measure(self, finished_rolls: int) -> _Measurement | None:
         assert self._files is not None
         self._files.spare_inodes.refill()
         counts, logs = self._files.spare_inodes.counts(), self._context.stream_files
         if counts is None:
             return None
-        return _Measurement(counts.free - logs.empty_count, counts.reserve, logs.count)
+        return _Measurement(
+            counts.free - logs.empty_count, counts.reserve, logs.count, finished_rolls
+        )
 
     def _on_measured(self, done: Future[_Measurement | None]) -> None:
         self._is_measuring, self._check_at = False, clock.now() + CHECK_S
         self._measured = done.result()
 
     def counts(self) -> InodeCounts | None:
-        """Return the counts, allowing for the streams created since they were measured."""
+        """Return the counts, allowing for streams and segments begun since they were measured."""
         if (measured := self._measured) is None:
             return None
         machine = self._context.machine
         logs = len(machine.streams) + len(machine.staging_streams) + len(machine.backlog.deleted)
         free = measured.free - PER_STREAM * max(0, logs - measured.log_count)
+        free -= max(0, machine.backlog.rolls - measured.finished_rolls)
         return InodeCounts(max(0, free), measured.reserve)
 
     def is_below(self, share: float = 1) -> bool:
