@@ -72,7 +72,7 @@ def _read_history(
         url, stream = named[1] or ".", named[2]
     location = parse_location(url)
     catalogs = [*catalogs_in(location, COMMITS, stream)]
-    if not catalogs:
+    if not any(each.head() for each in catalogs):
         raise HistoryError(
             f"{location.url} has no history of {stream}: expected LOCATION/stream=NAME,"
             " with --from and --to for a part of it"

@@ -150,6 +150,8 @@ async def test_verify_finds_a_stream_that_lost_all_its_commits(site: Site) -> No
     told = (await site.cute("history", "verify", site.path, code=1)).stderr
     assert "stream=orders" in told
     assert "belongs to no commit" in told
+    words = ("import", "logs", f"{site.path}/stream=orders", "--skip-gaps")
+    assert "has no history of orders" in (await site.cute(*words, code=1)).stderr
 
 
 async def test_verify_finds_a_file_with_a_foreign_name(site: Site) -> None:
