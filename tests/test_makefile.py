@@ -12,6 +12,8 @@ def test_reinstall_keeps_the_python_of_the_environment(tmp_path):
     subprocess.run([sys.executable, "-m", "venv", tmp_path / ".venv"], check=True)
     (tmp_path / "pyproject.toml").touch()
     words = ["make", "-f", ROOT / "Makefile", ".venv/.installed", "PYTHON=false", "INSTALL=true"]
-    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True)
+    done = subprocess.run(
+        ["env", "MAKEFLAGS=", *words], cwd=tmp_path, capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stderr
     assert (tmp_path / ".venv/.installed").exists()

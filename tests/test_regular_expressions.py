@@ -6,10 +6,9 @@ Before 3.11.5, and so on Debian 12, `(?:ab?c)*+` keeps what a failed repetition 
 
 import ast
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
-PACKAGES = ("client", "common", "node", "replication", "storage", "testing")
+from support.machines import PACKAGES, ROOT
+
 TOKEN = re.compile(r"\\.|(?P<start>\((?:\?>)?)|\)(?P<possessive>(?:[*+?]|\{[^}]*\})\+)?")
 
 

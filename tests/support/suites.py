@@ -20,6 +20,7 @@ SLOW: Final = (
     "examples/",
     "deploy/",
     "test_lowest_versions.py",
+    "test_makefile.py",
     "test_site.py",
     "test_surface.py",
     "testing/test_drill.py",
