@@ -57,7 +57,7 @@ class DiskBacklog:
         self.rolls = 0
         """Total of `UnwrittenChanges.rolls` so far."""
         self.finished_rolls = 0
-        """Those of `rolls` that were written, or dropped with their stream."""
+        """Number of the rolls that were written, or dropped with their stream."""
         self.has_unwritten_reference = False
         """True if a segment reference is unwritten; it can be resolved only from the files."""
         self.created: list[Stream] = []
