@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from support.machines import PACKAGES, ROOT
 from tools.reference.pages import PAGES as REFERENCE
 
-ROOT = Path(__file__).parents[1]
-PACKAGES = ("client", "common", "node", "replication", "storage", "testing")
 MAP = ROOT / "ARCHITECTURE.md"
 PAGES = (
     MAP,

@@ -12,10 +12,8 @@ from pathlib import Path
 import pytest
 
 import cute_logger.client
+from support.machines import PACKAGES, ROOT
 from support.surface.released import released
-
-ROOT = Path(__file__).parents[1]
-PACKAGES = ("client", "common", "node", "replication", "storage", "testing")
 
 
 @pytest.mark.parametrize("package", PACKAGES)

@@ -20,3 +20,4 @@ def test_quick_suite_covers_every_package() -> None:
     }
     assert folders >= {"client", "cluster", "common", "node", "replication", "storage", "testing"}
     assert folders >= {"node/backup", "node/cli", "node/frames", "node/http", "node/kafka"}
+    assert folders >= {"node/history", "node/http/ingest"}
