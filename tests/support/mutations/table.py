@@ -16,11 +16,10 @@ RULE_TESTS = ("test_rules.py", "test_snapshot_rules.py")
 HEAD = """\
 # Deliberate bugs
 
-Each was put into the product's code, and noticed. Those of the first table were found by simulated
-clusters: the mode's seeds were played from 0 on until one broke a promise. What chance finds too
-rarely has a test of its own, in the second table: a rule that holds, and does not with the bug.
-`make test` repeats the second and a sample of the first (`tests/testing/sim/engine/test_rules.py`,
-`test_snapshot_rules.py`, `test_mutations.py`).
+Each bug is injected into the product's code. The simulator detects those of the first table: it
+runs the mode's seeds from 0 on until one violates a guarantee. Bugs that seeds find too rarely have
+a test of their own, in the second table. CI runs the second table and a sample of the first
+(`test_rules.py`, `test_snapshot_rules.py` and `test_mutations.py` in `tests/testing/sim/engine/`).
 """
 
 
