@@ -109,28 +109,41 @@ class Selection:
 
 
 def select_files(
-    catalog: Catalog, times: range, generations: Collection[int], *, skips_missing: bool
+    catalog: Catalog,
+    times: range,
+    start: int,
+    generations: Collection[int],
+    *,
+    skips_missing: bool,
+    warn: Callable[[str], None],
 ) -> list[Selection]:
-    """Return the files that may have records with a timestamp in `times`, by ascending offset.
+    """Return the files that may have records from offset `start` on with a timestamp in `times`.
 
-    Raises HistoryError if they are of several generations and `generations` names none. Unless
+    They are in the order of their offsets. `warn` is called for each gap and each skipped file.
+    Raises HistoryError if the files are of several generations and `generations` names none. Unless
     `skips_missing`, raises MissingFile, and HistoryError for a file whose commit is missing.
     """
     unknown = set(catalog.data_files())  # see `describe_generations`
     found, commits, present = [], read_commits(catalog), catalog.data_files()
-    unknown -= {file.name for commit in commits for file in commit.files}
-    if unknown and not skips_missing:
-        raise HistoryError(f"{min(unknown)} belongs to no commit: --skip-gaps imports the rest")
+    for name in sorted(unknown - {file.name for commit in commits for file in commit.files}):
+        if not skips_missing:
+            raise HistoryError(f"{name} belongs to no commit: --skip-gaps imports the rest")
+        warn(f"{name} belongs to no commit, and is skipped")
     for commit in commits:
-        if generations and commit.generation not in generations:
+        if commit.end <= start or (generations and commit.generation not in generations):
             continue
         files = [
             file
             for file in commit.files
             if file.max_timestamp >= times.start and file.min_timestamp < times.stop
         ]
-        if (missing := [f.name for f in files if f.name not in present]) and not skips_missing:
-            raise MissingFile(f"{missing[0]} is missing")
+        for name in (file.name for file in files if file.name not in present):
+            if not skips_missing:
+                raise MissingFile(f"{name} is missing")
+            warn(f"{name} is missing, and is skipped")
+        for low, high in commit.gaps:
+            if high > start and (files or not commit.files):  # without files, its time is unknown
+                warn(f"the history of {catalog.name} lacks offsets {low} to {high - 1}")
         if files := [file for file in files if file.name in present]:
             found.append(Selection(catalog, commit, files))
     if not generations and len(numbers := sorted({each.commit.generation for each in found})) > 1:

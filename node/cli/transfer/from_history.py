@@ -81,16 +81,18 @@ def _read_history(
         raise HistoryError(f"{stream} has several partitions: give --from a time, or name one file")
     try:
         chosen = [
-            select_files(each, times, generations, skips_missing=skip_gaps) for each in catalogs
+            select_files(each, times, offset, generations, skips_missing=skip_gaps, warn=_warn)
+            for each in catalogs
         ]
     except MissingFile as error:
         raise HistoryError(f"{error}: use --from, or --skip-gaps for the rest") from error
     if generations and not any(chosen):
         numbers = " or ".join(map(str, generations))
-        raise HistoryError(f"{stream} has no files of generation {numbers} in that range of time")
-    for selection in (each for some in chosen for each in some if each.commit.end > offset):
-        name = selection.catalog.name
-        for start, end in selection.commit.gaps:
-            click.echo(f"cute: the history of {name} lacks offsets {start} to {end - 1}", err=True)
+        raise HistoryError(f"{stream} has no files of generation {numbers} in that range")
+    for selection in (each for some in chosen for each in some):
         for records in selection.records():
-            yield name, records
+            yield selection.catalog.name, records
+
+
+def _warn(message: str) -> None:
+    click.echo(f"cute: {message}", err=True)

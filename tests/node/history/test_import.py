@@ -161,3 +161,44 @@ async def test_verify_finds_a_file_with_a_foreign_name(site: Site) -> None:
     await site.cute("history", "verify", site.path)
     shutil.copy(site.files()[-1], site.files()[-1].with_name("data_0.parquet"))
     assert "data_0" in (await site.cute("history", "verify", site.path, code=1)).stderr
+
+
+async def test_skip_gaps_names_each_file_that_it_skips(site: Site) -> None:
+    await site.log.create_stream("replay")
+    for value in "abcd":
+        await site.append(value, at=OLD_MS)
+        await site.copy()
+    orphan, _, missing, _ = site.files()
+    (site.path / "_history/commits/logs/0/0/1.json").unlink()
+    missing.unlink()
+    told = (await site.cute("import", "replay", site.path / "stream=logs", "--skip-gaps")).stderr
+    assert f"{orphan.name} belongs to no commit" in told
+    assert f"{missing.name} is missing" in told
+    assert await values(site) == "bd"
+
+
+async def test_import_from_an_offset_needs_no_earlier_files(site: Site) -> None:
+    await site.log.create_stream("replay")
+    for value in "ab":
+        await site.append(value, at=OLD_MS)
+        await site.copy()
+    site.files()[0].unlink()
+    done = await site.cute("import", "replay", site.path / "stream=logs", "--from", "1")
+    assert "missing" not in done.stderr
+    assert await values(site) == "b"
+
+
+async def test_import_reports_gaps_from_its_first_offset_on(site: Site) -> None:
+    """The second gap is in a commit without files."""
+    await site.log.create_stream("replay")
+    await site.append(*"ab")
+    await site.log.trim("logs", 1)
+    await site.copy()
+    await site.append("c")
+    await site.log.trim("logs", 3)
+    await site.copy(code=1)
+    words = ("import", "replay", site.path / "stream=logs")
+    told = (await site.cute(*words)).stderr
+    assert "lacks offsets 0 to 0" in told
+    assert "lacks offsets 2 to 2" in told
+    assert "lacks offsets 0 to 0" not in (await site.cute(*words, "--from", "1")).stderr
