@@ -35,7 +35,7 @@ SLOW: Final = (
     "node/backup/test_restore_outcomes.py",
     "node/backup/test_restore_stream.py",
     "node/cli/bench/test_bench_command.py",
-    "node/cli/live/test_terminals.py",
+    "node/cli/live/",
     "node/cli/test_exit_codes.py",
     "node/cli/test_sim.py",
     "node/cli/test_up.py",
@@ -50,28 +50,28 @@ SLOW: Final = (
     "node/kafka/test_kafka_python.py",
     "node/kafka/test_large_transactions.py",
     "node/kafka/test_lost_transactions_in_java.py",
-    "node/requests/reads/test_expanding_reads.py",
-    "node/requests/reads/test_global_order.py",
-    "node/requests/reads/test_time_ranges.py",
-    "node/requests/reads/test_where_properties.py",
+    "node/requests/reads/",
     "node/requests/writes/test_large_records.py",
     "node/requests/writes/test_write_bounds.py",
     "node/test_alerts.py",
     "node/test_node_process.py",
     "node/test_open_files.py",
-    "client/eventsourcing/test_dcb.py",
-    "client/eventsourcing/test_library_suites.py",
-    "client/eventsourcing/test_recorders.py",
+    "client/eventsourcing/",
     "client/live/test_reverse_proxy.py",
     "client/live/test_signal_handlers.py",
     "client/test_batch_format.py",
     "client/test_flush_at_exit.py",
     "client/test_log_handler_lifecycle.py",
     "client/test_processes.py",
+    "replication/test_absent_members.py",
+    "replication/test_bootstrap.py",
+    "replication/test_damaged_folder.py",
     "replication/test_disk_room.py",
     "replication/test_earlier_build.py",
+    "replication/test_follower_lag.py",
     "replication/test_full_disks.py",
     "replication/test_index_upkeep.py",
+    "replication/test_membership.py",
     "replication/test_queries.py",
     "replication/test_removed_nodes.py",
     "replication/test_repair.py",
@@ -85,15 +85,17 @@ SLOW: Final = (
 They run first and in this order, so that no long file starts last and delays a parallel run.
 """
 QUICK: Final = (
+    "client/eventsourcing/test_replaced_streams.py",
     "cluster/test_any_node.py",
     "cluster/test_backups.py",
     "cluster/test_crashes.py",
     "cluster/test_framed_failover.py",
     "cluster/test_kafka_failover.py",
+    "node/requests/reads/test_where.py",
     "testing/sim/engine/test_rules.py",
     "testing/sim/test_cases.py",
 )
-"""Files in slow folders that `make test` runs anyway, to cover simulation, kills and a restore."""
+"""Files in slow folders that `make test` runs, to cover every package, kills and a restore."""
 
 
 def suite_of(file: Path) -> str:
@@ -103,7 +105,7 @@ def suite_of(file: Path) -> str:
 
 
 def rank_of(file: Path) -> int:
-    """Return the file's position in a run; files of equal rank keep their order."""
+    """Return the file's position in a run; files of equal rank run in the order of their paths."""
     name = _name(file)
     return next((rank for rank, path in enumerate(SLOW) if name.startswith(path)), len(SLOW))
 
