@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -212,17 +213,21 @@ async def test_read_overtaken_by_a_trim_gets_an_error(make_cluster: MakeCluster)
     leader = await cluster.leader()
 
     async def read_all() -> None:
-        for _ in range(100):
-            for offset in range(25):
-                await leader.reads.read("t", offset, bytes_max=1)
+        for offset in itertools.cycle(range(25)):
+            await leader.reads.read("t", offset, bytes_max=1)
+            await asyncio.sleep(0)
 
     async def find() -> list[int]:
-        return [await leader.reads.find_timestamp("t", 0) for _ in range(100)]
+        found = [0]
+        while found[-1] < 25:
+            found.append(await leader.reads.find_timestamp("t", 0))
+            await asyncio.sleep(0)
+        return found
 
     reading = asyncio.gather(read_all(), find(), return_exceptions=True)
     for before in range(1, 26):
         await leader.writes.trim("t", before, timeout_s=60)
-    refused, found = await reading
+    refused, found = await asyncio.wait_for(reading, 60)
     assert isinstance(refused, OffsetTrimmed)
     assert isinstance(found, list)
     assert found == sorted(found)
