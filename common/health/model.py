@@ -50,3 +50,17 @@ class SpaceShortage:
     """Free space that it may use."""
     holds_up_apply: bool
     """True if the backlog of compaction runs is so long that apply is paused on the node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Overload:
+    """Requests that a node could not serve in time, during the last 30 seconds."""
+
+    refused: int
+    """Number of requests that were refused because a queue or a memory budget was full."""
+    dropped: int
+    """Number of queued requests whose senders gave up."""
+    delayed: int
+    """Number of requests that waited a second or more for their turn."""
+    streams: dict[str, int]
+    """Bytes of these requests for the streams with the most, if the caller may read them."""
