@@ -14,7 +14,7 @@ from cute_logger.replication.api.status import Status
 
 logger = logging.getLogger(__name__)
 
-Unfit: TypeAlias = Literal["not_a_member", "stalled", "no_leader"]
+Unfit: TypeAlias = Literal["not_a_member", "stalled", "no_leader", "lagging"]
 
 ELECTIONS: Final = 4
 """Number of election timeouts, of at least a second each, after which a node counts as cut off."""
@@ -54,11 +54,19 @@ class Fitness:
         return _own_fault(status)
 
     def ends_subscription(self, consistency: str) -> bool:
-        """Return whether subscriptions of this consistency level have to end.
+        """Return whether HTTP subscriptions of this consistency level have to end.
 
         Without a leader, `local` ones stay: the majority may be lost, and no other node better.
+        They also stay on a lagging node, which still gets records: not every client resumes.
         """
-        return self.unfit is not None and (self.unfit != "no_leader" or consistency != "local")
+        if self.unfit in ("no_leader", "lagging"):
+            return consistency != "local"
+        return self.unfit is not None
+
+    @property
+    def ends_framed_subscriptions(self) -> bool:
+        """True if Python's tails have to leave; they resume at another node by themselves."""
+        return self.unfit not in (None, "no_leader")
 
 
 def _own_fault(status: Status) -> Unfit | None:
