@@ -88,6 +88,7 @@ class Feeds:
             raise Problem("throttled", f"too many waiting reads: {is_open}")
         subscriber = Subscriber(self, outlet, request_id, head, caller)
         self._subscribers.add(subscriber)
+        self.context.load.polls[subscriber] = head.stream
         return subscriber
 
     def join(self, subscriber: Subscriber) -> bool:
@@ -100,6 +101,7 @@ class Feeds:
 
     def leave(self, subscriber: Subscriber) -> None:
         self._subscribers.discard(subscriber)
+        self.context.load.polls.pop(subscriber, None)
         feed = self._feeds.get(subscriber.stream_id)
         if feed is not None and feed.leave(subscriber):
             del self._feeds[subscriber.stream_id]

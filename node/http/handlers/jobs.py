@@ -163,7 +163,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         for each in body.failed
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
-    with long_poll(request) if wait_s else nullcontext():
+    with long_poll(request, kind="member") if wait_s else nullcontext():
         handed = await WorkerCall(context, work, dead_letters, timeout_s).run(failed, wait_s)
     try:
         taken, attempts = handed.taken, dict(handed.taken.jobs)

@@ -80,7 +80,7 @@ async def join_group(call: Call) -> Values:
     if not (row.id or row.instance) and call.version >= _PROMISES_SINCE:
         promised = group.reserve_id(row.client, session_s)
         return {"error": MEMBER_ID_REQUIRED, "member": promised}
-    with call.broker.context.track_long_poll(call.transport, call.caller):
+    with call.broker.context.track_long_poll(call.transport, call.caller, kind="member"):
         may_skip = call.version >= _SKIPS_SINCE
         response = await group.join(row, fields["protocol_type"], may_skip=may_skip)
     await call.broker.coordinator.save(group)  # the next leader must know a static member's new id
@@ -101,7 +101,7 @@ async def sync_group(call: Call) -> Values:
     group = _group_of(call)
     member = _member_of(call, group)
     assignments = {each["member"]: bytes(each["assignment"]) for each in call.fields["assignments"]}
-    with call.broker.context.track_long_poll(call.transport, call.caller):
+    with call.broker.context.track_long_poll(call.transport, call.caller, kind="member"):
         response = await group.sync(member, assignments)
     await call.broker.coordinator.save(group)  # the former owners' commits are refused from here on
     return response

@@ -13,6 +13,7 @@ from cute_logger.client.models.cluster import cluster_from
 from cute_logger.node.health.diagnosis import diagnose
 from cute_logger.node.health.survey import Survey
 from cute_logger.replication.api import status
+from support import kafka
 from support.applied import lower
 
 RECORDS = "/v1/streams/orders/records"
@@ -314,3 +315,31 @@ async def test_limit_is_reported_before_it_is_reached(
     refused = await node.refused("PUT", path, "limit_reached", json={"offset": 0})
     assert (refused["limit"], refused["limit_count"]) == ("positions", 5)
     await commit("a")
+
+
+async def test_waiting_readers_leave_room_for_workers_and_kafka_consumers(start_node) -> None:
+    node = await start_node(polls_max=1)
+    await node.create("orders")
+    async with connection(node) as (_, reader), kafka.kafka(node.config.http) as end:
+        reader.write(b"GET /v1/streams/orders/records?wait_ms=30000 HTTP/1.1\r\nHost: x\r\n\r\n")
+        await node.until(lambda: node.context.polls)
+        work = {"member": "m", "take": 1, "wait_ms": 1}
+        await node.call("POST", "/v1/groups/g/streams/orders/jobs", status=200, json=work)
+        protocols = [{"name": "range", "metadata": b""}]
+        joined = await end.ask(
+            "JoinGroup", 2, group="k", member="", session_ms=30_000, rebalance_ms=1,
+            protocol_type="other", protocols=protocols,
+        )  # fmt: skip
+        assert not joined["error"]
+        topics = kafka.of("orders", offset=0, bytes_max=KIB)
+        fetched = await end.ask(
+            "Fetch",
+            4,
+            replica=-1,
+            isolation=0,
+            wait_ms=200,
+            bytes_min=1,
+            bytes_max=KIB,
+            topics=topics,
+        )
+        assert not kafka.one(fetched["topics"])["error"]
