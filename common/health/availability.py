@@ -7,10 +7,10 @@ from typing import Final
 
 from ..units import approx_duration
 from .model import Finding
-from .resources import DISK_HUNG_MS, links_of
+from .resources import DISK_HUNG_MS, has_full_disk, links_of
 from .status import (
-    Member,
-    Status,
+    ClusterInfo,
+    NodeInfo,
     is_starting_alone,
     member_of,
     node_finding,
@@ -23,7 +23,7 @@ CATCH_UP_MS: Final = 10_000
 """Time after its start in which a node is expected to catch up."""
 
 
-def findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
+def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     yield from foreign_node_findings(status)
     yield from _address_findings(status, views)
     if status.leader is None:
@@ -37,7 +37,7 @@ def findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
         yield from _joining_findings(status)
 
 
-def notes(status: Status) -> Iterator[Finding]:
+def notes(status: ClusterInfo) -> Iterator[Finding]:
     if tolerable_failures(status) > 0:
         yield from _joining_findings(status)
     yield from _catch_up_findings(status, [status], "learner")
@@ -52,7 +52,7 @@ def notes(status: Status) -> Iterator[Finding]:
             yield node_finding(node, "address_differs", reason, "moved-address")
 
 
-def bootstrap_notes(status: Status) -> Iterator[Finding]:
+def bootstrap_notes(status: ClusterInfo) -> Iterator[Finding]:
     """Yield a note for each member whose settings date from a cluster of one."""
     for node in status.nodes:
         if node.bootstraps_alone and len(status.nodes) > 1:
@@ -64,22 +64,39 @@ def bootstrap_notes(status: Status) -> Iterator[Finding]:
             yield node_finding(node, "bootstraps_alone", reason, "settings")
 
 
-def tolerable_failures(status: Status) -> int:
+def tolerable_failures(status: ClusterInfo) -> int:
     """Return how many more voters can fail before appends stop; negative if the quorum is lost."""
-    working = sum(node.connected and not _cannot_write(node) for node in voters_of(status))
+    working = sum(why_cannot_acknowledge(status, node) is None for node in voters_of(status))
     return working - quorum_size(status)
 
 
-def _cannot_write(node: Member) -> bool:
+def why_cannot_acknowledge(status: ClusterInfo, node: NodeInfo) -> str | None:
+    """Return why appends cannot rely on a voter, as the words after its name; None if they can.
+
+    This is the one rule for which voters count, in `may_fail` and in `cute cluster can-stop`.
+    """
+    if not node.connected:
+        return "cannot be reached"
+    if _cannot_write(node):
+        return "has a disk that does not respond"
+    if has_full_disk(node):
+        return "has a full disk"
+    # Once any disk is full, the leader admits appends only if a connected majority has space.
+    if node.disk_is_short and any(map(has_full_disk, voters_of(status))):
+        return "is low on disk space"
+    return None
+
+
+def _cannot_write(node: NodeInfo) -> bool:
     return (node.wal_wait_ms or 0) > DISK_HUNG_MS
 
 
-def fenced_finding(status: Status) -> Finding:
+def fenced_finding(status: ClusterInfo) -> Finding:
     reason = f"{status.node} is fenced: cluster {status.fenced_by} has replaced {status.cluster_id}"
     return own_finding(status, "fenced", reason, "two-clusters", is_down=True)
 
 
-def foreign_node_findings(status: Status) -> Iterator[Finding]:
+def foreign_node_findings(status: ClusterInfo) -> Iterator[Finding]:
     for node, cluster_id in status.other_clusters.items():
         reason = f"{node} belongs to another cluster, {cluster_id}"
         if member_of(status, node) is None and not status.replaces:
@@ -87,14 +104,14 @@ def foreign_node_findings(status: Status) -> Iterator[Finding]:
         yield Finding("other_cluster", reason, "two-clusters", node)
 
 
-def how_to_add(status: Status) -> str:
+def how_to_add(status: ClusterInfo) -> str:
     """Return the advice for a node that is not a member."""
     me = member_of(status, status.node)
     address = me.raft if me is not None else "RAFT_ADDRESS"
     return f"to add it, run `cute cluster add {status.node} {address}` at a member"
 
 
-def _no_leader_findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
+def _no_leader_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     there, missing = {view.node for view in views}, _missing_nodes(views)
     not_a_member = f"{status.node} is not a member of a cluster; {how_to_add(status)}"
     # A young cluster that restarts has its id only in entries that are not applied yet.
@@ -130,7 +147,7 @@ def _no_leader_findings(status: Status, views: Sequence[Status]) -> Iterator[Fin
             yield _node_down(status, views, node)
 
 
-def _missing_nodes(views: Sequence[Status]) -> str:
+def _missing_nodes(views: Sequence[ClusterInfo]) -> str:
     """Describe the nodes that an election waits for.
 
     A node that nobody can connect to misses all others. So the complaint that a running node does
@@ -153,7 +170,7 @@ def _missing_nodes(views: Sequence[Status]) -> str:
     return "; ".join(text for _, text in sorted((causes or echoes).items()))
 
 
-def _stall_findings(status: Status) -> Iterator[Finding]:
+def _stall_findings(status: ClusterInfo) -> Iterator[Finding]:
     leader = member_of(status, status.leader)
     hung = [node.id for node in voters_of(status) if _cannot_write(node)]
     if hung and (status.leader in hung or tolerable_failures(status) < 0):
@@ -165,7 +182,7 @@ def _stall_findings(status: Status) -> Iterator[Finding]:
     yield Finding("appends_stalled", f"appends time out: {why}", "slow", is_down=True)
 
 
-def _node_down(status: Status, views: Sequence[Status], node: Member) -> Finding:
+def _node_down(status: ClusterInfo, views: Sequence[ClusterInfo], node: NodeInfo) -> Finding:
     seen, fault = node.last_seen_ms, node.connection_fault
     since = "" if seen is None else f" for {approx_duration(seen)}"
     state = "has never connected" if node.never_connected else f"is unreachable{since}"
@@ -192,7 +209,7 @@ def _node_down(status: Status, views: Sequence[Status], node: Member) -> Finding
     return node_finding(node, "node_down", reason, "certificates" if is_tls else "peer-down")
 
 
-def _link_findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
+def _link_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     """Yield findings about nodes that run, but that some nodes cannot reach."""
     heard = {node.id: node for node in status.nodes if node.connected}
     first_hand = {view.node: {node.id for node in view.nodes} for view in views}
@@ -210,7 +227,7 @@ def _link_findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]
                 yield node_finding(node, "link_down", reason, "peer-down")
 
 
-def _address_findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
+def _address_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     by_address: dict[str, list[str]] = {}
     for node in status.nodes:
         if node.connected and node.http is not None:
@@ -231,7 +248,9 @@ def _address_findings(status: Status, views: Sequence[Status]) -> Iterator[Findi
             yield node_finding(leader, "cannot_forward", reason, "settings")
 
 
-def _catch_up_findings(status: Status, views: Sequence[Status], role: str) -> Iterator[Finding]:
+def _catch_up_findings(
+    status: ClusterInfo, views: Sequence[ClusterInfo], role: str
+) -> Iterator[Finding]:
     first_hand = {view.node: member_of(view, view.node) for view in views}
     for node in status.nodes:
         own = first_hand.get(node.id) or node
@@ -241,7 +260,7 @@ def _catch_up_findings(status: Status, views: Sequence[Status], role: str) -> It
             yield node_finding(node, "catching_up", reason, "peer-down")
 
 
-def _joining_findings(status: Status) -> Iterator[Finding]:
+def _joining_findings(status: ClusterInfo) -> Iterator[Finding]:
     """Yield a finding for each future voter that is catching up, as after a restore."""
     effect = "; no failure can be tolerated until then" if tolerable_failures(status) <= 0 else ""
     for node in status.nodes:
@@ -250,7 +269,7 @@ def _joining_findings(status: Status) -> Iterator[Finding]:
             yield node_finding(node, "joining", reason, "peer-down")
 
 
-def _two_voter_findings(status: Status) -> Iterator[Finding]:
+def _two_voter_findings(status: ClusterInfo) -> Iterator[Finding]:
     """Yield a note if both of two voters are there; otherwise a finding says what is missing."""
     voters = voters_of(status)
     is_growing = any(node.becomes_voter for node in status.nodes)

@@ -8,7 +8,7 @@ from typing import Final
 from ..removed_jobs import TRIMMED
 from ..units import approx_duration, approx_size
 from .model import CERTIFICATE_SOON_MS, Finding
-from .status import Status, node_finding, own_finding
+from .status import ClusterInfo, node_finding, own_finding
 
 UNSAVED_MS: Final = 86_400_000
 """Age that the oldest record must reach before a cluster without any backup is reported."""
@@ -21,7 +21,7 @@ ARCHIVE_GAP_MS: Final = 3_600_000
 """Time for which a gap in the archive is reported."""
 
 
-def findings(status: Status, views: Sequence[Status], now_ms: int) -> Iterator[Finding]:
+def findings(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> Iterator[Finding]:
     for view in views:
         yield from _certificate_findings(view, now_ms)
         for path, why in view.old_copies.items():
@@ -52,7 +52,7 @@ def findings(status: Status, views: Sequence[Status], now_ms: int) -> Iterator[F
             yield Finding("jobs_removed", str(removed), "group-lag")
 
 
-def notes(status: Status, views: Sequence[Status], now_ms: int) -> Iterator[Finding]:
+def notes(status: ClusterInfo, views: Sequence[ClusterInfo], now_ms: int) -> Iterator[Finding]:
     for view in views:
         for stream, problems in view.log_problems.items():
             reason = f"logs sent to {view.node} for the stream {stream} had {problems}"
@@ -63,7 +63,7 @@ def notes(status: Status, views: Sequence[Status], now_ms: int) -> Iterator[Find
     yield from _verification_notes(status, now_ms)
 
 
-def _certificate_findings(view: Status, now_ms: int) -> Iterator[Finding]:
+def _certificate_findings(view: ClusterInfo, now_ms: int) -> Iterator[Finding]:
     if view.certificate_fault:
         reason = f"{view.node} keeps its old certificate, and must not be restarted"
         reason = f"{reason}: {view.certificate_fault}"
@@ -80,7 +80,7 @@ def _certificate_findings(view: Status, now_ms: int) -> Iterator[Finding]:
 
 
 def _expiring_tokens(
-    views: Sequence[Status], now_ms: int, *, short_lived: bool
+    views: Sequence[ClusterInfo], now_ms: int, *, short_lived: bool
 ) -> Iterator[tuple[str, int]]:
     """Yield the name and expiry of the valid short-lived tokens, or of all others."""
     ends = {name: end for view in views for name, end in view.expiring_tokens.items()}
@@ -95,7 +95,7 @@ def _expiry_text(left_ms: int) -> str:
     return f"expires in {span}" if left_ms > 0 else f"expired {span} ago"
 
 
-def _backup_findings(status: Status, now_ms: int) -> Iterator[Finding]:
+def _backup_findings(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
     if status.newest_backup_at is not None:
         age_ms = now_ms - status.newest_backup_at
         if age_ms > BACKUP_OLD_MS:
@@ -108,7 +108,7 @@ def _backup_findings(status: Status, now_ms: int) -> Iterator[Finding]:
             yield Finding("no_backup", reason, "backups")
 
 
-def _verification_findings(status: Status, now_ms: int) -> Iterator[Finding]:
+def _verification_findings(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
     if status.verify_failed_at is not None and status.verify_failed_at >= (status.verified_at or 0):
         age = approx_duration(max(0, now_ms - status.verify_failed_at))
         yield Finding("backup_damaged", f"`cute backup verify` found damage {age} ago", "backups")
@@ -118,7 +118,7 @@ def _verification_findings(status: Status, now_ms: int) -> Iterator[Finding]:
         )
 
 
-def _verification_notes(status: Status, now_ms: int) -> Iterator[Finding]:
+def _verification_notes(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
     if status.newest_backup_at is None or any(_verification_findings(status, now_ms)):
         return
     if status.verified_at is None:
@@ -133,7 +133,7 @@ def _last_verified_text(age_ms: int) -> str:
     return f"the backups were last proven restorable {age} ago"
 
 
-def _archive_findings(status: Status, now_ms: int) -> Iterator[Finding]:
+def _archive_findings(status: ClusterInfo, now_ms: int) -> Iterator[Finding]:
     if (
         status.archived_at is not None
         and (age_ms := now_ms - status.archived_at) > ARCHIVE_BEHIND_MS
@@ -145,7 +145,7 @@ def _archive_findings(status: Status, now_ms: int) -> Iterator[Finding]:
         yield Finding("archive_gap", reason, "archive")
 
 
-def _mismatch_findings(status: Status) -> Iterator[Finding]:
+def _mismatch_findings(status: ClusterInfo) -> Iterator[Finding]:
     versions = {node.id: node.version for node in status.nodes if node.version is not None}
     if len(set(versions.values())) > 1:
         told = ", ".join(f"{node} {version}" for node, version in versions.items())

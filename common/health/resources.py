@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias
 
 from ..units import approx_duration, approx_size
 from .model import Finding
-from .status import Member, Status, member_of, node_finding, own_finding, quorum_size, voters_of
+from .status import (
+    ClusterInfo,
+    NodeInfo,
+    member_of,
+    node_finding,
+    own_finding,
+    quorum_size,
+    voters_of,
+)
 
 CLOCK_OFF_MS: Final = 1_000
 FSYNC_SLOW_MS: Final = 100
@@ -23,7 +31,7 @@ _Found: TypeAlias = tuple[str, str, str] | None
 """The result of checking one node: the finding's code, reason and runbook, or None if it passed."""
 
 
-def findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
+def findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     # A node that is cut off has its figures only in its own status.
     own = {view.node: member_of(view, view.node) for view in views}
     nodes = [node if node.connected else own.get(node.id) or node for node in status.nodes]
@@ -45,7 +53,7 @@ def findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
                 yield node_finding(node, *found)
 
 
-def _disk_findings(status: Status, nodes: Sequence[Member]) -> Iterator[Finding]:
+def _disk_findings(status: ClusterInfo, nodes: Sequence[NodeInfo]) -> Iterator[Finding]:
     short, is_refused = [node for node in nodes if node.disk_is_short], _is_refused(status)
     for node in short:
         free = approx_size(node.disk_free_bytes or 0)
@@ -64,22 +72,26 @@ def _disk_findings(status: Status, nodes: Sequence[Member]) -> Iterator[Finding]
         yield Finding("appends_refused", reason, "disk-short", is_down=True)
 
 
-def _is_refused(status: Status) -> bool:
+def _is_refused(status: ClusterInfo) -> bool:
     """Return the leader's decision; for an older leader, which does not publish it, an estimate."""
     leader = member_of(status, status.leader)
     if leader is None or leader.refuses_appends is not None:
         return bool(leader and leader.refuses_appends)
     voters = voters_of(status)
-    is_any_full = any(
-        8 * (node.disk_free_bytes or 0) < (node.settings or {}).get("disk_reserve", 0)
-        for node in voters
-        if node.disk_is_short
-    )
+    is_any_full = any(map(has_full_disk, voters))
     roomy = sum(not node.disk_is_short and (node.connected or not is_any_full) for node in voters)
     return bool(leader.disk_is_short) or roomy < quorum_size(status)
 
 
-def _shortage_findings(view: Status) -> Iterator[Finding]:
+def has_full_disk(node: NodeInfo) -> bool:
+    """Return `disk_is_full`; for an older node, which does not publish it, an estimate."""
+    if node.disk_is_full is not None:
+        return node.disk_is_full
+    reserve = (node.settings or {}).get("disk_reserve", 0)
+    return bool(node.disk_is_short) and 8 * (node.disk_free_bytes or 0) < reserve
+
+
+def _shortage_findings(view: ClusterInfo) -> Iterator[Finding]:
     if (shortage := view.space_shortage) is None:
         return
     needs = f"{approx_size(shortage.needed_bytes)} of free disk space"
@@ -91,7 +103,9 @@ def _shortage_findings(view: Status) -> Iterator[Finding]:
         yield own_finding(view, "apply_paused", reason, "disk-short")
 
 
-def links_of(status: Status, views: Sequence[Status]) -> dict[str, Mapping[str, float | None]]:
+def links_of(
+    status: ClusterInfo, views: Sequence[ClusterInfo]
+) -> dict[str, dict[str, float | None]]:
     """Return, for each node that reports them, the peers that it hears and their round trips."""
     links = {node.id: node.links_ms for node in status.nodes if node.links_ms is not None}
     for view in views:
@@ -100,7 +114,7 @@ def links_of(status: Status, views: Sequence[Status]) -> dict[str, Mapping[str, 
     return links
 
 
-def _round_trip_findings(status: Status, views: Sequence[Status]) -> Iterator[Finding]:
+def _round_trip_findings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> Iterator[Finding]:
     """Yield the voters whose links to the leader are slow.
 
     That is the leader itself if all its links are slow, and other voters have a fast one.
@@ -127,12 +141,12 @@ def _round_trip_findings(status: Status, views: Sequence[Status]) -> Iterator[Fi
         yield node_finding(voters[name], "slow_network", reason, "slow")
 
 
-def has_fewer_inodes(node: Member, reserves: int) -> bool:
+def has_fewer_inodes(node: NodeInfo, reserves: int) -> bool:
     free, reserve = node.disk_free_inodes, node.disk_reserve_inodes
     return free is not None and reserve is not None and free < reserves * reserve
 
 
-def _check_damage(node: Member) -> _Found:
+def _check_damage(node: NodeInfo) -> _Found:
     if not node.damaged_places:
         return None
     reason = f"{node.id} has {_ranges(node.damaged_places)} under repair"
@@ -150,7 +164,7 @@ def _ranges(count: int) -> str:
     return "a damaged range" if count == 1 else f"{count} damaged ranges"
 
 
-def _check_disk_forecast(node: Member) -> _Found:
+def _check_disk_forecast(node: NodeInfo) -> _Found:
     if node.disk_full_in_ms is None or node.disk_full_in_ms > DISK_SOON_MS:
         return None
     when = approx_duration(node.disk_full_in_ms)
@@ -158,7 +172,7 @@ def _check_disk_forecast(node: Member) -> _Found:
     return "disk_soon", reason, "disk-short"
 
 
-def _check_inodes(node: Member) -> _Found:
+def _check_inodes(node: NodeInfo) -> _Found:
     if has_fewer_inodes(node, reserves=1) or not has_fewer_inodes(node, reserves=2):
         return None  # below the reserve, `_disk_findings` reports it
     reason = (
@@ -168,7 +182,7 @@ def _check_inodes(node: Member) -> _Found:
     return "few_inodes", reason, "disk-short"
 
 
-def _check_clock(node: Member) -> _Found:
+def _check_clock(node: NodeInfo) -> _Found:
     offset_ms = node.clock_offset_ms or 0
     if abs(offset_ms) <= CLOCK_OFF_MS:
         return None
@@ -177,14 +191,14 @@ def _check_clock(node: Member) -> _Found:
     return "clock_off", f"the clock of {node.id} is {off} {side} the majority's", "clock-off"
 
 
-def _check_lag(node: Member) -> _Found:
+def _check_lag(node: NodeInfo) -> _Found:
     if node.behind_ms is None or node.behind_ms <= BEHIND_MS:
         return None
     lacks = f"{approx_duration(node.behind_ms)} of appends, {approx_size(node.behind_bytes or 0)}"
     return "behind", f"{node.id} is behind by {lacks}", "slow" if node.connected else "peer-down"
 
 
-def _check_disk_latency(node: Member) -> _Found:
+def _check_disk_latency(node: NodeInfo) -> _Found:
     if (wait_ms := node.disk_wait_ms or 0) > DISK_HUNG_MS:
         reason = f"the disk of {node.id} has not responded for {approx_duration(wait_ms)}"
         return "hung_disk", reason, "slow"
@@ -199,7 +213,7 @@ def _check_disk_latency(node: Member) -> _Found:
     return "slow_disk", reason, "slow"
 
 
-def _check_file_limit(node: Member) -> _Found:
+def _check_file_limit(node: NodeInfo) -> _Found:
     limit, used = node.file_limit, node.open_files or 0
     if limit is None or limit < 0:
         return None

@@ -12,7 +12,7 @@ from typing import Final
 
 from . import availability, maintenance, resources
 from .model import Finding
-from .status import Status
+from .status import ClusterInfo
 
 VERDICTS: Final = ("fine", "attention", "down")
 """The verdict for each exit code of `cute doctor`."""
@@ -51,7 +51,7 @@ class Assessment:
         return VERDICTS[self.level]
 
 
-def assess(status: Status, now_ms: int, peers: Sequence[Status] = ()) -> Assessment:
+def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) -> Assessment:
     """Return the findings and notes for `status`; `now_ms` is the time since the epoch.
 
     `peers` has the statuses of other nodes of the cluster, if they are at hand. They add what each

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
-from cute_logger.common.health.status import quorum_size
+from cute_logger.common.health.availability import why_cannot_acknowledge
+from cute_logger.common.health.status import ClusterInfo, NodeInfo, quorum_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,16 +29,18 @@ def stop_verdict(info: ClusterInfo, node: str, commit_index: int) -> Verdict:
     if not member.connected:
         return Verdict(True, f"{node} is not heard anyway")
     others = [each for each in info.nodes if each.role == "voter" and each.id != node]
-    silent = [each for each in others if not each.connected]
-    behind = [each for each in others if each.connected and (each.match_index or 0) < commit_index]
-    ready = len(others) - len(silent) - len(behind)
+    reasons = []
+    for each in others:
+        if why := why_cannot_acknowledge(info, each):
+            reasons.append(f"{each.id} {why}")
+        elif (each.match_index or 0) < commit_index:
+            reasons.append(f"{each.id} has yet to catch up")
+    ready = len(others) - len(reasons)
     if ready >= quorum_size(info):
         handing = ". It leads, and hands leadership over first" if node == info.leader else ""
         return Verdict(
             True, f"{ready} others have everything, {quorum_size(info)} are needed{handing}"
         )
-    reasons = [f"{_join_ids(silent)} cannot be reached"] if silent else []
-    reasons += [f"{_join_ids(behind)} has yet to catch up"] if behind else []
     return Verdict(
         False,
         f"without {node} appends would stop: {quorum_size(info)} voters are needed, and "

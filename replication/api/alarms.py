@@ -12,9 +12,8 @@ from typing import TypeAlias
 
 from ...common.health.model import Finding
 from ...common.health.resources import has_fewer_inodes
-from ...common.health.status import Member, is_starting_alone, member_of
+from ...common.health.status import ClusterInfo, NodeInfo, is_starting_alone, member_of
 from ...common.health.verdict import assess, kind_of
-from ..model.cluster_status import ClusterStatus
 from ..runtime import clock
 
 logger = logging.getLogger("cute_logger.replication.calls.alarms")  # the released name
@@ -62,7 +61,7 @@ class Alarms:
     def __init__(self) -> None:
         self._active: dict[tuple[str, str | None], ActiveAlert] = {}
 
-    def check(self, status: ClusterStatus, now_ms: int = 0) -> None:
+    def check(self, status: ClusterInfo, now_ms: int = 0) -> None:
         """Log the alarms that are due and those that have ended; called every `CHECK_S`."""
         now = clock.now()
         found = {(alert.event, alert.node): alert for alert in alerts(status, now_ms)}
@@ -85,7 +84,7 @@ class Alarms:
         logger.log(level, event, extra=extra)
 
 
-def alerts(status: ClusterStatus, now_ms: int = 0) -> Iterator[Alert]:
+def alerts(status: ClusterInfo, now_ms: int = 0) -> Iterator[Alert]:
     """Yield the log lines for the findings that are this node's to log.
 
     Those are the findings about itself and its connections; the leader adds the cluster's.
@@ -103,7 +102,7 @@ def alerts(status: ClusterStatus, now_ms: int = 0) -> Iterator[Alert]:
             yield Alert(event, finding.runbook, facts, finding.node, remind_s)
 
 
-def _worded(finding: Finding, status: ClusterStatus) -> list[_Line] | None:
+def _worded(finding: Finding, status: ClusterInfo) -> list[_Line] | None:
     """Return the lines of a finding that has a wording of its own, which log filters rely on."""
     name, is_leader = finding.node, status.leader == status.node
     node = member_of(status, name)
@@ -141,7 +140,7 @@ def _worded(finding: Finding, status: ClusterStatus) -> list[_Line] | None:
     return lines
 
 
-def _own_lines(finding: Finding, status: ClusterStatus, me: Member) -> list[_Line] | None:
+def _own_lines(finding: Finding, status: ClusterInfo, me: NodeInfo) -> list[_Line] | None:
     match finding.code:
         case "hung_disk":
             return [("the disk is not responding", {"wait_ms": me.disk_wait_ms}, me.id)]
@@ -158,7 +157,7 @@ def _own_lines(finding: Finding, status: ClusterStatus, me: Member) -> list[_Lin
     return None
 
 
-def _disk_lines(finding: Finding, status: ClusterStatus) -> Iterator[_Line]:
+def _disk_lines(finding: Finding, status: ClusterInfo) -> Iterator[_Line]:
     me = member_of(status, status.node) if finding.node == status.node else None
     if me is not None and has_fewer_inodes(me, reserves=1):
         yield "the disk is low on inodes", {"free_inodes": me.disk_free_inodes}, me.id
@@ -169,7 +168,7 @@ def _disk_lines(finding: Finding, status: ClusterStatus) -> Iterator[_Line]:
         yield "low disk space", {"free_bytes": me.disk_free_bytes}, me.id
 
 
-def _settings_lines(status: ClusterStatus) -> Iterator[_Line]:
+def _settings_lines(status: ClusterInfo) -> Iterator[_Line]:
     me, leader = member_of(status, status.node), member_of(status, status.leader)
     if me is not None and leader is not None:
         ours, theirs = me.settings or {}, (leader.settings or {}).items()

@@ -34,4 +34,5 @@ class ServiceWatch:
             append_wait_ms=int(max(0.0, clock.now() - self._applied_at) * 1000),
             has_caught_up=self._core.synced,
             links_us=links_us,
+            disk_is_full=self._core.disk_is_full,
         )

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from ...common.health.status import LimitInfo
 from .. import levels
 from ..errors import LimitReached, Refused
 from .partitions import PARTITIONS_MAX
@@ -21,7 +22,7 @@ from .partitions import PARTITIONS_MAX
 NEAR: Final = 0.8
 """Fraction of a limit from which operators are warned."""
 
-
+LimitUse: TypeAlias = LimitInfo
 Owner: TypeAlias = Mapping[str, str]
 """The stream, group or producer that a limit applies to, such as `{"stream": "orders"}`."""
 
@@ -39,21 +40,6 @@ class Limit:
 
     def maximum_at(self, feature_level: int) -> int:
         return self.most if feature_level >= levels.HIGHER_LIMITS else self.most_before or self.most
-
-
-@dataclass(frozen=True, slots=True)
-class LimitUse:
-    """The use of one limit."""
-
-    name: str
-    used: int
-    """The current count."""
-    limit: int
-    """The highest count allowed."""
-    owner: dict[str, str]
-    """The owner with the highest use, for a per-owner limit: `stream`, `group`, `producer`."""
-    detail: str
-    """The limit in words, and its remedy; empty while less than 80 % of it is used."""
 
 
 def refusal(

@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import msgspec
 
-from cute_logger.replication.model.cluster_status import Health, NodeStatus
+from cute_logger.replication.model.cluster_status import Health, Latency, NodeStatus, Service
 
 HEALTH = Health(
     uptime_ms=1,
@@ -28,7 +28,8 @@ def test_health_has_the_released_fields_in_their_places() -> None:
 
 
 def test_a_nodes_status_has_every_field_of_its_health() -> None:
-    shown = HEALTH.status_fields()
+    latency, service = Latency(1, 2, {}), Service(0, False, 0, True, {})
+    shown = msgspec.structs.replace(HEALTH, latency=latency, service=service).status_fields()
     assert shown.keys() <= {field.name for field in fields(NodeStatus)}
     assert (shown["uptime_ms"], shown["fsync_p99_ms"]) == (1, 0.004)
     assert set(Health().status_fields().values()) == {None}

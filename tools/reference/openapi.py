@@ -292,6 +292,8 @@ def _schemas() -> Json:
                 kinds.append(kind)
     schemas = {_name(name): schema for name, schema in _components(kinds).items()}
     schemas["Problem"]["properties"]["code"]["enum"] = list(TABLE)
+    _require_fields(schemas["ClusterStatus"], through="waits_for", never_null="feature_level")
+    _require_fields(schemas["NodeStatus"], through="settings", never_null="raft")
     schemas["StreamSettings"] = {
         "type": "object",
         "description": "Stream settings. Numbers may be strings with a unit: `64MiB`, `7d`.",
@@ -301,6 +303,17 @@ def _schemas() -> Json:
     return dict(sorted(schemas.items()))
 
 
+def _require_fields(schema: Json, *, through: str, never_null: str) -> None:
+    """Mark the leading fields as required: their defaults are for clients of the oldest nodes."""
+    fields = schema["properties"]
+    names = list(fields)
+    schema["required"] = names[: names.index(through) + 1]
+    for name in schema["required"]:
+        fields[name].pop("default", None)
+    kind, _null = fields[never_null].pop("anyOf")
+    fields[never_null] = kind | fields[never_null]
+
+
 def _components(kinds: list[Any]) -> dict[str, Json]:
     """Return the schemas of `kinds` and of all types in them, by their names in the code."""
     classes = {each.__name__: each for kind in kinds for each in _classes(inspect.type_info(kind))}
@@ -308,6 +321,8 @@ def _components(kinds: list[Any]) -> dict[str, Json]:
     for name, schema in schemas.items():
         described = attributes(classes[name.partition("_")[0]])
         schema["title"] = _name(name)
+        if "description" in schema:
+            schema["description"] = _with_null(schema["description"])
         kinds_of = get_type_hints(classes[name.partition("_")[0]])
         schema["required"] = [
             field for field in schema["required"] if UnsetType not in get_args(kinds_of.get(field))
@@ -318,8 +333,13 @@ def _components(kinds: list[Any]) -> dict[str, Json]:
                 raise ValueError(f"{name}.{field} has no docstring")
             if field == "config":
                 about = {"$ref": "#/components/schemas/StreamSettings"}
-            schema["properties"][field] = _whole(about) | {"description": text}
+            schema["properties"][field] = _whole(about) | {"description": _with_null(text)}
     return schemas
+
+
+def _with_null(text: str) -> str:
+    """Return a docstring with JSON's word for None."""
+    return re.sub(r"\bNone\b", "null", text)
 
 
 def _classes(info: object) -> Iterator[type]:

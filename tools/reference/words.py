@@ -122,6 +122,9 @@ WORDS: Final = {
 """Descriptions of fields by name, for those that have no docstring."""
 
 NAMES: Final = {
+    "ClusterInfo": "ClusterStatus",
+    "NodeInfo": "NodeStatus",
+    "LimitInfo": "LimitUse",
     "JsonAppend": "Append",
     "JsonPart": "AppendPart",
     "JsonRecord": "NewRecord",

@@ -3,46 +3,77 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TypeVar
 
-from cute_logger.replication.model.cluster_status import ClusterStatus
+from cute_logger.common.health.status import ClusterInfo
 
 from ...requests.admission.access import EXPIRES_SOON_MS, Caller
 from ...requests.admission.context import Context
 
+T = TypeVar("T")
 
-def assessed_status(context: Context, caller: Caller) -> ClusterStatus:
+
+def assessed_status(context: Context, caller: Caller) -> ClusterInfo:
     """Return the status with its verdict. Raises Problem `not_ready`.
 
     The findings are computed last, so that they reveal only what the caller may see.
     """
     source = context.live_replica().status
-    status = source.cluster()
-    status.limits = [
-        each
-        for each in status.limits
-        if caller.may("read", stream=each.owner.get("stream"), group=each.owner.get("group"))
-    ]
-    status.removed_jobs = [
-        each
-        for each in status.removed_jobs
-        if caller.may("read", stream=each.stream, group=each.group)
-    ]
-    if (shortage := status.space_shortage) and not caller.may("read", stream=shortage.stream):
-        status.space_shortage = replace(shortage, stream=None)
-    problems = context.log_tally.problems().items()
-    status.log_problems = {name: text for name, text in problems if caller.may("read", stream=name)}
-    status.expiring_tokens = {
-        name: end
-        for name, end in context.access.expiries(EXPIRES_SOON_MS).items()
-        if caller.may("admin") or name == caller.name
-    }
-    status.short_lived_tokens = context.access.short_lived(status.expiring_tokens)
+    status = _visible_to(caller, _with_server_facts(source.cluster(), context))
+    found = source.assess(status)
+    return replace(
+        status,
+        verdict=found.verdict,
+        may_fail=found.may_fail,
+        findings=found.findings,
+        notes=found.notes,
+    )
+
+
+def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
     if context.certificates is not None:
         current = context.certificates.current
-        status.certificate_fault = context.certificates.files_fault or None
-        status.certificate_ends = {name: int(end * 1000) for name, end in current.ends.items()}
-        status.certificate_expires_at = int(current.own_end * 1000)
-    found = source.assess(status)
-    status.verdict, status.may_fail = found.verdict, found.may_fail
-    status.findings, status.notes = found.findings, found.notes
-    return status
+        status = replace(
+            status,
+            certificate_fault=context.certificates.files_fault or None,
+            certificate_ends={name: int(end * 1000) for name, end in current.ends.items()},
+            certificate_expires_at=int(current.own_end * 1000),
+        )
+    expiring = context.access.expiries(EXPIRES_SOON_MS)
+    return replace(
+        status,
+        log_problems=context.log_tally.problems(),
+        expiring_tokens=expiring,
+        short_lived_tokens=context.access.short_lived(expiring),
+    )
+
+
+def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
+    """Return the status without the streams, groups and tokens that the caller may not see."""
+    if caller.may("admin"):
+        return status
+
+    def readable(by_stream: dict[str, T]) -> dict[str, T]:
+        return {name: each for name, each in by_stream.items() if caller.may("read", stream=name)}
+
+    if (shortage := status.space_shortage) and not caller.may("read", stream=shortage.stream):
+        shortage = replace(shortage, stream=None)
+    return replace(
+        status,
+        limits=[
+            each
+            for each in status.limits
+            if caller.may("read", stream=each.owner.get("stream"), group=each.owner.get("group"))
+        ],
+        removed_jobs=[
+            each
+            for each in status.removed_jobs
+            if caller.may("read", stream=each.stream, group=each.group)
+        ],
+        space_shortage=shortage,
+        log_problems=readable(status.log_problems),
+        expiring_tokens={
+            name: end for name, end in status.expiring_tokens.items() if name == caller.name
+        },
+        short_lived_tokens=[name for name in status.short_lived_tokens if name == caller.name],
+    )
